@@ -1,6 +1,12 @@
-"""One actor while this node holds it: its mailbox, its turns, and the commits that its replies wait for.
+"""The activation of one actor on the node that holds it: its mailbox, its turns and its commits.
 
-The next call may run while the previous call commits. One commit is under way at a time, and takes all finished calls.
+A *turn* is one call or alarm. Turns run one at a time. Invariants for an actor with saved state:
+
+- A reply is sent only after its turn's commit, even for a read. The commit's fencing token keeps a former holder from
+  replying with stale state.
+- At most one commit is in flight, and it carries all turns that have finished since the previous one. The next turn may
+  run meanwhile.
+- A failed commit ends the activation, because later turns may have built on the state that was not stored.
 """
 
 import asyncio
@@ -42,21 +48,30 @@ if TYPE_CHECKING:
 __all__ = ("Activation", "ActorTurn")
 
 _log = logging.getLogger(__name__)
-_NAMING_S: Final = 0.1  # a call fails this much before its deadline, so that the caller learns the cause
-_CALL_COST_S: Final = 50e-6  # of a call outside its method
+_NAMING_S: Final = 0.1  # a call fails this long before its deadline, so that the caller learns the cause
+_CALL_COST_S: Final = 50e-6  # the overhead of a call outside its method
 _ALARM_BACKOFF: Final = Backoff(1.0, 300.0)
-_SLICE_S: Final = 0.005  # of methods that do not wait, before the event loop gets its turn
+_SLICE_S: Final = 0.005  # how long methods that never wait may run before yielding to the event loop
 _QUICK_S: Final = 0.002
-_BRIEF_S: Final = 0.02  # a caller's window holds enough such calls to keep any node busy
-_ORDER_S: Final = 60.0  # for which a node may repeat an operator's order
-_REVIEW_S: Final = 10.0  # between two looks at the replies that last while their tasks live
+_BRIEF_S: Final = 0.02  # a caller's `CallWindow` holds enough calls this brief to keep any node busy
+_ORDER_S: Final = 60.0  # how long the id of an operator's request is kept, to detect retries
+_REVIEW_S: Final = 10.0  # between two checks of the replies that are kept while their tasks live
 _NO_ALARM: Final = "\0"
-_UNLOADED: Final = CallAdmission()  # stands for each method whose calls have never waited
+_UNLOADED: Final = CallAdmission()  # the admission state of every method whose calls have never queued
 _Answer = CallOutcome | ActorRedirect
 
 
 class ActorTurn(msgspec.Struct, eq=False):
-    """One call in a mailbox. `alarm` names the alarm that the turn runs, and `budget_s` is a caller's time."""
+    """One call or alarm in an actor's mailbox.
+
+    Attributes:
+        variables: The caller's context variables, with which the method runs.
+        answer: Resolves with the reply.
+        alarm: The name of the alarm that the turn runs, or empty for a call.
+        number: A random id, which identifies the turn in `ActorCall.chain`.
+        budget_s: The time that the call had left when it arrived on this node.
+        is_brief: Whether the turn took less than `_BRIEF_S`.
+    """
 
     method: str
     arguments: dict[str, bytes]
@@ -68,20 +83,21 @@ class ActorTurn(msgspec.Struct, eq=False):
     number: int = 0
     began_at: float = 0.0
     budget_s: float = 0.0
-    is_alone: bool = False  # the call has met no queue
+    is_alone: bool = False  # the call has not waited in any queue, so it is never refused
     is_brief: bool = False
 
 
 class Activation:
-    """Lives from the first call until the actor is idle, moves, or has another holder.
+    """One actor in this node's memory, from its first call until it is idle, moves, or loses its grant.
 
     Attributes:
-        record: The record as it was granted; None while the node claims the actor.
-        running: The turn whose method runs.
-        busy_s: Seconds in methods since the balancer has last read them.
+        record: The actor's record since the grant; None while the claim is in flight.
+        running: The turn whose method is running.
+        busy_s: Seconds spent in methods since the balancer's last measurement.
         load: Smoothed seconds in methods per second.
-        is_released: Whether the leader has confirmed the end of the holding.
-        rival: The id of a node that has won the claim for an actor without saved state.
+        is_released: Whether the leader has confirmed the release of the actor.
+        rival: The id of a node that has won a concurrent claim for an actor without saved state.
+        task: Runs for the activation's lifetime.
     """
 
     def __init__(self, host: "ActorHost", key: str) -> None:
@@ -92,20 +108,20 @@ class Activation:
         self.started_at = self.used_at = self._loop.time()
         self._open: dict[ActorTurn, None] = {}
         self._mailbox: collections.deque[ActorTurn] = collections.deque()
-        self._notes = b""  # on the types in `state`
+        self._notes = b""  # the type notes of `state`
         self._replies = KeptReplies(self.actor, host.settings)
         self._reviewing: asyncio.Task[None] | None = None
-        self._admissions: dict[str, CallAdmission] = {}  # by method, once a call has waited
+        self._admissions: dict[str, CallAdmission] = {}  # by method, created once one of its calls has queued
         self._next = CommitActor(self.actor, (0, 0), 1, host.declared.version)
-        self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # for the next commit
-        self._committing: asyncio.Future[bool] | None = None  # stays after a failure, which bars further commits
+        self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # finished turns, for the next commit
+        self._committing: asyncio.Future[bool] | None = None  # stays set after a failure, which bars further commits
         self._in_commit: list[tuple[ActorTurn, bytes | BaseException]] = []
         self._has_work = asyncio.Event()
         self._instance: ActorInstance | IsolatedInstance | None = None
         self._is_resting = False
-        self._is_quick = False  # whether the last turn was too short to be worth a judgement of its own
-        self._taking: asyncio.Task[None] | None = None  # of the running turn, once its method has waited
-        self._leaving: tuple[str, bool] | None = None  # the successor, and whether to pin it
+        self._is_quick = False  # whether the last turn was so short that admission control is not worth its cost
+        self._taking: asyncio.Task[None] | None = None  # the running turn's task, once its method has suspended
+        self._leaving: tuple[str, bool] | None = None  # the successor's node id, and whether to pin the actor there
         self._deletes = self.is_released = False
         self._order = ""
         self._end: ActorRedirect | Error = ActorRedirect()
@@ -121,14 +137,14 @@ class Activation:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the activation begins no further call."""
+        """Whether the activation is being released, and starts no further turn."""
         return self._leaving is not None
 
     async def call(self, method: str, arguments: dict[str, bytes], call: ActorCall, context: Context) -> _Answer:
         """Run a call in its turn, and return after its commit.
 
         Raises:
-            Conflict: The running call waits for this call.
+            Conflict: The running call waits for this call, which would be a deadlock.
             Overloaded: The mailbox is full.
             DeadlineExceeded: The call is about to miss its deadline. The message names the cause.
         """
@@ -145,7 +161,7 @@ class Activation:
             self._catch_up()
         now, scope = self._loop.time(), get_scope()
         turn.budget_s = context.deadline_at - ((scope and scope.arrived_at) or now)
-        if has_run := not self._mailbox and self._is_free():  # the hot path: the turn needs no pass of the event loop
+        if has_run := not self._mailbox and self._is_free():  # hot path: run now, without a loop iteration
             turn.is_alone = context.deadline_at - now >= (1 - WAITED_SHARE) * turn.budget_s
             self._begin(turn, not self._is_quick and self._is_judged(turn, now))
             if turn.answer.done():
@@ -158,7 +174,7 @@ class Activation:
             timer.cancel()
 
     async def started(self) -> ActorRedirect | None:
-        """Wait for the claim. Returns None if this node holds the actor."""
+        """Wait for the claim. Return None if this node holds the actor, and otherwise a redirect."""
         await asyncio.wait([self._has_started, self.task], return_when=asyncio.FIRST_COMPLETED)
         if not self.task.done():
             return None
@@ -167,7 +183,7 @@ class Activation:
         return self._end
 
     async def ring(self) -> ActorRedirect | None:
-        """Run the alarms that are due, the earliest first."""
+        """Run the due alarms, the earliest first. Return a redirect if this node has lost the actor."""
         assert self.record is not None
         alarms, now = self.record.alarms, self._host.peers.wall()
         due = sorted((name for name in alarms if alarms[name].at <= now), key=lambda name: alarms[name].at)
@@ -177,14 +193,21 @@ class Activation:
         return None if due else await self.confirm()
 
     async def confirm(self) -> ActorRedirect | None:
-        """Commit an empty turn, and return None if this node still holds the actor. A former holder is not told."""
+        """Commit an empty turn, and return None if this node still holds the actor.
+
+        The leader does not notify a former holder, so only a commit reveals that the actor has moved.
+        """
         answer = await self._enqueue(self._own_turn(_NO_ALARM))
         return answer if isinstance(answer, ActorRedirect) else None
 
     def leave(self, successor: str = "", *, pins: bool = False, deletes: bool = False, order: str = "") -> None:
-        """Finish the running call, commit, and release the actor. Waiting calls follow it. `task` then ends.
+        """Begin the release: finish the running turn, commit, redirect the waiting calls, and end `task`.
 
-        The release stores the id `order` among the kept replies.
+        Args:
+            successor: The id of the node for which the actor is reserved, or empty.
+            pins: Whether rebalancing must leave the actor on the successor.
+            deletes: Whether to delete the state and the alarms.
+            order: The id of the operator's request. It is stored among the kept replies, so that a retry acts once.
         """
         if self._leaving is None:
             self._order = order
@@ -192,14 +215,14 @@ class Activation:
             self._has_work.set()
 
     def has_obeyed(self, order: str) -> bool:
-        """Return whether an earlier release has carried out the order with this id."""
+        """Return whether an earlier release has already applied the operator's request with this id."""
         return self._replies.knows(self._as_call(order))
 
     def _as_call(self, order: str) -> ActorCall:
         return ActorCall(self.key, id=order, number=1)
 
     def check_idle(self) -> None:
-        """Release the actor if it has been idle for long enough, or look again when that is possible."""
+        """Release the actor if it has been idle for long enough. Otherwise schedule the next check."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         if (idle_s := self._host.declared.idle_s) is None or self.task.done():
@@ -210,15 +233,16 @@ class Activation:
         else:
             self._idle_timer = self._loop.call_later(left_s, self.check_idle, context=contextvars.Context())
 
-    # -- life
+    # -- life cycle
 
     async def _live(self) -> None:
+        """Claim the actor, serve its mailbox, and release it. This is the body of `task`."""
         try:
             if isinstance(granted := await self._host.claim(self), ActorRedirect):
                 self._end = granted
                 return
             self._adopt(granted)
-            del granted  # its replies would outlive their expiry
+            del granted  # free it, or its replies would stay in memory past their expiry
             self._instance = self._host.instance_of(self.key)
             await self._serve()
             assert self._leaving is not None
@@ -256,7 +280,7 @@ class Activation:
                 self._begin_next()
 
     async def _await_turn(self, taking: "asyncio.Task[None]") -> None:
-        """Wait for a turn whose method waits, and cancel the method at its deadline."""
+        """Wait for a turn whose method has suspended, and cancel the method at its deadline."""
         if self.running is not None:
             timer = self._loop.call_at(self.running.context.deadline_at, taking.cancel)
             try:
@@ -278,6 +302,7 @@ class Activation:
         self._weigh()
 
     async def _release(self, successor: str, pins: bool) -> None:
+        """Send the final commit, which gives up the grant, and wait until all commits are stored."""
         self._end = ActorRedirect(successor)
         if self._host.declared.is_saved:
             if self._deletes:
@@ -294,7 +319,8 @@ class Activation:
     def _on_ended(self, task: "asyncio.Task[None]") -> None:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        # A cancelled task keeps its frames until its error is read. They would keep the actor until a full collection.
+        # A cancelled task keeps its frames until its error is read. The frames would keep the actor in memory until a
+        # full garbage collection.
         self._reviewing = None
         with contextlib.suppress(asyncio.CancelledError):
             self._fail(task.exception())
@@ -308,10 +334,14 @@ class Activation:
     # -- turns
 
     def _is_free(self) -> bool:
+        """Whether a turn may start inside the calling task, because `_serve` is idle and nothing else is due."""
         return self._is_resting and not (self._taking or self._leaving or self._next.outbox or self.task.cancelling())
 
     def _catch_up(self) -> None:
-        """Run two waiting turns for one new call. The backlog thus moves to the service, where a refusal is cheap."""
+        """Run up to two queued turns for one new call.
+
+        The backlog thus moves from the mailbox to the service's queue, where a refusal is cheap.
+        """
         for _ in range(2):
             if self._mailbox and self._is_free():
                 self._begin_next()
@@ -321,7 +351,7 @@ class Activation:
             self._begin(turn, bool(self._mailbox) and self._is_judged(turn, self._loop.time()))
 
     def _begin(self, turn: ActorTurn, is_judged: bool) -> None:
-        """Run a turn in its caller's context, until it ends or waits. Only a method that may wait gets a task."""
+        """Run a turn in its caller's context, until it ends or suspends. Only a method that may wait gets a task."""
         declared, work = self._host.declared, self._take_waited(turn) if is_judged else self._take(turn)
         if turn.alarm or declared.isolated or declared.methods[turn.method].waits:
             self._taking = start_eagerly(work, self._loop, turn.variables)
@@ -335,9 +365,10 @@ class Activation:
         raise AssertionError("a plain method has waited")
 
     async def _enqueue(self, turn: ActorTurn, has_run: bool = False) -> _Answer:
+        """Wait for a turn's reply. Add the turn to the mailbox first, unless it has already started."""
         if self.task.done():
             return ActorRedirect()
-        if len(self._mailbox) > 2 * len(self._open) + 16:  # callers have left while one call blocks the actor
+        if len(self._mailbox) > 2 * len(self._open) + 16:  # purge the turns whose callers gave up during a long call
             self._mailbox = collections.deque(each for each in self._mailbox if not each.answer.done())
         self._open[turn] = self._host.warm[self] = None
         if not has_run:
@@ -349,6 +380,7 @@ class Activation:
             del self._open[turn]
 
     def _is_judged(self, turn: ActorTurn, now: float) -> bool:
+        """Whether a turn is subject to admission control: it has queued for a while, or its method is overloaded."""
         admission = self._admissions.get(turn.method, _UNLOADED)
         return not turn.alarm and admission.judges(turn.context.deadline_at - now, turn.budget_s, now)
 
@@ -366,6 +398,10 @@ class Activation:
         return self._admissions.get(turn.method) or self._admissions.setdefault(turn.method, CallAdmission())
 
     async def _take(self, turn: ActorTurn) -> None:
+        """Run one turn, measure its load, and queue its outcome for the next commit.
+
+        An actor without saved state replies at once.
+        """
         self.running, turn.began_at, turn.number = turn, self._loop.time(), self._host.peers.rng.getrandbits(48)
         outcome: bytes | BaseException
         try:
@@ -389,7 +425,7 @@ class Activation:
             self._answer(turn, outcome)
 
     async def _take_call(self, turn: ActorTurn) -> bytes:
-        """Run a call, unless another copy of it has run, and keep its outcome."""
+        """Run a call and keep its outcome, or return the kept outcome if the call is a duplicate."""
         call, replies, wall = turn.call, self._replies, self._host.peers.wall
         digest = replies.digest_of(call, turn.method, turn.arguments)
         left_s = turn.context.deadline_at - turn.began_at
@@ -442,6 +478,10 @@ class Activation:
         return effects
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:
+        """Check the sizes of a turn's effects, and then apply them in memory and to the next commit.
+
+        `fired` is the name of the alarm that the turn has run, or empty.
+        """
         assert self.record is not None
         alarms = self.record.alarms
         if effects.state == b"":
@@ -464,7 +504,10 @@ class Activation:
                 self._next.notes = self._notes = effects.notes
 
     def _warn_of_replacement(self, effects: TurnEffects, stored: dict[str, ActorAlarm], fired: str) -> None:
-        """Warn of an alarm that a turn loses. `strict` fails a call before its commit, and never a stored alarm."""
+        """Warn if a turn's alarm without `name=` overwrites a pending alarm with other arguments.
+
+        In strict mode, the warning fails a call before its commit. It never fails the turn of a stored alarm.
+        """
         lost = (name for name, it in effects.unnamed.items() if name != fired and it.displaces(stored.get(name)))
         if method := next(lost, effects.replaced):
             warnings = self._host.peers.warnings
@@ -473,6 +516,7 @@ class Activation:
             (warnings.warn if fired else warnings.warn_or_refuse)(ALARM_REPLACED, place, detail)
 
     async def _take_alarm(self, turn: ActorTurn) -> bytes:
+        """Run an alarm if it is still due. If its method raises, reschedule it with backoff."""
         assert self.record is not None
         alarm, host = self.record.alarms.get(turn.alarm), self._host
         if alarm is None or alarm.at > host.peers.wall():
@@ -498,10 +542,12 @@ class Activation:
         return b""
 
     def _own_turn(self, alarm: str) -> ActorTurn:
+        """Return a turn without a caller, for an alarm or for `confirm`."""
         context = Context("", "", "", "", "", 0.0)  # `_take_alarm` fills the turn in
         return ActorTurn("", {}, ActorCall(self.key), context, contextvars.Context(), self._loop.create_future(), alarm)
 
     def _give_up(self, turn: ActorTurn) -> None:
+        """Fail a call shortly before its deadline, with a message that says what the actor is doing."""
         self._admission(turn).on_missed(self._loop.time())
         message = f"{self.actor}.{turn.method} got no answer in time: {self._activity()}"
         hint = "allow more time; two actors that call each other at once wait for each other"
@@ -532,7 +578,7 @@ class Activation:
             self._reviewing = self._spawn(self._review())
 
     async def _review(self) -> None:
-        """Forget the lasting replies of the tasks that have ended."""
+        """Periodically drop the long-term replies whose tasks have ended."""
         peers = self._host.peers
         while self._replies.has_lasting:
             await asyncio.sleep(_REVIEW_S)
@@ -543,7 +589,7 @@ class Activation:
     # -- commits
 
     def _commit(self) -> None:
-        """Begin the next commit, unless one is under way."""
+        """Send the next commit, unless one is in flight."""
         if self._committing is None and (self._waiting or self._next.successor is not None):
             commit = self._next
             self._next = CommitActor(self.actor, commit.token, commit.number + 1, commit.version)
@@ -559,7 +605,8 @@ class Activation:
         error = None if stored.cancelled() else stored.exception()
         if stored is not self._committing:  # the activation has ended
             return
-        # A repeated release finds its own token outdated. Callers then get their replies from the successor.
+        # A retried release finds its own token outdated, and ends here too. Callers then get their replies from the
+        # successor.
         if stored.cancelled() or error is not None or not stored.result():
             self._fail(error)
             return
@@ -571,12 +618,13 @@ class Activation:
         self._weigh()
 
     def _weigh(self) -> None:
+        """Report the actor's size in memory to the node's limits, if the actor can be evicted."""
         declared = self._host.declared
         if declared.is_saved and declared.idle_s is not None and self._leaving is None:
             self._host.peers.room.on_resized(self, len(self.state) + self._replies.size)
 
     def _fail(self, error: BaseException | None) -> None:
-        """End the activation. Its open calls get the error, or without one a redirect."""
+        """End the activation. Its open calls get `error`, or a redirect if `error` is None."""
         if isinstance(error, Error):
             self._end = error
         elif error is not None:
@@ -598,4 +646,5 @@ def _settle(turn: ActorTurn, answer: _Answer | BaseException) -> None:
 
 
 def _size(commit: CommitActor) -> int:
+    """Return the bytes of a commit's outbox entries."""
     return sum(len(entry[2]) for entry in commit.outbox)

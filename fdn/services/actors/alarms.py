@@ -1,7 +1,11 @@
-"""Walks through the due rows of one partition, and gives each actor class its share of the running alarms.
+"""The scheduler of actor alarms on a partition's leader, with fair sharing among the actor classes.
 
-One cursor passes each row once. A class that has no free slot, or no node, keeps a cursor of its own behind it.
-A congestion window bounds the alarms that have just begun, since a call waits behind all their work on the loop.
+A *due row* is an index row `d/TIME/CLASS/KEY`, so a scan of the table yields the rows in time order. One main cursor
+passes each row once. A class with no free slot, or with no node, keeps its own cursor behind the main one, so that it
+blocks no other class.
+
+An AIMD congestion window bounds the *fresh* alarms, which have just started. Ordinary calls wait behind all their work
+on the event loop, so the window shrinks when the loop lags.
 """
 
 import asyncio
@@ -18,14 +22,14 @@ __all__ = ("RETRY_S", "DueRows", "actor_of", "due_row")
 
 RETRY_S: Final = 1.0
 _FIRST: Final = "d/"
-_PAGE: Final = 256  # rows that one look reads with one cursor
-_SLOTS: Final = 256  # which the busy classes share
-_SLOTS_MIN: Final = 16  # of one class
-_WINDOW_MAX: Final = 64  # fresh alarms, which the busy classes share
+_PAGE: Final = 256  # rows that one poll reads with one cursor
+_SLOTS: Final = 256  # running alarms, shared by the busy classes
+_SLOTS_MIN: Final = 16  # for each class
+_WINDOW_MAX: Final = 64  # fresh alarms, shared by the busy classes
 _WINDOW_MIN: Final = 2
-_FRESH_S: Final = 0.25  # an alarm that runs for longer waits for something, and leaves the window
-_LATE_S: Final = 0.005  # of a look, from which the loop counts as busy
-_SLEEP_S_MAX: Final = 60.0  # the wall clock may be set
+_FRESH_S: Final = 0.25  # an alarm that runs for longer is waiting for something, and leaves the window
+_LATE_S: Final = 0.005  # a poll that starts this late shows that the event loop is busy
+_SLEEP_S_MAX: Final = 60.0  # short enough to notice a change of the wall clock
 
 
 def due_row(actor: str, at: float) -> str:
@@ -40,24 +44,26 @@ def actor_of(row: str) -> str:
 
 @dataclasses.dataclass(slots=True)
 class _Lane:
-    """One class that has running or overdue rows. Its times are the loop's."""
+    """The scheduling state of one actor class that has running or overdue rows. Its times are loop times."""
 
     running: int = 0
     fresh: dict[str, float] = dataclasses.field(default_factory=dict)  # when each running row leaves the window
-    cursor: str = ""  # the first row that was passed over
-    retry_from: str = ""  # the first row that is due after its handling
+    cursor: str = ""  # the first row that was skipped
+    retry_from: str = ""  # the first row that must be handled again
     retry_at: float = math.inf
     probe_at: float | None = None  # while the class has no node: when to try one row
 
 
 class DueRows:
-    """Calls `handle` for each due row, and again while the row stays.
+    """Calls `handle` for each row that is due, and again after `retry` while the row exists.
 
     Args:
+        table: The partition's rows.
+        wall: Returns the seconds since 1970.
         handle: Takes a row and the wall time. It calls `begin` and `end` around the work that it starts.
 
     Attributes:
-        due_at: The wall time of the next look.
+        due_at: The wall time of the next poll.
     """
 
     def __init__(self, table: Table, wall: Callable[[], float], handle: Callable[[str, float], None]) -> None:
@@ -68,7 +74,7 @@ class DueRows:
         self._cursor = _FIRST
         self._lanes: dict[str, _Lane] = {}
         self._window = _WINDOW_MIN
-        self._left = 0  # rows that the running look may still handle with one cursor
+        self._left = 0  # rows that the current poll may still handle with one cursor
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self.due_at = math.inf
@@ -77,19 +83,19 @@ class DueRows:
         return kind in self._lanes
 
     def close(self) -> None:
-        """End the looks."""
+        """Stop polling."""
         self._is_closed = True
         cancel(self._timer)
 
     def add(self, row: str, at: float) -> None:
-        """Note a new row, which is due at the wall time `at`."""
+        """Register a new row, which is due at the wall time `at`."""
         if row < self._cursor:
             lane = self._lane(row)
             lane.cursor = min(lane.cursor or row, row)
         self.look_at(at)
 
     def retry(self, row: str, after_s: float) -> None:
-        """Handle a row again, unless its time has yet to come."""
+        """Handle a row again after a delay. A row that the main cursor has not reached needs no retry."""
         if row < self._cursor:
             lane = self._lane(row)
             lane.retry_from = min(lane.retry_from or row, row)
@@ -103,7 +109,7 @@ class DueRows:
         lane.fresh[row] = self._loop.time() + _FRESH_S
 
     def end(self, row: str, *, is_served: bool | None = None) -> None:
-        """Free a slot. `is_served` says whether some node runs the class's alarms, if the work has shown that."""
+        """Free a slot. `is_served` says whether any node runs the class's alarms, or is None if that is unknown."""
         lane = self._lane(row)
         lane.running -= 1
         lane.fresh.pop(row, None)
@@ -113,7 +119,7 @@ class DueRows:
             self.look_at(self._wall())
 
     def look_at(self, at: float) -> None:
-        """Look for due rows at the wall time `at`, unless an earlier look is planned."""
+        """Schedule a poll for the wall time `at`, unless an earlier poll is scheduled."""
         if at < self.due_at and not self._is_closed:
             if self._timer is not None:
                 self._timer.cancel()
@@ -122,6 +128,7 @@ class DueRows:
             self._timer = self._loop.call_at(planned_at, self._look, planned_at, context=contextvars.Context())
 
     def _look(self, planned_at: float) -> None:
+        """Handle the classes' overdue rows, then the newly due rows, and schedule the next poll."""
         now, self.due_at = self._wall(), math.inf
         self._adapt_window(is_late=self._loop.time() > planned_at + _LATE_S)
         end = f"d/{int(now * 1000) + 1:012x}"
@@ -144,7 +151,10 @@ class DueRows:
             self.look_at(int(row.split("/")[1], 16) / 1000)
 
     def _adapt_window(self, *, is_late: bool) -> None:
-        """Halve the window while the loop is late. Otherwise widen it by one, and by each alarm that waits."""
+        """Halve the window if the loop is late, or if no rows are overdue.
+
+        Otherwise widen it by one, plus one for each alarm that has left the window by waiting.
+        """
         now, waiting = self._loop.time(), 0
         for lane in self._lanes.values():
             for row in [row for row, until in lane.fresh.items() if until < now + _LATE_S]:
@@ -156,6 +166,7 @@ class DueRows:
             self._window = min(_WINDOW_MAX, self._window + 1 + waiting)
 
     def _catch_up(self, kind: str, lane: _Lane, now: float) -> None:
+        """Handle the rows that a class has skipped or must retry, with the class's own cursor."""
         if not lane.cursor and lane.retry_at <= self._loop.time():
             lane.cursor, lane.retry_from, lane.retry_at = lane.retry_from, "", math.inf
         self._left = self._window
@@ -164,7 +175,8 @@ class DueRows:
         if lane.probe_at is not None:
             limit = _SLOTS_MIN
         else:
-            limit = _PAGE if len(self._lanes) > 1 else max(_SLOTS_MIN, self._window)  # a page passes other classes
+            # a full page gets past other classes' rows
+            limit = _PAGE if len(self._lanes) > 1 else max(_SLOTS_MIN, self._window)
         rows = self._table.scan(lane.cursor, self._cursor, limit)
         lane.cursor = rows[-1][0] + "\0" if len(rows) == limit else ""
         for row, _ in rows:
@@ -173,6 +185,7 @@ class DueRows:
                 return
 
     def _take(self, lane: _Lane, row: str, now: float) -> bool:
+        """Handle a row if its class has capacity, and return whether it had."""
         if not self._left or not self._has_room(lane):
             return False
         self._left -= 1
@@ -186,7 +199,7 @@ class DueRows:
         return is_in_window and lane.running < max(_SLOTS_MIN, _SLOTS // len(self._lanes))
 
     def _plan(self, lane: _Lane, now: float) -> None:
-        """Plan the next look for a class with overdue rows. The end of running work plans one too."""
+        """Schedule the next poll for a class with overdue rows. `end` schedules one too."""
         if not lane.cursor:
             self.look_at(now + lane.retry_at - self._loop.time())
         elif self._has_room(lane):

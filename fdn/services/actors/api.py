@@ -1,4 +1,4 @@
-"""`node.actor(...)` and `node.actors`, on nodes and clients."""
+"""The caller's side of actors: `node.actor(...)` and `node.actors`, on nodes and clients."""
 
 import difflib
 import functools
@@ -41,10 +41,10 @@ _BACKOFF: Final = Backoff(0.005, 0.2)
 
 
 class CallIds:
-    """Ids for calls that may be repeated. A finished call's id is reused with a higher number.
+    """Allocates the ids by which an actor deduplicates retried calls. An id is reused with a higher number.
 
-    An id matters only within one actor, so the first open call of every actor has the same id. An actor therefore keeps
-    one reply for each call that a caller has had open to it at once, however many calls the caller makes.
+    An id matters only within one actor, so the first open call to every actor shares one id. An actor keeps one reply
+    for each id. Its kept replies thus grow with a caller's concurrency, and not with the number of calls.
     """
 
     def __init__(self) -> None:
@@ -53,12 +53,15 @@ class CallIds:
 
     def _reset(self) -> None:
         self._shared = _new_id()
-        self._sharing: dict[str, ActorCall] = {}  # by key
+        self._sharing: dict[str, ActorCall] = {}  # by actor key: the open call that uses the shared id
         self._free: list[str] = []
         self._pid = os.getpid()
 
     def assign(self, call: ActorCall) -> None:
-        """Give a call an id and a number, beside a user's id, on any thread. `release` must follow."""
+        """Give a call an id and a number. If the user has set `id`, they go into `ActorCall.handle`.
+
+        This is thread-safe. `release` must follow.
+        """
         if self._pid != os.getpid():
             self._reset()
         try:
@@ -71,7 +74,10 @@ class CallIds:
             call.id, call.number = own_id, next(self._numbers)
 
     def release(self, call: ActorCall) -> None:
-        """Free the id of a call that has ended. A call with several copies keeps its id, which bars the late ones."""
+        """Free the id of a finished call.
+
+        The id of a retried call is never reused, so that the actor keeps its reply and recognises late duplicates.
+        """
         if self._sharing.get(key := str(call.key)) is call:
             if call.is_repeated:
                 self._shared = _new_id()
@@ -85,18 +91,18 @@ def _new_id() -> str:
 
 
 class _ActorCaller:
-    """Sends the actor calls of one face. It remembers each actor's holder, and repeats a call that is lost."""
+    """Sends the actor calls of one node or client. It caches each actor's holder, and retries lost calls."""
 
     def __init__(self, port: Port) -> None:
         self._port, self.ids = port, CallIds()
         self.samples = PayloadSamples()
         self.warn = port.warnings.warn
         self._holders: dict[tuple[str, object], str] = {}
-        self._classes: set[str] = set()  # known to exist
+        self._classes: set[str] = set()  # the classes that are known to exist
         self._windows: dict[str, CallWindow] = {}  # by class
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
-        """Return a call's encoded result. In a burst, the call first waits for room in its class's window."""
+        """Return a call's encoded result. In a burst, the call first waits in its class's `CallWindow`."""
         port = self._port
         if port.blocks:
             return (await self._send(name, method, call, timeout_s)).result
@@ -120,7 +126,7 @@ class _ActorCaller:
         return outcome.result
 
     def _new_window(self, name: str) -> "CallWindow":
-        from fdn.services.actors.window import CallWindow  # here, because a blocking script needs no asyncio
+        from fdn.services.actors.window import CallWindow  # imported late: a blocking script needs no asyncio
 
         if len(self._windows) >= _WINDOWS_MAX:
             self._windows.clear()
@@ -129,10 +135,11 @@ class _ActorCaller:
     async def _send(
         self, name: str, method: str, call: ActorCall, timeout_s: float | None, *, has_waited: bool = False
     ) -> CallOutcome:
+        """Send a call to the cached holder or to any node with the class, and retry while the call is lost."""
         port, actor = self._port, (name, call.key)
         limit_s = port.timeout_s if timeout_s is None else timeout_s
         gives_up_at = port.steady() + limit_s
-        misses: int | None = None  # the tries in a row that found no such class; None before the first failure
+        misses: int | None = None  # consecutive attempts that found no such class; None before the first failure
 
         async def attempt() -> CallOutcome:
             nonlocal misses
@@ -143,9 +150,10 @@ class _ActorCaller:
             try:
                 outcome: CallOutcome = await port.call(target, call, CallOutcome, left_s)
             except Error as error:
-                if call.is_repeated and isinstance(error, Overloaded):  # it says nothing of the earlier copies
+                if call.is_repeated and isinstance(error, Overloaded):  # an earlier attempt may still have run
                     may_have_run(error).facts["has_copies"] = True
-                # Overload says nothing against the holder, and a call without one costs a further hop.
+                # Keep the cached holder under overload: it is probably still right, and a call without it costs another
+                # hop.
                 is_overload = has_waited or "refused_early" in error.facts
                 if is_lost(error) or (isinstance(error, TimeoutError) and not is_overload):
                     self._holders.pop(actor, None)
@@ -153,7 +161,8 @@ class _ActorCaller:
                 if not (is_lost(error) and isinstance(error, NotFound)):
                     call.is_repeated |= is_lost(error)
                     raise
-                is_routing = "unoffered" in error.facts or "unserved" in error.facts  # and no interceptor's error
+                # Tells a routing failure from a `NotFound` that an interceptor has raised.
+                is_routing = "unoffered" in error.facts or "unserved" in error.facts
                 if holder or (is_routing and await self._is_away(name, method, gives_up_at)):
                     hint = "its nodes may be restarting; allow more time, or see `fdn members`"
                     raise Unreachable(f"no running node has the actor class {name!r}", hint=hint) from error
@@ -167,7 +176,8 @@ class _ActorCaller:
             return outcome
 
         def may_succeed(error: Error) -> bool:
-            return is_lost(error) and misses != 2  # after one miss, the class may have returned before the question
+            # Retry once after a miss: the class may have come back between the call and `_is_away`.
+            return is_lost(error) and misses != 2
 
         self.ids.assign(call)
         try:
@@ -181,7 +191,7 @@ class _ActorCaller:
             timeout_s = max(0.01, min(_FIND_S, gives_up_at - self._port.steady()))
             found = await self._port.ask(FindActorClass(name, method, name in self._classes), timeout_s)
         except Error as error:
-            return not isinstance(error, BadRequest | Denied | NotFound)  # only a refusal of the question is final
+            return not isinstance(error, BadRequest | Denied | NotFound)  # only a refusal of the request is final
         if found:
             self._classes.add(name)
         return found
@@ -263,11 +273,11 @@ def actor(port: Port, kind: Any, key: str | int | uuid.UUID, *, timeout: Duratio
 
     Args:
         kind: The class with `@app.actor`, or its name. One method, such as `Cart.add`, gives a function that has the
-            right types on the blocking faces too.
+            right types on blocking nodes and clients too.
         key: The actor's key.
-        timeout: The time limit of each call. None uses the face's default.
-        id: The id of the handle's call. Within `actors.dedup_window_s`, a repeated call gets the first reply.
-            An id that holds the running step's `task.id` lasts while the workflow lives.
+        timeout: The time limit of each call. None uses the default of the node or client.
+        id: The id of the handle's call. Within `actors.dedup_window_s`, a repeated call gets the first reply. An id
+            that holds the running step's `task.id` lasts while the workflow lives.
 
     Raises:
         BadRequest: `kind` is not an actor, or `key` is invalid.
@@ -323,7 +333,7 @@ class Actors(Handle):
         return await self._port.ask(MoveActor(_name_of(kind), valid_key(key), to))
 
     async def stop(self, kind: type | str, key: str | int | uuid.UUID, *, delete: bool = False) -> None:
-        """Put an actor away after its running call. With `delete`, also delete its state and its alarms."""
+        """Remove an actor from memory after its running call. With `delete`, also delete its state and alarms."""
         await self._port.ask(StopActor(_name_of(kind), valid_key(key), delete))
 
 

@@ -1,4 +1,4 @@
-"""The items `actors/CLASS` of a backup: the states, alarms and kept replies of one class."""
+"""Backup hooks for actors. Each item `actors/CLASS` holds the states, alarms and kept replies of one class."""
 
 from collections.abc import Collection
 from typing import Any
@@ -12,7 +12,7 @@ __all__ = ("ActorsBackup",)
 
 
 class ActorsBackup(TenantBackup):
-    """`fdn.services.actors.ledger` lists the keys."""
+    """Maps the actors' rows to backup items. `fdn.services.actors.ledger` lists the keys of the rows."""
 
     def name_of(self, key: str) -> str:
         return f"actors/{key.split('/', 3)[2 if key.startswith('d/') else 1]}"
@@ -24,14 +24,14 @@ class ActorsBackup(TenantBackup):
         if not key.startswith("a/"):
             return value
         record = msgspec.msgpack.decode(value, type=ActorRecord)
-        record.holder, record.is_pinned = "", False  # fences a holder that still runs
+        record.holder, record.is_pinned = "", False  # fences off a holder that is still running
         return msgspec.msgpack.encode(record)
 
     async def on_restored(self, names: Collection[str]) -> None:
         await self.ask_all("leave", list(names))
 
     async def answer(self, verb: str, payload: Any) -> None:
-        """End the activations of the restored classes, because they hold another state."""
+        """Release this node's activations of the restored classes, because their state is stale."""
         for name, host in part.hosts.items() if (part := self.kernel.started(self.part)) else ():
             for activation in host.active.values() if f"actors/{name}" in payload else ():
                 activation.leave()

@@ -1,4 +1,7 @@
-"""Measures the load of this node's actors, and gives some of them to nodes that have less than their share."""
+"""Load balancing of actors: measures this node's actors, and moves some to nodes below their fair share.
+
+There is no coordinator. Each node compares itself with a random sample of its peers, and only sheds its own actors.
+"""
 
 import asyncio
 import contextlib
@@ -14,28 +17,29 @@ from fdn.services.actors.settings import ActorSettings
 
 __all__ = ("ActorBalancer",)
 
-_ASKED_MAX: Final = 16  # nodes in one comparison
-_NEW_SHARE: Final = 0.5  # of a measurement in an actor's smoothed load
-_HOT_LOAD: Final = 0.7  # share of an actor's time
-_HOT_CALLS_MIN: Final = 3  # unanswered
+_ASKED_MAX: Final = 16  # peers in one comparison
+_NEW_SHARE: Final = 0.5  # the weight of a new measurement in an actor's smoothed load
+_HOT_LOAD: Final = 0.7  # the busy fraction of its time from which an actor is hot
+_HOT_CALLS_MIN: Final = 3  # unanswered calls that a hot actor must have
 _COLD_LOAD: Final = 1e-6
 _HOT_MAX: Final = 5
 _PROBED_MAX: Final = 2000  # keys in one request
 
 
 class ActorBalancer:
-    """Runs while the node has actors in memory.
+    """The balancer of one node. It runs while the node has actors in memory.
 
     Attributes:
         busy: The load of each node in the last comparison, by id.
-        moves: The number of actors that this node has given away.
+        moves: The number of actors that this node has moved away.
         hot: The busiest actors that had calls waiting at the last measurement.
     """
 
     def __init__(self, hosts: Mapping[str, ActorHost], settings: ActorSettings, peers: ActorPeers) -> None:
         self._hosts, self._settings, self._peers = hosts, settings, peers
-        self._probed: dict[str, set[str]] = {}  # node ids by class
-        self._homed: dict[str, object] = {}  # by class: the nodes and the number of actors when all were at home
+        self._probed: dict[str, set[str]] = {}  # by class: the ids of the nodes already probed for duplicates
+        # By class: the nodes and the number of actors when every actor was last found on its preferred node.
+        self._homed: dict[str, object] = {}
         self.busy: dict[str, float] = {}
         self.moves = 0
         self.hot: list[HotActor] = []
@@ -45,7 +49,7 @@ class ActorBalancer:
         return HostSummary(self._peers.active(), sum(it.load for host in self._hosts.values() for it in host.warm))
 
     async def run(self) -> None:
-        """Compare and move at each interval, until the node has no actor."""
+        """Measure, compare and move at each interval, until the node has no actor."""
         loop = asyncio.get_running_loop()
         measured_at = loop.time()
         while True:
@@ -68,6 +72,7 @@ class ActorBalancer:
                 return
 
     async def _compare(self) -> None:
+        """Fetch the load of some peers, move surplus saved actors, and end duplicates of unsaved ones."""
         hosts, own = [host for host in self._hosts.values() if host.active], self._peers.node
         others = sorted({it.node for host in hosts for it in host.eligible()} - {own})
         summaries = {own: self.summary()}
@@ -93,6 +98,11 @@ class ActorBalancer:
                 await asyncio.gather(*(host.hand_over(*move) for move in moves))
 
     def _plan(self, host: ActorHost, loads: dict[str, float], by_count: bool, limit: int) -> dict[str, str]:
+        """Return the target node for each actor of a class that should move, by key.
+
+        Actors normally move by load. If the class has `together`, or this node is no longer eligible, each actor moves
+        to the node that placement prefers.
+        """
         own, version = self._peers.node, host.declared.version
         movable = (
             (key, it) for key, it in host.active.items() if it.record and not (it.record.is_pinned or it.is_leaving)
@@ -112,7 +122,10 @@ class ActorBalancer:
         return dict(strays[:limit])
 
     async def _end_duplicates(self, host: ActorHost) -> None:
-        """Both sides of a network partition may have started an actor without saved state. The lower id keeps it."""
+        """End the local actors without saved state that a node with a lower id also runs.
+
+        Both sides of a network partition may have started such an actor. Each newly seen node is probed once.
+        """
         name = host.declared.name
         lower = {node for node in self._peers.nodes(host.declared) if node < self._peers.node}
         keys = [*host.active]

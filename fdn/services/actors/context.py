@@ -1,4 +1,4 @@
-"""`fdn.ActorContext`: what an actor knows of itself, and the effects that commit with its state."""
+"""`fdn.ActorContext`, which gives an actor its identity, and the effects that commit with its state."""
 
 import contextvars
 import datetime
@@ -25,23 +25,23 @@ chain_var: Final = contextvars.ContextVar[tuple[tuple[str, str, int], ...]]("fdn
 
 
 class TurnEffects(msgspec.Struct):
-    """The effects of one call. They count only after its commit.
+    """The effects of one call. They take effect only after its commit.
 
     Attributes:
         now: The start of the call, in seconds since 1970.
         result: The encoded result.
         state: The new state. None means unchanged, and empty bytes mean deleted.
-        notes: The notes on the types in `state`.
-        alarms: The alarms that the call has set by name. None cancels an alarm.
+        notes: The type notes of `state`; see `fdn.services.actors.type_notes`.
+        alarms: The alarms that the call has set, by name. None cancels an alarm.
         unnamed: For each name in `alarms` that the call first set without `name=`, that first alarm.
         replaced: The method of an alarm without `name=` that has replaced another alarm of this call, or empty.
-        has_late_change: Whether what a failed call has left running has changed its copy of the state.
-        has_doubtful_change: Whether a thread of a failed call may have made the change of the state.
-        outbox: Requests to other tenants, each as partition, tenant and request.
+        has_late_change: Whether a task or thread left over from a failed call has changed its copy of the state.
+        has_doubtful_change: Whether a thread of a failed call may have made this call's change of the state.
+        outbox: Requests to other tenants of the partitions, such as tasks, each as partition, tenant and request.
         warnings: Problems of the state, each as its kind and detail.
         began_at: The start of the call, in monotonic time.
-        is_constrained: Whether pydantic's constraints apply to the tasks that the call submits. An alarm that is
-            older than those checks passes its exemption on to its tasks and alarms.
+        is_constrained: Whether pydantic's constraints apply to the tasks that the call submits. An alarm that was
+            stored before those checks existed passes its exemption on to its tasks and alarms.
     """
 
     now: float
@@ -59,7 +59,7 @@ class TurnEffects(msgspec.Struct):
     has_doubtful_change: bool = False
 
     def time(self) -> float:
-        """Return the present seconds since 1970. A delay counts from the line that asks for it."""
+        """Return the current seconds since 1970, so that a delay counts from its request, not the call's start."""
         return self.now + loop_time() - self.began_at
 
 
@@ -80,7 +80,7 @@ class ActorContext:
         self.node: str = node
         self._declared = declared
         self._effects: TurnEffects | None = None
-        self._chain: object = None  # of the running call
+        self._chain: object = None  # the running call's value of `chain_var`
 
     def __repr__(self) -> str:
         return f"<ActorContext {self.name}/{self.key} on {self.node}>"
@@ -119,7 +119,7 @@ class ActorContext:
         if isinstance(after, str):
             _warn_of_months(self.name, after)
         packed = [pack(each, f"an argument of {declared.target}") for each in args]
-        declared.decode(declared.name_arguments(packed, {}), checks=False)  # as when the alarm rings
+        declared.decode(declared.name_arguments(packed, {}), checks=False)  # validate now, as when the alarm fires
         headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
         alarm = ActorAlarm(
             called, packed, max(due, effects.now), headers=headers, is_constrained=effects.is_constrained
@@ -156,7 +156,7 @@ class ActorContext:
             BadRequest: An option is invalid or also a parameter of the task, or the arguments do not fit
                 or exceed 256 KiB.
         """
-        from fdn.services.tasks.outbox import refuse_ambiguous, task_entry  # here, because most actors submit nothing
+        from fdn.services.tasks.outbox import refuse_ambiguous, task_entry  # imported late: few actors submit tasks
 
         effects, named = self._of_call("submit"), {**(kwargs or {}), **keywords}
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
@@ -181,6 +181,7 @@ class ActorContext:
         self._of_call("delete").state = b""
 
     def _of_call(self, verb: str) -> TurnEffects:
+        """Return the running call's effects, or raise if the method `verb` cannot be used here."""
         if not self._declared.is_saved:
             hint = "annotate `state` in the class"
             raise ConfigError(f"{verb}() needs saved state, and actor {self.name} has none", hint=hint)
@@ -192,7 +193,10 @@ class ActorContext:
 
 @functools.lru_cache(maxsize=256)  # each text is logged once
 def _warn_of_months(actor: str, after: str) -> None:
-    """Log a delay such as "6M". A refusal would make the calls of a working program fail."""
+    """Log a delay such as "6M", which may mean months but counts as minutes.
+
+    It is not refused, because that would make the calls of a working program fail.
+    """
     try:
         refuse_months("after", after)
     except BadRequest as error:

@@ -1,4 +1,4 @@
-"""An actor class as `@app.actor` declares it: its options and its methods."""
+"""The checked declaration of an `@app.actor` class: its options, its state type and its methods."""
 
 import contextlib
 import functools
@@ -31,7 +31,7 @@ _ANNOTATED: Final = ("state_type", "codec", "injected", "methods", "constructor"
 
 
 class ActorMethod:
-    """The parameters and the result of one method.
+    """The signature of one actor method, which names and decodes the arguments of its calls.
 
     Attributes:
         injected: The types of the parameters that fdn supplies, by name.
@@ -81,7 +81,7 @@ class ActorMethod:
     def decode(
         self, arguments: Mapping[str, bytes], *, checks: bool = True, warn: Warn = warn_in_process
     ) -> dict[str, Any]:
-        """Return the arguments as their annotated types. `checks` is that of `decoder_of`.
+        """Return the arguments as their annotated types. `checks` is passed on to `decoder_for`.
 
         Raises:
             BadRequest: An argument does not fit its annotation.
@@ -103,21 +103,21 @@ class ActorMethod:
         return values
 
     def report_changes(self, warn: Warn, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Report the parts of a call's arguments that do not arrive equal."""
+        """Warn about the parts of a call's arguments that serialization would change."""
         for name, value in (*zip(self._positions, args, strict=False), *kwargs.items()):
             if name in self._types:
                 report_changes(warn, f"parameter {name} of actor {self.target}", value, describe(self._types[name]))
 
 
 class ActorClass:
-    """A checked declaration, which marks its class and methods for the handles. `fdn.App.actor` has the options.
+    """The checked declaration of an actor class. `fdn.App.actor` describes the options.
 
     Attributes:
         state_type: The annotation of `state`, or None for actors that save nothing.
         codec: Reads and writes the state.
         injected: The types of the attributes that fdn supplies, by name.
         constructor: The types of the constructor's parameters that fdn supplies, by name.
-        nodes: The classes of nodes that the actor asks for.
+        nodes: The node classes, such as `fdn.Node`, that fdn must supply to the actor.
 
     Raises:
         ConfigError: The class or an option is invalid.
@@ -245,7 +245,10 @@ def _is_injected(hint: Any) -> bool:
 
 
 def _decodable(what: str, kind: Any) -> Any:
-    """Return a checked type. A declaration keeps no decoder, because it must travel to a worker process."""
+    """Check that a type can be decoded, and return it.
+
+    A declaration stores types and no decoders, because it must be pickled for a worker process.
+    """
     with _decoding(what):
         decoder_for(kind)
     return kind

@@ -1,4 +1,7 @@
-"""Tasks that take their first step at once, like the eager tasks of Python 3.12, on every supported version."""
+"""Eager tasks, which run their first step at once as in Python 3.12, on every supported Python version.
+
+An actor's turn that never suspends thus finishes without a loop iteration.
+"""
 
 import asyncio
 import contextvars
@@ -9,12 +12,16 @@ __all__ = ("start_eagerly",)
 
 
 class _BegunWork(Coroutine[Any, Any, None]):
-    """What a task steps in place of a coroutine whose first step has run outside the task."""
+    """A proxy for a coroutine whose first step has already run outside its task.
+
+    At the task's first step, the proxy yields the future on which the coroutine is suspended. After that, it delegates
+    to the coroutine.
+    """
 
     __slots__ = ("is_handed_over", "waits_for", "work")
 
     def __init__(self) -> None:
-        self.work: Coroutine[Any, Any, None] | None = None  # None if the first step was the last
+        self.work: Coroutine[Any, Any, None] | None = None  # None if the coroutine has ended in its first step
         self.waits_for: Any = None
         self.is_handed_over = False
 
@@ -31,7 +38,7 @@ class _BegunWork(Coroutine[Any, Any, None]):
         if self.work is None:
             raise StopIteration
         if not self.is_handed_over and self.waits_for is not None and self.waits_for.cancel():
-            return self.send(None)  # a task passes its cancellation on to the future that it waits for
+            return self.send(None)  # as a task does, pass the cancellation on to the awaited future
         self.is_handed_over = True
         return self.work.throw(*error)
 
@@ -47,13 +54,16 @@ class _BegunWork(Coroutine[Any, Any, None]):
         return self.work
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.work, name)  # `cr_frame` and its like, for stack dumps
+        return getattr(self.work, name)  # `cr_frame` and similar attributes, for stack dumps
 
 
 def start_eagerly(
     work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop, context: contextvars.Context
 ) -> "asyncio.Task[None] | None":
-    """Run `work` as a new task until it waits. Returns that task, or None if `work` has ended. Call it in a task."""
+    """Run `work` as a new task until it suspends. Return that task, or None if `work` has ended.
+
+    Call it from inside a task.
+    """
     begun, caller = _BegunWork(), asyncio.current_task(loop)
     assert caller is not None
     task = asyncio.Task(begun, loop=loop, name="fdn-actor-turn", context=context)
@@ -72,6 +82,9 @@ def start_eagerly(
 
 
 def _mark_awaited(future: Any, is_awaited: bool) -> None:
-    """Set the flag that `await` raises on a future, and that the task lowers. While it is up, others cannot wait."""
+    """Set `_asyncio_future_blocking`, the flag that `await` sets on a future and that the task then clears.
+
+    While the flag is set, no other task can await the future.
+    """
     if future is not None:
         future._asyncio_future_blocking = is_awaited

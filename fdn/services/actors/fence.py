@@ -1,7 +1,8 @@
-"""Keeps the tasks and threads that a failed call has left running away from the actor's state.
+"""Isolation of an actor's state from the *leftovers* of a failed call: the tasks and threads that it left running.
 
-They share the object with the later calls, so only their context tells them apart. After the first failure in a class,
-its `state` is a descriptor that gives them a copy, which is never saved. Until then, `state` is a plain attribute.
+Leftovers share the actor's object with later calls, so only their context variables tell them apart. After the first
+failure in a class, its `state` becomes a descriptor that gives leftovers a copy, which is never saved. Until then,
+`state` is a plain attribute.
 
 The leftovers are not cancelled, and the object is not replaced: a program may rely on their other work, and on the
 object's other attributes.
@@ -18,7 +19,7 @@ from fdn.services.actors.state import LoadedState
 
 __all__ = ("StateFence", "fences_var")
 
-# Each call has a list of its own, which its tasks inherit. The list gets the actor's fence if the call has failed.
+# Each call sets its own list, which its tasks inherit. If the call fails, the actor's fence is added to that list.
 fences_var: Final["contextvars.ContextVar[list[StateFence] | None]"] = contextvars.ContextVar(
     "fdn_fences", default=None
 )
@@ -27,18 +28,18 @@ _ABSENT: Final = object()
 
 
 class StateFence:
-    """The fence of one actor's object.
+    """The fence of one actor's object. Creating it installs `_FencedState` on the object's class.
 
     Attributes:
         load: Returns a copy of the saved state.
         copy: The state that the leftovers have used since the last call, or None.
-        is_in_call: Whether a method runs.
-        is_in_doubt: Whether a thread without a context has used the state during this call. That thread may
-            belong to this call or to a failed one, so it gets the real state.
+        is_in_call: Whether a method is running.
+        is_in_doubt: Whether a thread without a context has used the state during this call. That thread may belong to
+            this call or to a failed one, so it gets the real state.
     """
 
     def __init__(self, target: object, load: Callable[[], LoadedState]) -> None:
-        self._target = target  # keeps its id taken
+        self._target = target  # keeps the object alive, so that its `id` is not reused
         self.load = load
         self.copy: LoadedState | None = None
         self.is_in_call = True
@@ -50,7 +51,10 @@ class StateFence:
 
 
 class _FencedState:
-    """Stands in a class for what it declares as `state`: nothing, a default, a slot or a property."""
+    """The descriptor that replaces a class's `state`.
+
+    It wraps the original: nothing, a default, a slot or a property.
+    """
 
     def __init__(self, declared: Any) -> None:
         self._declared = declared
@@ -75,7 +79,10 @@ class _FencedState:
 
 
 def _copy_for(target: object) -> LoadedState | None:
-    """Return the copy if the running code is a leftover. A thread without a context counts as one between calls."""
+    """Return the fence's copy of the state if the running code is a leftover, and otherwise None.
+
+    A thread without a context counts as a leftover only between calls.
+    """
     if (fence := _fences.get(id(target))) is None:
         return None
     if (fences := fences_var.get()) is None:

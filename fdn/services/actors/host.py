@@ -1,7 +1,11 @@
-"""One actor class on one node: routes each call to the actor's holder, and keeps the actors that this node holds.
+"""The host of one actor class on one node: routes each call to the actor's holder, and owns local activations.
 
-A node that is asked for an actor claims it at the partition's leader, which grants it or names its holder. Actors
-without saved state need no leader: the claimant asks every other node that has the class.
+The *holder* is the node that has the actor in memory. A node that should run an actor *claims* it at the leader of the
+actor's partition. The leader grants the actor, or redirects to its holder. Actors without saved state need no leader:
+the claimant probes every other node that has the class.
+
+A call is forwarded at most one hop at a time. The second node runs it or returns a redirect, so only the first node
+retries, and no forwarding loop can arise.
 """
 
 import asyncio
@@ -60,20 +64,21 @@ from fdn.warnings.log import WarningLog
 __all__ = ("ActorHost", "ActorPeers")
 
 _log = logging.getLogger(__name__)
-_HOLDERS_MAX: Final = 100_000  # remembered holders of actors on other nodes
+_HOLDERS_MAX: Final = 100_000  # cached holders of actors on other nodes
 _BACKOFF: Final = Backoff(0.008, 0.1)
 _MOVING_MAX: Final = 256  # actors that a draining node moves at once
-_STUCK_S: Final = 3.0  # without a finished move, after which a drain goes on
+_STUCK_S: Final = 3.0  # a drain stops waiting after this time without a finished move
 _decode_claim = msgspec.msgpack.Decoder(ActorGrant | ActorRedirect).decode
 _Answer = CallOutcome | ActorRedirect
 
 
 class ActorPeers(Protocol):
-    """The rest of the cluster as a host sees it. The part implements it, and so does the simulation.
+    """A host's interface to its node and the cluster. `ActorsPart` implements it, and so does the simulation.
 
     Attributes:
         node: This node's id.
         busy: The last measured load of each node, by id.
+        room: The memory limits that the node's actor classes share.
     """
 
     node: str
@@ -104,7 +109,7 @@ class ActorPeers(Protocol):
         """Return the node id of each partition's leader, or nothing while the partitions are unknown."""
 
     async def ask_leader(self, actor: str, request: bytes) -> bytes:
-        """Ask the leader of an actor's partition."""
+        """Send a request to the leader of an actor's partition, and return the reply."""
 
     async def living(self, tasks: Collection[TaskKey]) -> set[TaskKey]:
         """Return the tasks that may run again, and those that cannot be looked up."""
@@ -121,8 +126,8 @@ class ActorHost:
 
     Attributes:
         active: The activations by key.
-        warm: Those that have a call or a measurable load. An idle actor costs no measurement.
-        troubles: The last actor, detail and loop time of each kind of refusal.
+        warm: The activations with an open call or a measurable load. The balancer measures only these.
+        troubles: For each kind of refusal or warning: the last actor, the detail and the loop time.
     """
 
     def __init__(self, declared: ActorClass, settings: ActorSettings, peers: ActorPeers) -> None:
@@ -139,7 +144,7 @@ class ActorHost:
     # -- routing
 
     async def call(self, method: str, call: ActorCall, context: Context) -> _Answer:
-        """Run a call on the actor's holder. Only a forwarded call is answered with a redirect."""
+        """Run a call on the actor's holder. Only a forwarded call can return a redirect."""
         key, declared = valid_key(call.key), self.declared.methods[method]
         arguments = declared.name_arguments(call.args, call.kwargs)
         if call.id and not (len(call.id) <= 128 and call.id.isprintable()):
@@ -155,7 +160,7 @@ class ActorHost:
         if is_bare := not (call.number or call.handle):
             self._ids.assign(call)
         try:
-            if (held := self.active.get(key)) is not None:  # the hot path: a handle has remembered the holder
+            if (held := self.active.get(key)) is not None:  # hot path: the caller has cached this node as the holder
                 answer = await held.call(method, arguments, call, context)
                 if isinstance(answer, CallOutcome):
                     return answer
@@ -169,7 +174,7 @@ class ActorHost:
                 self._ids.release(call)
 
     async def direct(self, request: DirectActor, timeout_s: float) -> _Answer:
-        """Start, wake, move or stop an actor on its holder."""
+        """Start, move, stop or delete an actor on its holder, or run its alarms there."""
         key = valid_key(request.key)
 
         async def at(node: str) -> _Answer:
@@ -186,6 +191,7 @@ class ActorHost:
     async def _route(
         self, key: str, at: Callable[[str], Awaitable[_Answer]], deadline_at: float, call: ActorCall | None = None
     ) -> CallOutcome:
+        """Run `at` on the actor's presumed holder, and follow redirects with backoff until the deadline."""
         holder, version, reason = self._holders.get(key, ""), 0, ""
         for attempt in itertools.count():
             node = self.peers.node if key in self.active else holder or self.place(key, version)
@@ -225,7 +231,12 @@ class ActorHost:
     # -- placement
 
     def eligible(self, version: int = 0, *, without: str = "") -> list[ActorNode]:
-        """Return the nodes that take new actors and fulfil the most wishes."""
+        """Return the nodes that take new actors, and that meet the most preferences of the class's `match`.
+
+        Args:
+            version: The lowest acceptable version of the class.
+            without: The id of a node to exclude. A draining node excludes itself instead.
+        """
         without = self.peers.node if self.is_draining else without
         nodes = self.peers.nodes(self.declared).values()
         fit = [
@@ -259,7 +270,7 @@ class ActorHost:
             wanted = f" and fits match={declared.match.text!r}" if declared.match else ""
             message = f"no {'other ' * bool(without)}ready node has the actor {declared.name}{wanted}"
             raise from_actor(NotFound(message, hint="`fdn members` shows each node's state and tags"))
-        return self.peers.node  # it drains alone, or is not ready yet
+        return self.peers.node  # this node is the last one and drains, or is not ready yet
 
     async def hand_over(self, activation: Activation, successor: str, *, pins: bool = False, order: str = "") -> None:
         """Move an actor, and start it on the successor. An actor that fails to start there starts at its next call."""
@@ -271,7 +282,7 @@ class ActorHost:
                 await self.peers.ask_node(successor, start)
 
     async def drain(self) -> None:
-        """Move every saved actor to another node. The others end after their running call."""
+        """Move every saved actor to another node. Unsaved actors end after their running call."""
         self.is_draining = True
         remaining = iter([*self.active.values()])
 
@@ -302,8 +313,9 @@ class ActorHost:
             await asyncio.wait(tasks)
 
     async def _act(self, key: str, request: DirectActor) -> _Answer:
+        """Carry out a `DirectActor` request on this node, or return a redirect if another node holds the actor."""
         if request.act == "start" and (former := self.active.get(key)) and former.record and not former.open_calls:
-            await former.confirm()  # which ends a copy from an earlier holding
+            await former.confirm()  # ends the activation if it is a stale one from an earlier grant
         activation, holder = self._activation(key), self.peers.node
         if (redirect := await activation.started()) is not None:
             return redirect
@@ -321,7 +333,7 @@ class ActorHost:
             deletes = request.act == "delete" and not is_repeated
             activation.leave(deletes=deletes, order=request.order if deletes else "")
             await asyncio.wait([activation.task])
-            await activation.started()  # raises what has refused the release
+            await activation.started()  # raises the error that has failed the release, if any
             return CallOutcome("", b"") if activation.is_released else ActorRedirect()
         elif (holder := self._target(key, request.to, activation.record.version)) != self.peers.node:
             await self.hand_over(activation, holder, pins=True, order=request.order)
@@ -334,6 +346,7 @@ class ActorHost:
         return CallOutcome(holder, b"")
 
     def _target(self, key: str, to: str, version: int) -> str:
+        """Return the id of the node to which a move goes: the node `to`, or else another one by placement."""
         if not to:
             return self.place(key, version, without=self.peers.node)
         nodes = [it for it in self.peers.nodes(self.declared).values() if it.score >= 0 and it.version >= version]
@@ -346,6 +359,7 @@ class ActorHost:
     # -- for activations
 
     def _activation(self, key: str) -> Activation:
+        """Return an actor's activation, and create it if the node's limits allow that."""
         if (found := self.active.get(key)) is None:
             if not self.peers.room.make():
                 message = f"node {self.peers.name} holds actors.active_max={self.settings.active_max} actors"
@@ -368,7 +382,7 @@ class ActorHost:
         self.troubles[kind] = actor, detail, self.loop.time()
 
     async def claim(self, activation: Activation) -> ActorGrant | ActorRedirect:
-        """Become an actor's holder, or learn where to ask instead."""
+        """Become an actor's holder, or return a redirect to the node that is or should be."""
         if self._is_closed:
             return ActorRedirect()
         own = self.peers.nodes(self.declared).get(self.peers.node)
@@ -384,7 +398,7 @@ class ActorHost:
         return ActorRedirect(holder) if holder or declines else ActorGrant(ActorRecord())
 
     async def probe(self, node: str, request: ProbeActors) -> list[str]:
-        """Ask a node until it answers, or has lost the class."""
+        """Return the keys that a node holds. Retry until it replies, or no longer has the class."""
 
         async def attempt() -> list[str]:
             return await self.peers.ask_node(node, request) if node in self.peers.nodes(self.declared) else []
@@ -404,18 +418,18 @@ class ActorHost:
         return held
 
     async def _ask_leader(self, actor: str, request: bytes) -> bytes:
-        """Repeat a request until it is decided, because the actor cannot go on without the decision."""
+        """Retry a request to the leader through outages, because the actor cannot continue without the reply."""
 
         def goes_on(error: Error) -> object:
             if isinstance(error, Overloaded) or not is_outage(error):
                 raise from_actor(error) from None
             found = self.active.get(actor.partition("/")[2])
-            return not found or found.record or found.open_calls  # otherwise no caller waits for the claim
+            return not found or found.record or found.open_calls  # give up only a claim that no caller waits for
 
         return await repeat(lambda: self.peers.ask_leader(actor, request), _BACKOFF.max_s, when=goes_on)
 
     def instance_of(self, key: str) -> ActorInstance | IsolatedInstance:
-        """Return what runs an actor's methods."""
+        """Return a new instance that runs an actor's methods, in this process or in a worker process."""
         peers = self.peers
         instance = ActorInstance(
             self.declared, key, peers.name, peers.injected, peers.runner.hooks, peers.warnings.warn_or_refuse

@@ -1,4 +1,8 @@
-"""One actor's object in memory: runs a method, and returns its effects. It works in a worker process too."""
+"""The user's object of one actor: runs a method, and returns its effects for the activation to commit.
+
+Each call brings the stored state as input, and nothing here talks to the cluster. So an instance also works in a worker
+process.
+"""
 
 import contextlib
 import functools
@@ -29,11 +33,11 @@ __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
 
 
 class TurnInput(msgspec.Struct):
-    """One call, and the state that it begins with.
+    """One call, and the state with which it begins.
 
     Attributes:
-        state: The last state; empty for a fresh actor.
-        notes: The notes on the types in `state`.
+        state: The last encoded state; empty for a fresh actor.
+        notes: The type notes of `state`.
         version: The version of the class that wrote `state`.
         chain: The actor calls that wait for this call, followed by the call itself.
     """
@@ -51,7 +55,10 @@ class TurnInput(msgspec.Struct):
 
 
 class ActorInstance:
-    """Makes the user's object at the first call. A failed call leaves `state` to be read again by the next call."""
+    """Owns the user's object, which it creates at the first call.
+
+    After a failed call, the next call reloads `state` from the stored form. That rolls the failed call's changes back.
+    """
 
     def __init__(
         self,
@@ -66,15 +73,15 @@ class ActorInstance:
         self._me = ActorContext(declared, key, node)
         self._injected = {kind: injected[kind] for kind in declared.nodes} | {ActorContext: self._me}
         self._hooks = hooks
-        self._warn = warn_in_process if declared.isolated else warn  # a node's log cannot travel to a worker
+        self._warn = warn_in_process if declared.isolated else warn  # a node's warning log cannot be sent to a worker
         self._is_surrounded = bool(hooks or declared.nodes or declared.isolated)
         self._object: Any = None
         self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
-        self._loaded: tuple[bytes, bytes] | None = None  # the stored state and notes that the object's `state` equals
+        self._loaded: tuple[bytes, bytes] | None = None  # the stored form that the object's `state` equals, if any
         self._state = LoadedState(None)
         self._is_written = False
-        self._fence: StateFence | None = None  # from the object's first failed call on
-        self._fences: list[StateFence] | None = None  # of the object's last call
+        self._fence: StateFence | None = None  # created after the object's first failed call
+        self._fences: list[StateFence] | None = None  # the value of `fences_var` in the object's last call
 
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
@@ -90,7 +97,7 @@ class ActorInstance:
             fences_var.set(self._fences)
             if self._loaded != stored:
                 load = self._loader(*stored, turn.version)
-                if former is not None:  # the last call has raised, or its effects were refused
+                if former is not None:  # the last call has raised, or its effects were rejected
                     self._fence = self._fence or StateFence(self._object, load)
                     former.append(self._fence)
                 self._state = load()
@@ -143,7 +150,10 @@ class ActorInstance:
         return effects
 
     def last_loss(self) -> str:
-        """Return what the next load will not restore, or an empty text. The saves look only at a sample of states."""
+        """Describe a part of the state that the next load will not restore, or return an empty string.
+
+        This final check is needed because saves compare only a sample of the states in depth.
+        """
         losses: list[str] = []
         if self._is_written and self._loaded is not None and not self._is_changed(self._state):
             describe(self._state.value, self._loader(*self._loaded, self._declared.version)().value, "state", losses)
@@ -174,7 +184,11 @@ class ActorInstance:
         return tuple(found)
 
     def _make(self, turn: TurnInput) -> Any:
-        """Return a new object. Its constructor reads a copy of the saved state, so its writes cannot replace that."""
+        """Create the user's object.
+
+        Its constructor sees a throwaway copy of the saved state, so the constructor's writes cannot overwrite that
+        state.
+        """
         declared, kind = self._declared, self._declared.target
         made: Any = object.__new__(kind)
         for name, wanted in declared.injected.items():
@@ -198,7 +212,7 @@ class IsolatedInstance:
     """An `ActorInstance` in a worker process of its own. Each call brings the state, so the process may die."""
 
     def __init__(self, instance: ActorInstance, runner: Runner, name: str) -> None:
-        from fdn.runner.place import Place  # here, because most actors need no worker
+        from fdn.runner.place import Place  # imported late: most actors need no worker
 
         self._instance = instance
         self.place = Place(runner, f"actor {name}", pool={"processes": 1}, function=instance)

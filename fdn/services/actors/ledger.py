@@ -1,11 +1,13 @@
-"""The actors of one partition, on its leader: who holds each, what it has saved, and when its alarms are due.
+"""The store of one partition's actors, on its leader: each actor's holder, saved state, kept replies and alarms.
 
     a/ACTOR          the record            r/ACTOR ID      a kept reply
     s/ACTOR          the state             d/TIME/ACTOR    an alarm is due, or replies expire
-    n/ACTOR          notes on its types    f/ACTOR         an alarm has failed
+    n/ACTOR          its type notes        f/ACTOR         an alarm has failed
 
 ACTOR is `CLASS/KEY`, and U+0001 precedes ID.
-Each decision reads and writes without waiting in between, so the token fences a former holder.
+
+Invariant: only an actor's current holder can commit. Each grant has a new fencing token, and each commit must carry it.
+A request is checked and written without an `await` in between, so no grant can slip between the check and the write.
 """
 
 import asyncio
@@ -46,24 +48,25 @@ _decode_commit = msgspec.msgpack.Decoder(CommitActor).decode
 _decode_record = msgspec.msgpack.Decoder(ActorRecord).decode
 _decode_reply = msgspec.msgpack.Decoder(KeptReply).decode
 _LAST: Final = "\U0010ffff"
-_REPLIES_MAX: Final = 100_000  # above every `actors.replies_max`
+_REPLIES_MAX: Final = 100_000  # above the largest allowed `actors.replies_max`
 _FAILING_MAX: Final = 256
-_AGAIN_S: Final = 0.01  # after a wake-up that has left an alarm due
-_REVIEW_S: Final = 60.0  # between two looks at the replies that one actor keeps for tasks
-_KEPT_S_MAX: Final = 120.0  # for which a due alarm may keep its actor on a silent holder
+_AGAIN_S: Final = 0.01  # the retry delay for an alarm that is still due after a wake-up
+_REVIEW_S: Final = 60.0  # between two checks of the replies that one actor keeps for tasks
+_KEPT_S_MAX: Final = 120.0  # the longest time for which a due alarm keeps its actor on an unresponsive holder
 _Changes = dict[str, bytes | None]
 
 
 class ActorLedger:
-    """The tenant `actors` of one partition.
+    """The tenant `actors` of one partition. It exists for one leadership.
 
     Args:
+        table: The tenant's rows.
         wall: Returns the seconds since 1970.
         serves: Returns whether a node id offers an actor class, and is not suspect. The token makes a wrong suspicion
             harmless, so a claim need not wait until a frozen holder is declared dead.
         wake: Runs the due alarms of an actor on its holder.
         living: Returns those of the given tasks that may run again.
-        check: Raises `Denied` if a node id may not do the act to the subject.
+        check: Takes a node id, an action and a subject, and raises `Denied` if the node lacks that permission.
 
     Attributes:
         failing: The last error of an alarm whose method has raised, by actor.
@@ -93,16 +96,16 @@ class ActorLedger:
 
     @property
     def overdue(self) -> dict[str, tuple[str, float]]:
-        """The reason why the last wake-up of an actor class has failed, and when it first did, by class."""
+        """For each actor class whose last wake-up has failed: the reason, and the time of the first failure."""
         self._overdue = {kind: it for kind, it in self._overdue.items() if kind in self._due}
         return self._overdue
 
     def on_members(self, alive: frozenset[str]) -> None:
-        """Take the ids of the living nodes. The next claim frees an actor whose holder is not among them."""
+        """Store the ids of the living nodes. The next claim frees an actor whose holder is not among them."""
         self._alive = alive
 
     def holders(self) -> tuple[str, ...]:
-        """Return no node: a holder that is wrongly taken for dead has an old token, and commits nothing."""
+        """Return no node: a holder that is wrongly declared dead has an old token, and can commit nothing."""
         return ()
 
     def close(self) -> None:
@@ -112,7 +115,7 @@ class ActorLedger:
             each.cancel()
 
     async def answer(self, sender: str, request: bytes) -> bytes:
-        """Decide a member's request, and answer when a majority has everything that the answer shows."""
+        """Handle a member's request. Reply only when a majority has stored everything that the reply reveals."""
         changes: _Changes = {}
         outbox: list[OutboxEntry] = []
         answer: Any
@@ -138,6 +141,7 @@ class ActorLedger:
         return _encode(answer)
 
     def _states(self, name: str, after: str, has_alarms: bool) -> list[tuple[object, ...]]:
+        """Return one page for `ScanStates`."""
         page, size, prefix = list[tuple[object, ...]](), 0, f"a/{name}/"
         for row, value in self._table.scan(prefix + after, prefix + _LAST, 500):
             if row != prefix + after and size < _PAGE_BYTES:
@@ -148,9 +152,10 @@ class ActorLedger:
                 size += len(state) + len(value)
         return page
 
-    # -- holding
+    # -- grants and commits
 
     def _claim(self, sender: str, claim: ClaimActor, changes: _Changes) -> ActorGrant | ActorRedirect:
+        """Grant an actor to the sender, or redirect if the actor has a live holder or the sender cannot take it."""
         actor, kind = claim.actor, claim.actor.partition("/")[0]
         self._check(sender, "serve", kind)
         record = self._record(actor) or ActorRecord()
@@ -175,6 +180,10 @@ class ActorLedger:
         return ActorGrant(record, state, replies, (state and self._table.get(f"n/{actor}")) or b"")
 
     def _commit(self, sender: str, commit: CommitActor, changes: _Changes, outbox: list[OutboxEntry]) -> bool:
+        """Add a commit to `changes` and `outbox`. Return False if its token is outdated.
+
+        A duplicate of an applied commit changes nothing, and returns True.
+        """
         actor, record = commit.actor, self._record(commit.actor)
         if record is None or (record.holder, record.token) != (sender, commit.token):
             if record is not None and commit.alarms is not None:
@@ -184,7 +193,7 @@ class ActorLedger:
             return True
         if self._table.refusal is not None and (commit.outbox or len(commit.state or b"") > record.state_bytes):
             raise self._table.refusal
-        keeps_due_rows = record.sweep_at and commit.alarms is None  # as most commits do
+        keeps_due_rows = record.sweep_at and commit.alarms is None  # the common case
         due_before = None if keeps_due_rows else _due_rows(actor, record)
         record.number = commit.number
         if commit.state is not None:
@@ -210,7 +219,11 @@ class ActorLedger:
         return True
 
     def _keep_holder(self, actor: str, record: ActorRecord, changes: _Changes) -> None:
-        """A former holder has only paused. If its alarm has caused that, the alarm would pause node after node."""
+        """Let the current holder keep an actor for a while, even if it stops responding.
+
+        A late commit shows that a former holder had only paused. If a due alarm caused that pause, passing the actor on
+        would pause one node after another.
+        """
         now = self._wall()
         if (late_s := now - min((it.at for it in record.alarms.values()), default=now)) > 0:
             record.kept_until = now + min(2 * late_s, _KEPT_S_MAX)
@@ -219,13 +232,17 @@ class ActorLedger:
     def _commit_one(
         self, sender: str, commit: CommitActor, changes: _Changes, outbox: list[OutboxEntry]
     ) -> bool | None:
-        """Decide one commit of several. Its refusal comes before its first change, and spares the others."""
+        """Apply one commit of a batch, or return None if it is refused.
+
+        A refusal comes before the commit's first change, so it does not affect the other commits.
+        """
         try:
             return self._commit(sender, commit, changes, outbox)
         except Error:
             return None
 
     def _hand_to(self, record: ActorRecord, node: str) -> None:
+        """Make `node` the holder, or nobody if it is empty, with a new fencing token."""
         record.holder, record.token, record.number = node, (self._table.epoch, next(self._grants)), 0
 
     def _record(self, actor: str) -> ActorRecord | None:
@@ -233,6 +250,7 @@ class ActorLedger:
         return None if row is None else _decode_record(row)
 
     def _shown(self, record: ActorRecord) -> ActorRecord:
+        """Return a record for display, in which a dead holder counts as none."""
         return record if record.holder in self._alive else msgspec.structs.replace(record, holder="")
 
     def _replies(self, actor: str) -> dict[str, KeptReply]:
@@ -241,6 +259,7 @@ class ActorLedger:
         return {key[len(start) :]: _decode_reply(value) for key, value in rows}
 
     def _save(self, actor: str, record: ActorRecord, due_before: dict[str, float], changes: _Changes) -> None:
+        """Add a record and its changed due rows to `changes`. A record with no holder, state or due row is deleted."""
         due = _due_rows(actor, record)
         changes[f"a/{actor}"] = _encode(record) if record.holder or record.state_bytes or due else None
         changes.update(dict.fromkeys(due_before.keys() - due.keys()))
@@ -248,10 +267,10 @@ class ActorLedger:
             changes[row] = b"1"
             self._due.add(row, due[row])
 
-    # -- time
+    # -- alarms and expiry
 
     def look_at(self, at: float) -> None:
-        """Look for due rows at the wall time `at`, unless an earlier look is planned."""
+        """Schedule a poll for due rows at the wall time `at`, unless an earlier poll is scheduled."""
         self._due.look_at(at)
 
     def idle_s(self) -> float:
@@ -268,7 +287,7 @@ class ActorLedger:
         if any(alarm.at <= now for alarm in record.alarms.values()):
             self._due.begin(row)
             self._waking[actor] = start_task(self._ring(row), self._loop, name="fdn-actor-alarm")
-        else:  # by a rounding error
+        else:  # not due yet, because of rounding
             self._due.retry(row, _AGAIN_S)
 
     def _sweep(self, row: str, record: ActorRecord, now: float) -> None:
@@ -288,6 +307,7 @@ class ActorLedger:
             self._reviews[actor] = start_task(self._review(row, due), self._loop, name="fdn-actor-replies")
 
     async def _review(self, due_at_row: str, due: dict[str, KeptReply]) -> None:
+        """Renew the expired replies whose tasks still live, and delete the others."""
         try:
             living = await self._living({it.task for it in due.values() if it.task})
         finally:
@@ -297,6 +317,7 @@ class ActorLedger:
         self._table.write({row: _encode(renewed(it, now)) if it.task in living else None for row, it in same.items()})
 
     async def _ring(self, row: str) -> None:
+        """Run an actor's due alarms on its holder, and schedule a retry for whatever is still due."""
         actor, failure = actor_of(row), None
         kind = actor.partition("/")[0]
         try:
@@ -314,7 +335,7 @@ class ActorLedger:
             self._due.retry(left, _AGAIN_S if failure is None else RETRY_S)
 
     def _note_failures(self, actor: str, record: ActorRecord) -> _Changes:
-        """Update `failing`, and return the row from which the next leader learns it."""
+        """Update `failing`, and return the change of the `f/` row, from which the next leader rebuilds it."""
         was_failing = self.failing.pop(actor, None) is not None
         for name, alarm in record.alarms.items():
             if alarm.failures and len(self.failing) < _FAILING_MAX:

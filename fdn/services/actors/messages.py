@@ -1,4 +1,4 @@
-"""Calls of actors on the wire, and the messages between an actor's holder and its partition's leader."""
+"""Wire messages of actors: calls and their replies, and the requests from a holder to its partition's leader."""
 
 from typing import Any, Final, TypeVar
 
@@ -43,13 +43,13 @@ class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
         key: The actor's key.
         args: The method's arguments, by position or by name.
         kwargs: Further arguments by name.
-        id: A repeated call with this id gets the first reply.
+        id: The deduplication id. A retried call with this id gets the first reply.
         number: Counts the calls of a handle that reuses `id` for one call after another; 0 for a user's id.
-        chain: The actor calls that wait for this call, each as actor, method and turn.
-        hop: 0 asks for the method's result. 1 asks for a `CallOutcome`. 2 also forbids forwarding.
+        chain: The actor calls that wait for this call, each as actor, method and turn. It reveals call cycles.
+        hop: 0 requests the method's plain result. 1 requests a `CallOutcome`. 2 also forbids forwarding.
         handle: The handle's own id and number, if `id` is the user's.
-        is_repeated: Whether an earlier copy of this call may have arrived, or may still arrive.
-        task: The task or workflow for whose life the actor keeps `id`.
+        is_repeated: Whether an earlier attempt of this call may have arrived, or may still arrive.
+        task: A task or workflow. The actor remembers `id` for as long as it lives.
     """
 
     key: str | int
@@ -65,10 +65,10 @@ class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
 
 
 class ActorRedirect(msgspec.Struct, tag="redirect", omit_defaults=True):
-    """The asked node does not hold the actor.
+    """The reply of a node that does not hold the actor, or of a leader that does not grant it.
 
     Attributes:
-        holder: The id of the node to ask instead, or empty.
+        holder: The id of the node to try next, or empty.
         version: The lowest version of the class that may read the actor's state, or 0.
     """
 
@@ -80,7 +80,7 @@ class CallOutcome(msgspec.Struct, tag="done", omit_defaults=True):
     """The encoded result of a call, and the id of the node that ran it.
 
     Attributes:
-        is_brief: Whether the method has hardly waited, so that more calls at once would not raise the rate.
+        is_brief: Whether the method returned so quickly that more concurrent calls would not raise the throughput.
     """
 
     holder: str
@@ -89,29 +89,30 @@ class CallOutcome(msgspec.Struct, tag="done", omit_defaults=True):
 
 
 class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A stored call that is due at `at`, in seconds since 1970. `failures` counts its runs that have raised."""
+    """A stored call that is due at `at`, in seconds since 1970. `failures` counts its failed runs."""
 
     method: str
     args: list[bytes]
     at: float
     failures: int = 0
     error: str = ""
-    headers: dict[str, str] | None = None  # of the call that has set the alarm
+    headers: dict[str, str] | None = None  # the headers of the call that set the alarm
     is_constrained: bool = False  # as in `TurnEffects`; version 0.3.0 stores False
 
     def displaces(self, earlier: "ActorAlarm | None") -> bool:
-        """Return whether an earlier alarm is another call, which would be lost and not merely postponed."""
+        """Return whether `earlier` is a different call, which this alarm would drop and not merely postpone."""
         return earlier is not None and (earlier.method, earlier.args) != (self.method, self.args)
 
 
 class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The outcome of a call, kept until `expires_at`.
+    """The outcome of a call, kept for deduplication until `expires_at`.
 
     Attributes:
-        digest: Of the method and its arguments. It is inverted, and so negative, if the method has raised.
-        result: The encoded result or error; None if there was no room for it.
-        task: The task or workflow whose life renews the reply.
-        since: The time of a call with a user's id.
+        number: The call's `ActorCall.number`.
+        digest: The checksum of the method and its arguments. It is inverted, and so negative, if the method raised.
+        result: The encoded result or error; None if it was too large to keep.
+        task: The task or workflow that keeps the reply renewed while it lives.
+        since: The time of the call, if it had a user's id.
     """
 
     number: int
@@ -123,7 +124,7 @@ class KeptReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
 
 
 class ActorRecord(msgspec.Struct, omit_defaults=True):
-    """The stored facts of one actor. Its state and its kept replies are rows beside the record.
+    """The stored metadata of one actor. Its state and its kept replies are separate rows.
 
     Attributes:
         holder: The id of the node that may commit, or empty.
@@ -134,7 +135,7 @@ class ActorRecord(msgspec.Struct, omit_defaults=True):
         alarms: The alarms by name.
         sweep_at: When expired replies are deleted; 0 without replies.
         is_pinned: Whether an operator has chosen the holder.
-        kept_until: The time until which no node takes the actor from a silent holder, which may run a due alarm.
+        kept_until: Until this time, no node takes the actor from an unresponsive holder, which may be running an alarm.
     """
 
     holder: str = ""
@@ -149,7 +150,7 @@ class ActorRecord(msgspec.Struct, omit_defaults=True):
 
 
 class ActorGrant(msgspec.Struct, tag="grant"):
-    """Everything that is stored of an actor. Empty `state` means that none is stored."""
+    """The reply to a successful claim: all stored data of the actor. Empty `state` means that none is stored."""
 
     record: ActorRecord
     state: bytes = b""
@@ -158,7 +159,12 @@ class ActorGrant(msgspec.Struct, tag="grant"):
 
 
 class ClaimActor(msgspec.Struct, tag="claim", omit_defaults=True):
-    """Asks to hold an actor. With `declines`, the sender only asks for the holder, and gives up its own claim."""
+    """A request to become an actor's holder.
+
+    Attributes:
+        version: The version of the sender's class.
+        declines: Whether the sender only looks up the holder. If the sender is the holder, it gives the actor up.
+    """
 
     actor: str
     version: int
@@ -166,15 +172,17 @@ class ClaimActor(msgspec.Struct, tag="claim", omit_defaults=True):
 
 
 class CommitActor(msgspec.Struct, tag="commit", omit_defaults=True):
-    """The changes of one or more calls. The answer is False if `token` is outdated.
+    """The changes of one or more calls. The reply is False if `token` is outdated.
 
     Attributes:
+        number: Counts the commits under `token`, so that the leader ignores a duplicate.
         state: The new state. None keeps the state, and empty bytes delete it.
-        notes: The notes on the state's types, in the way of `state`.
-        replies: Replies to keep by call id. None forgets a reply.
+        notes: The state's type notes. None keeps them, and empty bytes delete them.
+        replies: Replies to keep, by call id. None deletes a reply.
         alarms: All alarms. None keeps the alarms.
         outbox: Requests to other tenants, each as partition, tenant and request.
-        successor: Releases the actor, and reserves it for this node id, if any. None keeps holding.
+        successor: Unless it is None, the commit releases the actor. A node id reserves the actor for that node.
+        pins: Whether rebalancing must leave the actor on `successor`.
     """
 
     actor: str
@@ -191,20 +199,20 @@ class CommitActor(msgspec.Struct, tag="commit", omit_defaults=True):
 
 
 class CommitActors(msgspec.Struct, tag="commits"):
-    """The encoded `CommitActor`s of several actors. The answer lists their answers, with None for a refusal."""
+    """A batch of encoded `CommitActor` messages. The reply lists their results, with None for a refused commit."""
 
     commits: list[msgspec.Raw]
 
 
 class ScanActors(msgspec.Struct, tag="scan"):
-    """Asks for the first records whose actor begins with `prefix`."""
+    """A request for the first `limit` records whose `CLASS/KEY` begins with `prefix`."""
 
     prefix: str
     limit: int
 
 
 class ScanStates(msgspec.Struct, tag="states"):
-    """Asks for one page of a class's saved states, after the key `after`: each with its key and version.
+    """A request for one page of a class's saved states after the key `after`, each with its key and version.
 
     With `has_alarms`, the actor's alarms follow its state. Version 0.2.0 sends none.
     """
@@ -215,7 +223,7 @@ class ScanStates(msgspec.Struct, tag="states"):
 
 
 class InspectActor(msgspec.Struct, tag="inspect"):
-    """Asks for an `ActorGrant` that grants nothing. The answer is None for an unknown actor."""
+    """A request for an actor's stored data, as an `ActorGrant` that grants nothing. An unknown actor gives None."""
 
     actor: str
 
@@ -224,7 +232,7 @@ LedgerRequest = ClaimActor | CommitActor | CommitActors | ScanActors | ScanState
 
 
 def pack(value: Any, what: str = "the value") -> bytes:
-    """Encode a value in one piece, so that it can be stored.
+    """Encode a value as a single buffer, so that it can be stored.
 
     Raises:
         BadRequest: MessagePack cannot hold the value.
@@ -250,13 +258,16 @@ def valid_key(key: object) -> str:
 
 
 def from_actor(error: _E) -> _E:
-    """Mark an error as the answer of an actor, which no router repeats."""
+    """Mark an error as an actor's own reply, so that no router takes it for a lost call and retries."""
     if isinstance(error, (*_LOST, Overloaded)):
-        error.facts = {"from_actor": True, **getattr(error, "facts", {})}  # a user's subclass may lack them
+        error.facts = {"from_actor": True, **getattr(error, "facts", {})}  # a user's subclass may lack `facts`
     return error
 
 
 def is_lost(error: Error) -> bool:
-    """Return whether another try may reach the actor, and must: the call has failed on its way, or has copies."""
+    """Return whether a call must be retried, because the error is not the actor's own reply.
+
+    The call has failed in transit, or it was refused for overload while an earlier attempt may still run.
+    """
     is_open = isinstance(error, _LOST) or (isinstance(error, Overloaded) and "has_copies" in error.facts)
     return is_open and not error.facts.get("from_actor")

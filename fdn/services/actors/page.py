@@ -1,4 +1,4 @@
-"""The dashboard's feeds of actors. Only the feed of one actor shows state, and needs the permission to read it."""
+"""The dashboard's feeds of actors. Only the feed of a single actor shows state, and needs permission to read it."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ async def actor(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def actor_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The first actors whose `CLASS/KEY` begins with `text`, or whose key does in a running class."""
+    """The first actors whose `CLASS/KEY` begins with `text`, or whose key does, in any running class."""
     text = parameters["text"]
     classes = sorted({it["service"] for it in await ask("fdn.node.services") if "actor" in it["capabilities"]})
     wanted = [(name, text) for name in classes[:_CLASSES_MAX]]
@@ -65,7 +65,7 @@ async def actor_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]
 
 
 def _text(value: Any) -> str:
-    """Show a value as JSON, or as Python writes it if JSON cannot hold its keys."""
+    """Format a value as JSON, or with `repr` if JSON cannot hold its keys."""
     try:
         return json.dumps(value, ensure_ascii=False, indent=2, default=str)
     except TypeError:

@@ -1,4 +1,7 @@
-"""Actors as a part of a node: serves the node's actor classes, leads their partitions, and answers operators."""
+"""The part `actors`: serves the node's actor classes, stores actors in its partitions, and handles admin requests.
+
+It registers one service for each actor class, and implements `ActorPeers` for the hosts.
+"""
 
 import asyncio
 import contextvars
@@ -76,7 +79,7 @@ _TENANT: Final = "actors"
 _CAPABILITY: Final = "actor"  # marks a service as an actor class
 _FORWARD: Final = ForwardOptions()
 _RELEASE_S: Final = 1.0
-_LOOKUPS_MAX: Final = 32  # of tasks, at once
+_LOOKUPS_MAX: Final = 32  # concurrent lookups of tasks
 _ANSWER: Final = decoder_of(CallOutcome | ActorRedirect)
 
 
@@ -87,11 +90,11 @@ class ActorStats:
     active: int
     mailbox: int  # unanswered calls
     busy: float  # seconds in methods per second
-    moves: int  # actors that rebalancing has given away
+    moves: int  # actors that rebalancing has moved away
 
 
 class ActorsPart(Part):
-    """Loaded by an app with an actor, by the first request, or by a partition that holds actors."""
+    """The actors of one node. An app with an actor, the first request, or a partition that holds actors loads it."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -107,8 +110,9 @@ class ActorsPart(Part):
         self._balancer = ActorBalancer(self.hosts, self._settings, self)
         self._balancing: asyncio.Task[None] | None = None
         self._nodes: dict[str, tuple[int, dict[str, ActorNode]]] = {}  # by class, with the registry's revision
-        self._waits: dict[asyncio.Timeout, tuple[str, Sequence[str] | None]] = {}  # with a node's id and relays
-        self._stuck: set[str] = set()  # nodes that a hanging disk has stopped; they count as suspect
+        # requests in flight: node id and relays
+        self._waits: dict[asyncio.Timeout, tuple[str, Sequence[str] | None]] = {}
+        self._stuck: set[str] = set()  # nodes blocked by a hanging disk; they count as suspect
         self._lookups = asyncio.Semaphore(_LOOKUPS_MAX)
         self.busy: Mapping[str, float] = self._balancer.busy
 
@@ -116,7 +120,7 @@ class ActorsPart(Part):
         return map(self._serve, declarations)
 
     def _serve(self, declared: ActorClass) -> Declared:
-        """Add an app's actor class. Returns the service through which callers reach it."""
+        """Add an app's actor class, and return the service through which callers reach it."""
         host = self.hosts[declared.name] = ActorHost(declared, self._settings, self)
 
         def entry(method: str) -> Callable[..., Any]:
@@ -259,12 +263,12 @@ class ActorsPart(Part):
         return partitions.leaders if partitions and partitions.is_created else ()
 
     async def ask_leader(self, actor: str, request: bytes) -> bytes:
-        """Ask the leader of an actor's partition."""
+        """Send a request to the leader of an actor's partition, and return the reply."""
         return await (await self.kernel.load(PartitionsPart)).ask(partition_of(actor), _TENANT, request)
 
     async def living(self, tasks: Collection[TaskKey]) -> set[TaskKey]:
         """Return the tasks that may run again, and those that cannot be looked up."""
-        from fdn.services.tasks.outbox import may_run_again  # here, because most actors meet no task
+        from fdn.services.tasks.outbox import may_run_again  # imported late: few actors deal with tasks
 
         async def lives(task: TaskKey) -> bool:
             async with self._lookups:
@@ -286,7 +290,7 @@ class ActorsPart(Part):
         return request.read_answer(await self._while_alive(node, lambda: self._pass(passed), via))
 
     async def _while_alive(self, node: str, send: Callable[[], Any], via: Sequence[str] | None = None) -> Any:
-        """Wait for a node's answer, until the node becomes suspect, or its relays are other than `via`."""
+        """Run `send`, and raise `Unreachable` as soon as the node becomes suspect or its relays differ from `via`."""
         wait = asyncio.timeout(None)
         try:
             async with wait:
@@ -307,7 +311,7 @@ class ActorsPart(Part):
         if self.kernel.allows is not None and not self.kernel.allows(node, act, subject):
             raise Denied(f"node {node} may not {act} {subject}", hint="see `fdn acl check`")
 
-    # -- requests of members
+    # -- requests from members
 
     @answers(DirectActor)
     async def _direct(self, request: DirectActor) -> CallOutcome | ActorRedirect:
@@ -350,7 +354,7 @@ class ActorsPart(Part):
             state_bytes=len(held.state),
         )
 
-    # -- requests of operators
+    # -- requests from operators
 
     @answers(ListActors)
     async def _list(self, request: ListActors) -> ActorList:
@@ -376,8 +380,8 @@ class ActorsPart(Part):
     @answers(FindActorClass)
     async def _is_away(self, request: FindActorClass) -> bool:
         if request.name in self.hosts and request.method in self.hosts[request.name].declared.methods:
-            return True  # this node starts or stops
-        if request.name in self._classes():  # the call has met a start or a stop, or the class lacks the method
+            return True  # this node is starting or stopping
+        if request.name in self._classes():  # a node was starting or stopping, or the class lacks the method
             return bool(self.kernel.directory.index.serving(f"{request.name}.{request.method}"))
         if request.has_answered or not (partitions := await self._partitions()):
             return request.has_answered
@@ -393,7 +397,7 @@ class ActorsPart(Part):
             stored = msgspec.msgpack.decode(answer, type=ActorGrant | None)
         nodes, missing = await self._ask_hosts(HeldActors(actor, 1))
         held = [it for node in nodes.values() for it in node.actors if it.key == request.key]
-        if held and stored is not None:  # a former holder keeps its copy until its next call
+        if held and stored is not None:  # a former holder keeps a stale activation until its next call
             holder, saved = _holder_of(stored.record), _info(actor, stored.record)
             found = next((it for it in held if it.node == holder), saved)
             held = [msgspec.structs.replace(found, node=holder, alarms=saved.alarms)]
@@ -439,7 +443,7 @@ class ActorsPart(Part):
             await self._order(DirectActor(request.name, request.key, "delete" if request.delete else "stop"))
 
     async def _order(self, order: DirectActor) -> CallOutcome | ActorRedirect:
-        """Carry out an operator's order for an actor that exists."""
+        """Carry out an operator's request for an existing actor, under a new request id so that it acts once."""
         if order.name not in self.hosts and order.name not in self._classes():
             hint = "its nodes may be restarting; try again, or see `fdn members`"
             raise Unreachable(f"no running node has the actor class {order.name!r}", hint=hint)
@@ -447,7 +451,7 @@ class ActorsPart(Part):
         return await self._direct(order)
 
     async def _ask_hosts(self, request: HeldActors, only: str = "") -> tuple[dict[str, HostSummary], dict[str, str]]:
-        """Ask the nodes that have an actor class. Returns their answers, and why the others gave none, by name."""
+        """Query the nodes that have an actor class. Return their replies, and the reasons for missing ones, by name."""
         if only and (member := self.kernel.view().named(only)) is None:
             raise NotFound(f"no member is named {only!r}", hint="`fdn members` lists them")
         every = self.kernel.directory.index.every()
@@ -475,6 +479,7 @@ def _is_from_holder(error: BaseException) -> bool:
 
 
 def _holder_of(record: ActorRecord) -> str:
+    """Return the name of a record's holder, which is its node id without the suffix."""
     return record.holder.rpartition("-")[0]
 
 

@@ -1,7 +1,7 @@
-"""Where an actor starts, and which actors a busy node gives away. Pure.
+"""Placement of actors: the node on which an actor starts, and the actors that a busy node sheds. Pure.
 
-Placement is weighted rendezvous hashing (Thaler and Ravishankar, 1998), which skips overloaded nodes.
-A saved actor prefers its partition's leader, where a commit needs no request to another node.
+Placement is weighted rendezvous hashing (Thaler and Ravishankar, 1998), and skips overloaded nodes. A saved actor
+prefers its partition's leader, where a commit needs no request to another node.
 """
 
 import hashlib
@@ -13,8 +13,8 @@ from fdn._dataclass import dataclass
 
 __all__ = ("BUSY_MIN", "ActorNode", "home_near_leader", "home_of", "is_above_share", "overloaded", "plan_moves")
 
-BUSY_MIN: Final = 0.05  # seconds in methods per second, below which the number of actors decides
-_SHED_ABOVE: Final = 1.1  # times the mean
+BUSY_MIN: Final = 0.05  # seconds in methods per second; below this load, nodes are balanced by their number of actors
+_SHED_ABOVE: Final = 1.1  # times the mean load, like `_SKIP_ABOVE`
 _SKIP_ABOVE: Final = 1.25
 
 
@@ -23,9 +23,9 @@ class ActorNode:
     """A living node that has the code of an actor class.
 
     Attributes:
-        score: The number of the class's wishes that the node fulfils; -1 if the node must get no actor.
+        score: The number of preferences in the class's `match` that the node meets; -1 if it must get no actor.
         is_suspect: Whether the node has stopped answering probes, or a hanging disk has blocked its loop.
-        is_last_resort: Whether it is this node, which drains, and fits the class's `match`.
+        is_last_resort: Whether the node is the local one, is draining, and fits the class's `match`.
     """
 
     node: str
@@ -38,18 +38,21 @@ class ActorNode:
 
 
 def home_of(name: str, nodes: Collection[ActorNode]) -> str:
-    """Return the id of the node that `name` hashes to. A change of one node moves only that node's share."""
+    """Return the id of the node that `name` hashes to. Adding or removing a node moves only that node's share."""
     return max(nodes, key=lambda it: it.weight / -math.log(_drawn(name, it.name))).node
 
 
 def home_near_leader(name: str, nodes: Collection[ActorNode], leaders: Sequence[str], partition: int) -> str:
     """Return the leader of the actor's partition as often as possible, while each node gets its share by weight.
 
-    A node that leads more than its share passes the excess to the nodes that lead less (a maximal coupling).
-    The excess comes from its last partitions, so that each node commits to few partitions, in large batches.
+    A node that leads more than its share passes the excess to the nodes that lead less (a maximal coupling). The excess
+    comes from its last partitions, so that each node commits to few partitions, in large batches.
 
     Args:
+        name: The actor, as `CLASS/KEY`.
+        nodes: The eligible nodes.
         leaders: The node id of each partition's leader, or an empty string.
+        partition: The actor's partition.
     """
     total = sum(it.weight for it in nodes)
     leader = leaders[partition]
@@ -63,7 +66,7 @@ def home_near_leader(name: str, nodes: Collection[ActorNode], leaders: Sequence[
 
 
 def _drawn(name: str, node: str) -> float:
-    """Return a number between 0 and 1 that is equal on all nodes."""
+    """Hash a name and a node to a number between 0 and 1, which is equal on all nodes."""
     digest = hashlib.blake2b(f"{name}\0{node}".encode(), digest_size=6).digest()
     return (int.from_bytes(digest) + 1) / (2**48 + 1)
 
@@ -76,7 +79,7 @@ def overloaded(nodes: Collection[ActorNode], busy: Mapping[str, float]) -> set[s
 
 
 def is_above_share(own: str, nodes: Collection[ActorNode], loads: Mapping[str, float]) -> bool:
-    """Return whether the node `own` has so much more load than its share that it should give some away."""
+    """Return whether the load of the node `own` is so far above its share that it should shed actors."""
     weights = {it.node: it.weight for it in nodes if it.node in loads}
     mean = sum(loads[node] for node in weights) / max(1, sum(weights.values()))
     return own in weights and loads[own] > _SHED_ABOVE * mean * weights[own]
@@ -85,11 +88,14 @@ def is_above_share(own: str, nodes: Collection[ActorNode], loads: Mapping[str, f
 def plan_moves(
     own: str, nodes: Collection[ActorNode], loads: MutableMapping[str, float], costs: Mapping[str, float], limit: int
 ) -> dict[str, str]:
-    """Return a target for each key that the node `own` should give away, and book the moves in `loads`.
+    """Return a target node for each actor that the node `own` should shed, by key, and update `loads` accordingly.
 
-    Other nodes plan at the same time, so a target gets only this node's part of the room that it has.
+    Other nodes plan at the same time. So this node fills only a fraction of a target's spare capacity: its own fraction
+    of the total excess.
 
     Args:
+        own: This node's id.
+        nodes: The eligible nodes.
         loads: The load of each node by id.
         costs: The load of each movable actor by key, in the unit of `loads`.
         limit: The maximum number of moves.

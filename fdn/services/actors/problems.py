@@ -1,4 +1,4 @@
-"""The problems of one node's actors."""
+"""The problems that a node reports about its actors: hot keys, refused calls, lossy state and failing alarms."""
 
 import shlex
 from collections.abc import Iterable, Iterator
@@ -12,7 +12,7 @@ __all__ = ("HotActor", "actor_problems", "hot_keys")
 
 _WINDOW_S: Final = 60.0  # a refusal stays in the list for this time
 _HOT_HOLD_S: Final = 10.0
-_WARNINGS: Final = ("state_inexact", "state_undeclared")  # they stay for an hour
+_WARNINGS: Final = ("state_inexact", "state_undeclared")  # these kinds stay in the list for an hour
 _SENTENCES: Final = {
     "mailbox_full": "has refused calls because its mailbox is full",
     "state_full": "has refused a call that would pass actors.state_bytes_max",
@@ -24,7 +24,7 @@ _SENTENCES: Final = {
 
 
 class HotActor(NamedTuple):
-    """An actor whose calls wait for each other. `load` is the busy share of its time."""
+    """An actor so busy that its calls queue. `load` is the busy fraction of its time."""
 
     load: float
     actor: str

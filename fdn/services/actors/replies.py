@@ -1,6 +1,10 @@
-"""The outcomes that an actor keeps, so that all copies of a call have one outcome. Pure.
+"""Deduplication of actor calls: the outcomes that an actor keeps, so that all attempts of a call get one. Pure.
 
-A handle gives each call an id of its own, with a number. A user's `id` stands beside it, and keeps only a success.
+A handle gives each call an id of its own, with a rising number. Results and errors are both kept under that id. A
+user's `id` is a second key, under which only a success is kept, so the user can retry a failed call.
+
+A reply is *short-term* by default. It is *long-term* if its call was retried, because a frozen node may deliver a
+duplicate much later. It is also long-term if it belongs to a task that may run again.
 """
 
 import heapq
@@ -17,16 +21,16 @@ from fdn.values.unset_marks import may_have_marks, without_marks
 
 __all__ = ("KeptReplies", "renewed")
 
-_SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time, for late copies and skewed clocks
+_SLACK_S: Final = 30.0  # a handle's reply outlives its call's deadline by this time, for late duplicates and clock skew
 _REPLY_OVERHEAD_BYTES: Final = 300
-_READ_BYTES_MAX: Final = 256  # a call that changes nothing runs again rather than keep a larger result
+_READ_BYTES_MAX: Final = 256  # a read-only call with a larger result keeps no reply, so its duplicate runs again
 _REVIEWED_MAX: Final = 1000
 _REVIEW_S_MAX: Final = 86_400.0
 _Changes = dict[str, KeptReply | None]
 
 
 class _Shelf:
-    """Replies in the order of their calls, and the size of their results."""
+    """Kept replies by call id, the oldest first, and the total size of their results."""
 
     __slots__ = ("replies", "size")
 
@@ -44,7 +48,10 @@ class _Shelf:
 
 
 class KeptReplies:
-    """The replies of one actor. Those that last beyond `actors.dedup_window_s` have limits of their own."""
+    """The kept replies of one actor. Short-term and long-term replies have separate limits.
+
+    Methods with a parameter `changes` add to it what the next commit must store or delete.
+    """
 
     __slots__ = ("_actor", "_brief", "_lasting", "_settings")
 
@@ -54,17 +61,17 @@ class KeptReplies:
 
     @property
     def size(self) -> int:
-        """The bytes that the replies take in memory."""
+        """The estimated bytes that the replies take in memory."""
         count = len(self._brief.replies) + len(self._lasting.replies)
         return self._brief.size + self._lasting.size + count * _REPLY_OVERHEAD_BYTES
 
     @property
     def has_lasting(self) -> bool:
-        """Whether `due` may name a task."""
+        """Whether there are long-term replies, which need periodic reviews."""
         return bool(self._lasting.replies)
 
     def adopt(self, stored: Mapping[str, KeptReply], now: float) -> None:
-        """Take the stored replies."""
+        """Load the stored replies that came with the grant."""
         for call_id, reply in sorted(
             stored.items(), key=lambda item: item[1].since if item[1].task else item[1].expires_at
         ):
@@ -72,18 +79,22 @@ class KeptReplies:
             (self._lasting if lasts else self._brief).put(call_id, reply)
 
     def knows(self, call: ActorCall) -> bool:
-        """Return whether `find` may know a call."""
+        """Return whether a reply may be kept for a call. This is cheaper than `find`."""
         kept = self._brief.replies.get(call.id) or self._lasting.replies.get(call.id)
         return kept is not None and kept.number >= call.number
 
     def digest_of(self, call: ActorCall, method: str, arguments: dict[str, bytes]) -> int:
-        """Return the checksum of a call. A user's id ignores marks, because callers of two releases may share it."""
+        """Return the checksum of a call's method and arguments.
+
+        For a user's id, the checksum ignores the marks of unset fields, because callers of two releases may share that
+        id.
+        """
         digest = zlib.crc32(packed := pack((method, arguments)))
         if call.number or not may_have_marks(packed):
             return digest
         for call_id in (call.id, *(call.handle or ())[:1]):
             kept = self._brief.replies.get(call_id) or self._lasting.replies.get(call_id)
-            if kept is not None and kept.digest in (digest, ~digest):  # version 0.3.0 has kept it, with the marks
+            if kept is not None and kept.digest in (digest, ~digest):  # version 0.3.0 computed it with the marks
                 return digest
         return zlib.crc32(pack((method, {name: without_marks(it) for name, it in arguments.items()})))
 
@@ -92,7 +103,7 @@ class KeptReplies:
 
         Raises:
             Conflict: The id belongs to another call, or the outcome was too large to keep.
-            Error: The method has raised it for another copy of this call.
+            Error: The method has raised this error for an earlier attempt of the call.
         """
         if call.handle is not None and (result := self._find(*call.handle, None, digest, now)) is not None:
             return result
@@ -116,9 +127,9 @@ class KeptReplies:
     def keep(
         self, call: ActorCall, digest: int, result: bytes, is_read: bool, now: float, left_s: float, changes: _Changes
     ) -> None:
-        """Keep the result of a call that has `left_s` until its deadline. `changes` gets what to store."""
+        """Keep the result of a call that has `left_s` until its deadline. `is_read` says that it changed nothing."""
         if is_read and (len(result) > _READ_BYTES_MAX or self._brief.size + len(result) > self._bytes_max):
-            return  # an earlier reply under this id stays, and bars the copies of its own call
+            return  # an earlier reply under this id stays, and still bars duplicates of its own call
         if not call.number:
             reply = KeptReply(0, digest, now + self._settings.dedup_window_s, result, call.task, now)
             self._put(call.id, reply, call.task is not None, now, changes)
@@ -128,9 +139,9 @@ class KeptReplies:
     def keep_error(
         self, call: ActorCall, digest: int, error: Exception, now: float, left_s: float, changes: _Changes
     ) -> None:
-        """Keep an error for the copies of this call. Its inverted digest makes version 0.2.0 refuse such a copy."""
-        is_refusal(error)  # judges while the error has its frames
-        frames, error.__traceback__ = error.__traceback__, None  # they are slow to format
+        """Keep an error for duplicates of this call. The inverted digest makes version 0.2.0 refuse a duplicate."""
+        is_refusal(error)  # classify the error while it still has its traceback
+        frames, error.__traceback__ = error.__traceback__, None  # a traceback is slow to format
         body = to_wire(error)
         error.__traceback__ = frames
         body.pop("traceback", None)
@@ -139,7 +150,7 @@ class KeptReplies:
     def keep_for_copies(
         self, call: ActorCall, digest: int, result: bytes, now: float, left_s: float, changes: _Changes
     ) -> None:
-        """Keep an outcome under the handle's own id."""
+        """Keep an outcome under the handle's own id, for duplicates of the call."""
         call_id, number = call.handle or (call.id, call.number)
         if number and not ((kept := self._brief.replies.get(call_id)) and kept.number > number):
             brief_s = min(left_s + _SLACK_S, self._settings.dedup_window_s)
@@ -147,13 +158,17 @@ class KeptReplies:
             self._put(call_id, KeptReply(number, digest, now + keep_s, result), call.is_repeated, now, changes)
 
     def prolong(self, call: ActorCall, now: float, changes: _Changes) -> None:
-        """Let the outcome of a call last, because the call has turned out to have several copies."""
+        """Make a call's kept outcome long-term, because a retry of the call has arrived."""
         call_id, number = call.handle or (call.id, call.number)
         if (kept := self._brief.replies.get(call_id)) is not None and kept.number == number > 0:
             lasting = msgspec.structs.replace(kept, expires_at=now + self._settings.repeat_window_s)
             self._put(call_id, lasting, True, now, changes)
 
     def _put(self, call_id: str, reply: KeptReply, lasts: bool, now: float, changes: _Changes) -> None:
+        """Store a reply, and evict expired or surplus ones.
+
+        A result beyond the size limit is dropped from the reply.
+        """
         self._brief.drop(call_id)
         if self._lasting.replies:
             self._lasting.drop(call_id)
@@ -173,17 +188,17 @@ class KeptReplies:
     def _bytes_max(self) -> int:
         return self._settings.state_bytes_max
 
-    # -- the replies that last while their tasks live; the leader reviews the stored ones by itself
+    # -- replies that are kept while their tasks live; the leader reviews its stored rows separately
 
     def due(self, now: float) -> dict[str, KeptReply]:
-        """Return the lasting replies that have expired, and more of them if their room is half used."""
+        """Return the long-term replies to review: the expired ones, and past half a limit also those of tasks."""
         shelf = self._lasting
         is_crowded = len(shelf.replies) > self._settings.replies_max // 2 or shelf.size > self._bytes_max // 2
         found = (it for it in shelf.replies.items() if it[1].expires_at <= now or (is_crowded and it[1].task))
         return dict(heapq.nsmallest(_REVIEWED_MAX, found, key=lambda item: item[1].expires_at))
 
     def review(self, due: Mapping[str, KeptReply], living: Collection[TaskKey], now: float, changes: _Changes) -> None:
-        """Renew the replies of the tasks that live. The others last only for their window."""
+        """Renew the replies whose tasks live. Any other reply stays only until `actors.dedup_window_s` has passed."""
         for call_id, reply in due.items():
             if self._lasting.replies.get(call_id) is not reply:
                 continue
@@ -196,5 +211,5 @@ class KeptReplies:
 
 
 def renewed(reply: KeptReply, now: float, least_s: float = 0.0) -> KeptReply:
-    """Return the reply of a living task with a later expiry. The pauses between its reviews double, up to a day."""
+    """Return a living task's reply with a later expiry. The interval between its reviews doubles, up to a day."""
     return msgspec.structs.replace(reply, expires_at=now + max(least_s, min(now - reply.since, _REVIEW_S_MAX)))

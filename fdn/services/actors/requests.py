@@ -32,7 +32,7 @@ class ActorInfo(msgspec.Struct, frozen=True):
     Attributes:
         name: The name of the actor's class.
         key: The actor's key.
-        node: The name of the node that has the actor in memory; empty while the actor is put away.
+        node: The name of the node that has the actor in memory; empty if no node has.
         status: `running` during a call, `idle` in memory, or `stored`.
         mailbox: The number of unanswered calls.
         calls: The number of calls since the actor has started on `node`.
@@ -65,7 +65,13 @@ class ActorInfo(msgspec.Struct, frozen=True):
 
 
 class HostSummary(msgspec.Struct, frozen=True):
-    """The actors in one node's memory: their number, their seconds in methods per second, and some of them."""
+    """A summary of the actors in one node's memory.
+
+    Attributes:
+        active: Their number.
+        busy: Their load, in seconds in methods per second.
+        actors: The actors that the request has selected.
+    """
 
     active: int
     busy: float
@@ -73,7 +79,14 @@ class HostSummary(msgspec.Struct, frozen=True):
 
 
 class ActorList(msgspec.Struct, frozen=True):
-    """The first actors by name, whether there are more, each node's summary, and the nodes that did not answer."""
+    """The reply to `ListActors`.
+
+    Attributes:
+        actors: The first actors, sorted by class and key.
+        truncated: Whether there are more.
+        nodes: The summary of each node, by name.
+        missing: For each node that did not reply, by name: the reason.
+    """
 
     actors: list[ActorInfo]
     truncated: bool
@@ -83,7 +96,7 @@ class ActorList(msgspec.Struct, frozen=True):
 
 @request("fdn.actors.ls", ADMIN, "read")
 class ListActors(Request[ActorList]):
-    """Asks for the cluster's actors whose key begins with `prefix`. `node` or `active` omit the stored actors."""
+    """Lists the cluster's actors whose key begins with `prefix`. `node` and `active` omit actors not in memory."""
 
     name: str = ""
     prefix: str = ""
@@ -94,7 +107,10 @@ class ListActors(Request[ActorList]):
 
 @request("fdn.actors.away", Permission("call", "{name}.{method}"), "read")
 class FindActorClass(Request[bool]):
-    """Asks whether a call that found no node is worth repeating. `has_answered` says that the class has existed."""
+    """Returns whether a call that found no node for its class is worth retrying.
+
+    `has_answered` says that the caller already knows that the class has existed.
+    """
 
     name: str
     method: str = "*"
@@ -103,7 +119,7 @@ class FindActorClass(Request[bool]):
 
 @request("fdn.actors.show", Permission("read", "fdn.actors/{name}/{key}"), "read")
 class ShowActor(Request[ActorInfo]):
-    """Asks for one actor with its state. The request does not start the actor."""
+    """Returns one actor with its state, without starting the actor."""
 
     name: str
     key: str
@@ -122,7 +138,7 @@ class SavedStates(msgspec.Struct, frozen=True):
 
 @request("fdn.actors.states", Permission("read", "fdn.actors/{name}/>"), "read")
 class ReadActorStates(Request[SavedStates]):
-    """Asks for one page of a class's saved states. `start` is the former page's `next`. A page may be empty."""
+    """Returns one page of a class's saved states. `start` is the previous page's `next`. A page may be empty."""
 
     name: str
     start: tuple[Annotated[int, msgspec.Meta(ge=0)], str] = (0, "")
@@ -131,7 +147,7 @@ class ReadActorStates(Request[SavedStates]):
 
 @request("fdn.actors.move", ADMIN, "never", audited=True)
 class MoveActor(Request[str]):
-    """Moves an actor to the node `to`, or to another node. The answer is the name of the new holder."""
+    """Moves an actor to the node `to`, or to any other node. The reply is the name of the new holder."""
 
     name: str
     key: str
@@ -140,7 +156,7 @@ class MoveActor(Request[str]):
 
 @request("fdn.actors.stop", ADMIN, "never", audited=True)
 class StopActor(Request[None]):
-    """Puts an actor away. With `delete`, its state and alarms are deleted."""
+    """Removes an actor from memory. With `delete`, its state and alarms are deleted."""
 
     name: str
     key: str
@@ -149,7 +165,7 @@ class StopActor(Request[None]):
 
 @request("fdn.actors.held", ADMIN, "read")
 class HeldActors(Request[HostSummary]):
-    """Asks one node for its load, and for the first `limit` actors whose `CLASS/KEY` begins with `prefix`."""
+    """Returns one node's load, and its first `limit` actors whose `CLASS/KEY` begins with `prefix`."""
 
     prefix: str = ""
     limit: int = 0
@@ -157,10 +173,15 @@ class HeldActors(Request[HostSummary]):
 
 @request("fdn.actors.direct", ADMIN, "never")
 class DirectActor(Request[CallOutcome | ActorRedirect]):
-    """Asks a node with the class's code to act on an actor's holder. With `is_forwarded`, only a holder acts.
+    """A control request for one actor. A node with the class's code routes it to the actor's holder.
 
-    `start` brings the actor into memory with the measured `load`, and `ring` runs its due alarms. The outcome of
-    `move` names the successor. The actor keeps the `order` of a move or a deletion, which therefore acts once.
+    Attributes:
+        act: `start` brings the actor into memory, and `ring` runs its due alarms. The outcome of `move` names the
+            successor.
+        to: The target node of a move, or empty.
+        load: For `start`, the load that the previous holder has measured.
+        is_forwarded: Whether the receiver must act as the holder or redirect, and must not forward the request.
+        order: The request id of a move or a deletion. The actor keeps it, so a retry acts once.
     """
 
     name: str
@@ -174,9 +195,11 @@ class DirectActor(Request[CallOutcome | ActorRedirect]):
 
 @request("fdn.actors.probe", ADMIN, "idempotent")
 class ProbeActors(Request[list[str]]):
-    """Asks which of these actors without saved state a node holds.
+    """Returns which of these actors without saved state a node holds.
 
-    `claimant` is the id of a node that starts them. `running` leaves out the actors that the node only claims.
+    Attributes:
+        claimant: The id of a node that is starting the actors, or empty.
+        running: Whether to leave out the actors that the receiver is still claiming.
     """
 
     name: str
@@ -187,7 +210,7 @@ class ProbeActors(Request[list[str]]):
 
 @request("fdn.actors.pass", ADMIN, "never")
 class PassActorRequest(Request[Any]):
-    """Asks a relay to pass the request named `passed` along `path`, to a member that the sender cannot reach."""
+    """Relays the request named `passed` along `path`, to a member that the sender cannot reach directly."""
 
     path: Annotated[list[str], msgspec.Meta(min_length=1, max_length=16)]
     passed: Literal["fdn.actors.direct", "fdn.actors.probe", "fdn.actors.held"]

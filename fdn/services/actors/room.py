@@ -1,4 +1,8 @@
-"""Keeps a node's actors within their count and bytes: idle saved actors make room, and alarms get only a share."""
+"""The memory limits of a node's actors: `actors.active_max` and `actors.active_bytes_max`.
+
+At a limit, idle saved actors are evicted by approximate LRU. Running alarms get only a share of the count, so that they
+cannot crowd out calls.
+"""
 
 import collections
 import contextlib
@@ -14,47 +18,47 @@ if TYPE_CHECKING:
 
 __all__ = ("ActorRoom",)
 
-_SAMPLE: Final = 8  # actors of one class, of which the least recently used one leaves
+_SAMPLE: Final = 8  # actors sampled from each class; the least recently used one is evicted
 _SAMPLES_MAX: Final = 64
-_LEAVING_SHARE: Final = 0.25  # of the limit: actors that are being released while their successors start
+_LEAVING_SHARE: Final = 0.25  # of `active_max`: evicted actors that are still being released, beyond the limit
 _RINGING_SHARE: Final = 0.5
 
 
 class ActorRoom:
-    """The limits that the classes of one node share."""
+    """The limits that the actor classes of one node share."""
 
     def __init__(self, hosts: Mapping[str, "ActorHost"], active_max: int, bytes_max: int) -> None:
         self._hosts = hosts
         self._active_max = active_max
         self._bytes_max = bytes_max
-        self._sizes: dict[Activation, int] = {}  # of the actors that can make room, and are not leaving
+        self._sizes: dict[Activation, int] = {}  # the evictable actors that are not being evicted
         self._size = 0
         self._leaving = 0
         self._ringing = collections.Counter[str]()
 
     def make(self) -> bool:
-        """Return whether one more actor may start. At the limit, an idle actor leaves for it."""
+        """Return whether one more actor may start. At the limit, evict an idle actor for it."""
         if sum(len(host.active) for host in self._hosts.values()) - self._leaving < self._active_max:
             return True
         return self._evict_one()
 
     def on_resized(self, activation: "Activation", size: int) -> None:
-        """Note the bytes of an actor. Idle actors leave until the node is within its limit."""
+        """Record an actor's size in bytes, and evict idle actors until the node is within its limit."""
         self._size += size - self._sizes.get(activation, 0)
         self._sizes[activation] = size
         while self._size > self._bytes_max and self._evict_one():
             pass
 
     def forget(self, activation: "Activation") -> None:
-        """Stop counting the bytes of an actor that leaves."""
+        """Stop counting the bytes of an actor that leaves memory."""
         self._size -= self._sizes.pop(activation, 0)
 
     @contextlib.contextmanager
     def ringing(self, kind: str) -> Iterator[None]:
-        """Hold a share of the limit while an actor's alarms run. Each saved class has an equal share.
+        """Reserve a slot of the limit while an actor's alarms run. Each saved class has an equal share.
 
         Raises:
-            Overloaded: The class's alarms have their whole share. The partition's leader tries again.
+            Overloaded: The class's alarms already use their whole share. The partition's leader retries.
         """
         classes = max(1, sum(host.declared.is_saved for host in self._hosts.values()))
         if self._ringing[kind] >= max(1, _RINGING_SHARE * self._active_max / classes):
@@ -78,7 +82,11 @@ class ActorRoom:
         self._leaving -= 1
 
     def _find_idle(self) -> "Activation | None":
-        """Sample the front of each class, and move the sample to its end. An unsaved actor would lose its state."""
+        """Return the least recently used idle actor of a sample, or None.
+
+        The sample is the front of each class's activations, and rotates to their end. Unsaved actors are never evicted,
+        because they would lose their state.
+        """
         hosts = [it for it in self._hosts.values() if it.declared.is_saved and it.declared.idle_s is not None]
         for _ in range(_SAMPLES_MAX):
             idle = []

@@ -1,11 +1,12 @@
-"""Sends the commits of a node's actors to their partitions' leaders, several in one request.
+"""Group commit for actors: sends the commits of several actors to their partition's leader in one request.
 
-Most of a commit's cost is the partition's write, whatever its size. So a busy node gathers commits while its earlier
-ones are under way. It then waits for the next calls of the callers that it has just answered, but at most for the time
-that their commits took. Without that wait, the callers split into ever smaller groups, each with writes of its own.
-A node with few commits under way sends each at once.
+Most of a commit's cost is the partition's write, whatever its size. So a busy node collects commits while its earlier
+ones are in flight. It then waits for the next calls of the callers that it has just replied to, but at most for the
+time that their commits took. Without that wait, the callers split into ever smaller groups, each with writes of its
+own. A node with few commits in flight sends each at once.
 
-A commit has a future and no task. An actor has one commit at a time, so no batch can change an actor's order.
+A batched commit has a future and no task. An actor has one commit at a time, so no batch can reorder an actor's
+commits.
 """
 
 import asyncio
@@ -24,8 +25,8 @@ from fdn.services.partitions.tenant import partition_of
 __all__ = ("CommitBatcher",)
 
 _BUSY_COMMITS: Final = 8
-_WAIT_S_MAX: Final = 0.1  # for earlier commits, which then hold up no others: their partition may have no leader
-_COMMIT_BYTES_MAX: Final = 16 * 1024  # a larger commit travels alone
+_WAIT_S_MAX: Final = 0.1  # the longest wait for earlier commits, whose partition may have no leader
+_COMMIT_BYTES_MAX: Final = 16 * 1024  # a larger commit is sent alone
 _COMMITS_MAX: Final = 64  # in one request
 _STORED: Final = b"\xc3"  # True, as MessagePack
 _decode_answers = msgspec.msgpack.Decoder(list[bool | None]).decode
@@ -33,15 +34,15 @@ _Waiting = tuple[str, bytes, "asyncio.Future[bool]"]
 
 
 class CommitBatcher:
-    """The commits of one class that are under way, and those that wait for them.
+    """The commits of one actor class that are in flight, and those that wait for the next batch.
 
     Args:
-        ask: Asks the leader of an actor's partition once.
-        ask_until_decided: Repeats `ask` until the leader has decided.
-        is_upgraded: Returns whether every leader reads `CommitActors`.
+        ask: Sends a request once to the leader of an actor's partition.
+        ask_until_decided: Sends such a request, and retries until the leader has decided it.
+        is_upgraded: Returns whether every leader understands `CommitActors`.
 
     Attributes:
-        busy_from: The number of commits under way from which further commits wait.
+        busy_from: The number of commits in flight from which further commits wait.
     """
 
     def __init__(
@@ -55,11 +56,11 @@ class CommitBatcher:
         self._is_upgraded = is_upgraded
         self._loop = asyncio.get_running_loop()
         self.busy_from = _BUSY_COMMITS
-        self._under_way: set[str] = set()  # the actors whose commits others wait for
+        self._under_way: set[str] = set()  # the actors whose commits the next batch waits for
         self._waiting: list[_Waiting] = []
         self._flushed_at = 0.0
         self._flushed = 0  # the number of commits in the last flush
-        self._expected = 0  # the number of waiting commits that ends the wait for callers; 0 outside that wait
+        self._expected = 0  # while waiting for callers, the batch size that ends the wait; otherwise 0
         self._timer: asyncio.TimerHandle | None = None
         self._context = contextvars.Context()  # a shared request must not inherit one caller's deadline
         self._requests = TaskSet("fdn-actor-commits")
@@ -78,14 +79,14 @@ class CommitBatcher:
         return answer
 
     def close(self) -> None:
-        """End the requests. The activations must be cancelled too."""
+        """Cancel the requests. The caller must cancel the activations too."""
         self._waiting.clear()
         self._flush()
         for request in self._requests:
             request.cancel()
 
     def _release(self, *ended: str) -> None:
-        """Note the actors whose commits have ended. Once few are under way, plan the next flush."""
+        """Record that these actors' commits have ended. Once few are in flight, flush or schedule the next flush."""
         self._under_way.difference_update(ended)
         if self._expected or len(self._under_way) >= self.busy_from:
             return
@@ -132,7 +133,7 @@ class CommitBatcher:
         return task
 
     async def _send(self, batch: list[_Waiting]) -> None:
-        """Ask once. Each commit that this leaves undecided goes on alone, and meets its error there."""
+        """Send a batch once. Resend each commit without a result alone, which retries it or raises its own error."""
         answers: list[bool | None] = [None] * len(batch)
         with contextlib.suppress(Error, msgspec.DecodeError):
             request = pack(CommitActors([msgspec.Raw(commit) for _, commit, _ in batch]))
@@ -148,7 +149,7 @@ class CommitBatcher:
 
 
 def _follow(future: "asyncio.Future[bool]", task: "asyncio.Task[bool]") -> None:
-    """Give a future the outcome of a task, and the task the cancellation of the future."""
+    """Pass a task's outcome on to a future, and the future's cancellation on to the task."""
 
     def on_done(_: object) -> None:
         if task.cancelled() or future.done():

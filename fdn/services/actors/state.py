@@ -1,6 +1,9 @@
-"""The stored form of an actor's state: its MessagePack, and notes on what that form cannot hold.
+"""Serialization and migration of an actor's state: its MessagePack, plus notes on what MessagePack cannot hold.
 
-The notes are a row of their own, and carry the checksum of their state. Version 0.2.0 ignores them.
+`fdn.services.actors.type_notes` describes the notes. They are a row of their own, which version 0.2.0 ignores. They
+carry the checksum of their state, so notes that such a node has left stale are ignored too.
+
+Invariant: each saved state has first been decoded once, so a call cannot store a state that the next load would reject.
 """
 
 import collections
@@ -31,17 +34,20 @@ __all__ = ("LoadedState", "StateCodec", "read_notes")
 
 _CONTAINERS: Final = (collections.deque, collections.Counter, collections.defaultdict, collections.OrderedDict)
 _LOOSE: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType, msgspec.inspect.DateTimeType)
-_TIMESTAMPS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")  # how the three forms of MessagePack begin
-_THOROUGH: Final = 64  # a class compares its first 64 states part by part, and then every 64th
+_TIMESTAMPS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")  # the prefixes of MessagePack's three timestamp forms
+_THOROUGH: Final = 64  # a class compares its first 64 saves in depth, and then every 64th
 _HELD_BYTES_MAX: Final = 4 * 1024 * 1024  # so that the notes fit into a commit
-_HIDING: Final = frozenset(("serialization", "serialization_exclude", "serialization_exclude_if"))  # in a core schema
-_SMALL_BYTES: Final = 1024  # up to which a change of types alone is noticed
+# the keys of a pydantic core schema that exclude or mask a field
+_HIDING: Final = frozenset(("serialization", "serialization_exclude", "serialization_exclude_if"))
+_SMALL_BYTES: Final = 1024  # up to this size, a change of types alone is detected
 
 
 class StateNotes(msgspec.Struct, omit_defaults=True):
-    """What is stored beside a state.
+    """The notes that are stored beside a state.
 
     Attributes:
+        checksum: The CRC-32 of the encoded state to which the notes belong.
+        types: What the state's MessagePack loses, or None.
         undeclared: The fields that a new version has neither declared nor migrated, by path, with their last values.
     """
 
@@ -51,12 +57,12 @@ class StateNotes(msgspec.Struct, omit_defaults=True):
 
 
 class LoadedState(msgspec.Struct):
-    """A state in memory.
+    """A decoded state, with what its next save needs.
 
     Attributes:
-        unknown: The top-level fields that the type lacks, which each save carries along.
+        unknown: The stored top-level fields that the type lacks. Each save preserves them.
         encoded: The MessagePack of `value` after the last call.
-        losses: What the last load or save could not keep of `value`.
+        losses: Descriptions of the parts of `value` that the last load or save could not preserve.
     """
 
     value: Any
@@ -78,11 +84,11 @@ class StateCodec:
         _decoder(kind)
         types = [*descriptions.types_in(descriptions.describe(kind))]
         self._is_loose = any(isinstance(it, _LOOSE) for it in types)
-        # Equality hides a container's class and options, and so the need for a note.
+        # `==` ignores a container's class and options, so it would not reveal that a note is needed.
         self._needs_notes = any(_origin(getattr(it, "cls", None)) in _CONTAINERS for it in types)
         # An excluded or masked field can change while the MessagePack stays the same.
         classes = [kind, *(getattr(it, "cls", None) for it in types)]
-        if self._needs_notes:  # the description of such a container lacks the type of its items
+        if self._needs_notes:  # the description of such a container lacks its item type
             with contextlib.suppress(NameError, TypeError):
                 records = (_origin(it.cls) for it in types if isinstance(it, descriptions.RecordType))
                 classes += [hint for it in records for hint in hints_of(it).values()]
@@ -157,7 +163,7 @@ class StateCodec:
         return encoded, zlib.compress(pack(notes), 1)
 
     def _may_differ(self, value: Any, copy: Any, encoded: bytes) -> bool:
-        """Return whether to compare a state with its copy part by part, which takes far longer than `==`."""
+        """Return whether to compare a state with its decoded copy in depth, which takes far longer than `==`."""
         self._saves += 1
         if self._needs_notes or self._saves < _THOROUGH or not self._saves % _THOROUGH:
             return True
@@ -165,13 +171,13 @@ class StateCodec:
             if value != copy:
                 return True
             has_times = self._is_loose and any(it in encoded for it in _TIMESTAMPS)
-            return has_times and _to_json(value) != _to_json(copy)  # JSON shows the offsets
+            return has_times and _to_json(value) != _to_json(copy)  # JSON reveals the UTC offsets
         except Exception:  # an array has no truth value, and a user's `__eq__` may raise anything
             return True
 
 
 def read_notes(packed: bytes, state: bytes) -> StateNotes:
-    """Return the notes of a state. They are void if version 0.2.0 has changed the state since."""
+    """Decode the notes of a state. Return empty notes if version 0.2.0 has changed the state since."""
     notes = _decode_notes(zlib.decompress(packed)) if packed else StateNotes()
     return notes if packed and notes.checksum == zlib.crc32(state) else StateNotes()
 
@@ -206,7 +212,7 @@ def _left_out(stored: bytes, value: Any, actor: str) -> tuple[dict[Any, Any], di
 
 
 def _erased(before: Any, after: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield the path and value of each field that plain `before` has and plain `after` lacks."""
+    """Yield the path and value of each field that the plain value `before` has, and that `after` lacks."""
     if isinstance(before, dict) and isinstance(after, dict):
         for key, it in before.items():
             yield from _erased(it, after[key], f"{path}.{key}") if key in after else [(f"{path}.{key}", it)]

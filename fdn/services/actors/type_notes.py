@@ -1,7 +1,10 @@
-"""Notes on what MessagePack loses of a state, such as a tuple, a `Decimal` under `Any` or a time zone. Pure.
+"""Type notes: a record of what MessagePack loses of an actor's state, so that a reload can restore it. Pure.
 
-`describe` compares a value with its decoded copy. `restore` turns such a copy back into the value.
-The notes also hold the excluded and masked fields of models. So they are stored, and never shown or logged.
+Examples are a tuple, a `Decimal` under `Any`, and a time zone. `describe` compares a value with its *copy*, the result
+of encoding and decoding it, and returns the differences as a tree of notes. `restore` applies the notes to such a copy.
+
+The notes also hold the values of the excluded and masked fields of pydantic models, called *held* values. These may be
+secrets, so notes are stored, but never shown or logged.
 """
 
 import collections
@@ -44,11 +47,13 @@ decode_writable: Final = msgspec.msgpack.Decoder(ext_hook=on_ext_writable).decod
 
 
 class HeldField(msgspec.Struct, array_like=True):
-    """The value of a model's field that the model's serialised form does not bring back.
+    """The value of a model's field that the model's serialised form does not preserve.
 
     Attributes:
+        packed: The encoded value.
         is_typed: Whether the field's annotation converts `packed`. Otherwise it is read as a plain value.
         is_set: Whether the field is in `model_fields_set`.
+        note: The type note of the value itself.
     """
 
     packed: bytes
@@ -78,7 +83,10 @@ class TypeNote(msgspec.Struct, array_like=True, omit_defaults=True):
 
 
 def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | None:
-    """Return the note that turns `copy` into `value`, if they differ. `losses` gets what no note can keep."""
+    """Return the note that turns `copy` into `value`, or None if none is needed.
+
+    Each difference that no note can express is appended to `losses`, with its `path`.
+    """
     kind = PLAIN_TYPES.get(type(value), type(value))
     if kind in SCALARS and (kind is type(copy) or (kind is int and type(copy) is float)):
         return None
@@ -167,6 +175,7 @@ def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) ->
 
 
 def _place(key: Any) -> str | bytes:
+    """Return the key in `TypeNote.parts` for a mapping's key."""
     return key if type(key) is str else pack(key)
 
 
@@ -175,10 +184,14 @@ def _are_scalars(*groups: Iterable[Any]) -> bool:
 
 
 def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[str]) -> Any:
-    """Return the value that a note describes, and reuse `copy` for it. `losses` gets the notes that do not fit.
+    """Return the original value, rebuilt from its decoded `copy` and its note. This may change `copy` in place.
 
     Args:
+        copy: The decoded value.
+        note: The result of `describe`.
         declared: The `msgspec.inspect` type of `copy`, whose annotations outrank the notes; None trusts the notes.
+        path: The value's place in the state, for messages.
+        losses: Gets a message for each note that does not fit.
     """
     try:
         value = _restore_parts(copy, note, declared, path, losses) if note.parts or note.keys else copy
@@ -260,8 +273,8 @@ def _describe_model(model: Any, copy: Any, path: str, losses: list[str]) -> Type
 
 
 def _is_kept(item: Any, twin: Any, info: Any = None) -> bool:
-    """Return whether a field's copy has its content. A model within the field gets a note of its own."""
-    if info is not None and info.exclude:  # its factory may give another value at the next load
+    """Return whether the decoded copy of a field preserves its content. A nested model gets a note of its own."""
+    if info is not None and info.exclude:  # its default factory may return another value at the next load
         return info.default_factory is None and are_equal(item, twin)
     if is_model_instance(twin) or are_equal(item, twin):
         return True
@@ -275,9 +288,12 @@ def _is_kept(item: Any, twin: Any, info: Any = None) -> bool:
 
 
 def _held(model: Any, name: str) -> HeldField | None:
-    """Return the form from which a field comes back equal, or None. No loss is reported, because it may name a key."""
+    """Return an encoding from which a field decodes to an equal value, or None if there is none.
+
+    The details of a loss are not reported, because they may contain a key of a secret value.
+    """
     item = vars(model).get(name)
-    if isinstance(item, Iterator):  # such as an open file, which pydantic's encoder would use up
+    if isinstance(item, Iterator):  # such as an open file, which pydantic's encoder would exhaust
         return None
     for is_typed in (False, True):
         with contextlib.suppress(*_UNFIT):
@@ -290,6 +306,7 @@ def _held(model: Any, name: str) -> HeldField | None:
 
 
 def _released(held: HeldField, model: Any, name: str) -> Any:
+    """Decode a held value for the field `name` of the class `model`."""
     value = decode_writable(held.packed)
     if held.is_typed:
         copy_marks(held.packed, value)
@@ -304,7 +321,7 @@ def _field_type(model: Any, name: str) -> Any:
 
 
 def _restore_held(model: Any, note: TypeNote, path: str, losses: list[str]) -> None:
-    """Only a field of a model takes a held value, because any other place would show it."""
+    """Put the held values back into a model's fields. Nothing else gets one, because it would expose the value."""
     for name, held in note.held.items():
         if not is_model_instance(model) or name not in type(model).model_fields:
             losses.append(f"{path}.{name} is no field of a model, so its excluded or masked value is not kept")
@@ -317,17 +334,20 @@ def _restore_held(model: Any, note: TypeNote, path: str, losses: list[str]) -> N
 def drop_outdated(note: TypeNote, before: Any, after: Any) -> bool:
     """Drop the held values that a migration has replaced or moved, and return whether it has moved any.
 
-    A held value must never reach another model, such as the next user of a reordered list.
+    A held value must never reach another model, such as the next user in a reordered list.
 
     Args:
-        before, after: The plain value around the migration. `after` is None if its place is unknown.
+        note: The note to change in place.
+        before: The plain value before the migration.
+        after: The plain value after the migration, or None if its new place is unknown.
     """
 
     def part(value: Any, place: Any) -> Any:
         if (key := note.aliases.get(place, place)) is None:
             return value
         if isinstance(value, dict):
-            [key] = PLAIN.decode(b"\x81%b\xc0" % key) if type(key) is bytes else [key]  # as a map's key, it is hashable
+            # decode it as a map's key, so that it is hashable
+            [key] = PLAIN.decode(b"\x81%b\xc0" % key) if type(key) is bytes else [key]
             return value.get(key, value.get(place))
         return value[key] if isinstance(value, list) and type(key) is int and key < len(value) else None
 

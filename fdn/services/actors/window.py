@@ -1,15 +1,16 @@
-"""Lets a burst of actor calls wait in the caller, where a call that misses its deadline costs no node anything.
+"""Caller-side flow control for actor calls: a sliding window that makes a burst wait in the caller.
 
-A node that receives a whole burst works on all of it, and may finish none in time. So a caller stays at most `_SIZE`
-calls ahead of its newest answered call. The nodes begin calls in order, so an older open call is merely slow, and takes
-no room.
+A node that receives a whole burst works on all of it, and may finish no call in time. In the caller, a call that misses
+its deadline costs no node anything. So a caller stays at most `_SIZE` calls ahead of its newest call with a reply. The
+nodes begin calls in order, so an older open call is merely slow, and does not count.
 
-Methods that wait need more calls at once, and may even wait for each other. The window therefore holds only while
-brief methods answer. Each silence widens it by a growing step: 18,000 calls leave within a sixth of their time.
+Methods that wait need more concurrency, and may even wait for each other. The window therefore limits calls only while
+brief methods reply. A *silence* is a period without such a reply. Each silence widens the window by a growing step, so
+that 18,000 calls are sent within a sixth of their timeout.
 
-Calls leave in their order. Each waiting call belongs to a waiting caller, and ends at its deadline at the latest. Under
-overload, the first call of the line would always leave at the last moment, and mostly fail. So once a call has come too
-late, every call of that line needs time for several round trips.
+Calls are sent in FIFO order. The queue needs no limit: each entry belongs to a waiting caller, and ends at its deadline
+at the latest. Under overload, the head of the queue would always be sent at the last moment, and would mostly fail. So
+once one call has come too late, each call in that queue must have time for several round trips, or it is refused.
 """
 
 import asyncio
@@ -24,34 +25,34 @@ from fdn.messages.deadlines import Deadlines
 __all__ = ("CallWindow",)
 
 _SIZE: Final = 512
-_SILENCE_SHARE: Final = 0.02  # of the first waiting call's time
+_SILENCE_SHARE: Final = 0.02  # the length of a silence, as a fraction of the first waiting call's timeout
 _SILENCE_S_MAX: Final = 0.1
-_ROUND_TRIPS: Final = 3  # that a call must have left under overload
-_REFUSALS_MAX: Final = 256  # in one pass of the loop, so that the answers of other calls are read in time
-# A waiting call: its place in the line, the future of its number, its deadline, and its whole time.
+_ROUND_TRIPS: Final = 3  # the round trips for which a call must have time left under overload
+_REFUSALS_MAX: Final = 256  # in one loop iteration, so that the replies of other calls are read in time
+# A waiting call: its ordinal in the queue, the future of its number, its deadline, and its timeout.
 _Waiting = tuple[int, "asyncio.Future[int]", float, float]
 
 
 class CallWindow:
-    """The calls of one asyncio face to one actor class. Calls are numbered from 1 as they leave."""
+    """The window of one asyncio node or client for one actor class. Calls are numbered from 1 as they are sent."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._sent = 0
-        self._allowed = _SIZE  # the highest number that may leave
+        self._allowed = _SIZE  # the highest number that may be sent
         self._silent_since = 0.0
-        self._silences = 0  # in a row
+        self._silences = 0  # consecutive ones
         self._round_trip_s = 0.0  # of the last brief call
         self._is_overloaded = False
         self._places = itertools.count()
         self._line: collections.deque[_Waiting] = collections.deque()
-        self._waiters = 0  # includes those that are woken, and have not run yet
-        self._deadlines: Deadlines[_Waiting]  # while there are waiters
+        self._waiters = 0  # includes waiters that are woken, but have not run yet
+        self._deadlines: Deadlines[_Waiting]  # exists while there are waiters
         self._timer: asyncio.Handle | None = None
-        self._is_due = False  # whether `_timer` runs in the next pass of the loop
+        self._is_due = False  # whether `_timer` runs in the next loop iteration
 
     def enter(self, now: float) -> int:
-        """Return the number of a call that may leave at once, or 0 for a call that must `wait`."""
+        """Return the number of a call that may be sent at once, or 0 for a call that must `wait`."""
         if self._waiters:
             return 0
         if self._sent >= self._allowed:
@@ -63,7 +64,7 @@ class CallWindow:
         return self._sent
 
     async def wait(self, deadline_at: float, budget_s: float) -> int:
-        """Return the number of a call when it may leave, or 0 if it cannot meet its deadline."""
+        """Wait until a call may be sent, and return its number. Return 0 if it cannot meet its deadline."""
         loop = asyncio.get_running_loop()
         if not self._waiters:
             self._deadlines = Deadlines(self._expire, loop)
@@ -87,7 +88,7 @@ class CallWindow:
                 self._set_timer(None)
 
     def on_answer(self, number: int, sent_at: float, is_brief: bool) -> None:
-        """Note that a call has its answer. `is_brief` says that its method has hardly waited."""
+        """Slide the window, because call `number` has its reply. `is_brief` says that its method returned quickly."""
         if is_brief:
             self._silent_since = self._clock()
             self._round_trip_s = self._silent_since - sent_at
@@ -108,6 +109,7 @@ class CallWindow:
         self._is_due = False
 
     def _release(self) -> None:
+        """Wake the queued calls that fit the window, and refuse those that cannot meet their deadline."""
         now, refusals = self._clock(), 0
         self._set_timer(None)
         while self._line:
@@ -131,12 +133,16 @@ class CallWindow:
             self._line.popleft()
 
     def _needed_s(self, budget_s: float) -> float:
-        """Return the time that a call needs. One slow round trip, as in a failover, must refuse no young call."""
+        """Return the time that a call must have left in order to be sent.
+
+        The result is capped, so that one slow round trip, as in a failover, refuses no call that has only just arrived.
+        """
         if self._is_overloaded:
             return min(_ROUND_TRIPS * self._round_trip_s, budget_s / 2)
         return min(self._round_trip_s, budget_s / 10)
 
     def _widen(self, silent_since: float) -> None:
+        """Widen the window if no brief call has replied since `silent_since`, and release the calls that fit."""
         if silent_since == self._silent_since:
             self._silences += 1
             self._allowed = self._sent + self._silences * _SIZE

@@ -1,4 +1,13 @@
-"""One backup, on the node that leads it: gathers the parts' records around one cut."""
+"""One backup, on the node that coordinates it: collects the parts' records around one consistent cut.
+
+There are three phases:
+
+1. Each part copies the bulk of its data while writes go on.
+2. The cut: all logs pause their commits briefly and note their positions, and consensus is marked meanwhile.
+3. Each part exports the changes between its copy and the cut. The manifest comes last.
+
+A cut is retried if a pause has not lasted, as after a change of leader.
+"""
 
 import asyncio
 import collections
@@ -24,14 +33,15 @@ _KEEP_ALIVE_S: Final = 3.0
 
 
 class BackupExport:
-    """The bytes of one backup. Nothing is read from the cluster before the reader asks for it.
+    """The byte stream of one backup. It is lazy: nothing is read from the cluster until `read` needs it.
 
     Args:
+        run: The state that the parts' hooks share.
         check: Raises if a restore is unfinished.
 
     Attributes:
-        has_data: Whether a record so far has held users' data.
-        manifest: Complete after the last bytes.
+        has_data: Whether any record so far has held users' data.
+        manifest: The backup's description. It is complete once `is_complete` holds.
         item: The name of the item that is being read.
         offset: The number of bytes returned so far.
     """
@@ -79,7 +89,7 @@ class BackupExport:
         return dict(+counts)
 
     async def close(self) -> None:
-        """Give the backup up, unless it is complete."""
+        """Abandon the backup, unless it is complete."""
         await self._records.aclose()
 
     async def _all_records(self) -> AsyncGenerator[BackupRecord, None]:
@@ -90,8 +100,8 @@ class BackupExport:
                 async for record in hook.copy():
                     yield record
             await self._cut()
-            await self._check()  # a restore that has begun meanwhile has left half of its data in the cut
-            for hook in reversed(hooks):  # the partitions first, whose logs grow until then
+            await self._check()  # a restore that began meanwhile would have left partial data in the cut
+            for hook in reversed(hooks):  # the partitions first, because their logs grow until they are exported
                 records: AsyncIterator[BackupRecord] = hook.export()
                 async for record in records:
                     yield record
@@ -104,6 +114,7 @@ class BackupExport:
         yield manifest_record(self.manifest)
 
     async def _cut(self) -> None:
+        """Make the cut, and retry it up to `_CUTS_MAX` times."""
         why = ""
         for attempt in range(_CUTS_MAX):
             self.run.cut = f"{self.run.id}/{attempt}"
@@ -114,7 +125,7 @@ class BackupExport:
         raise Conflict(f"{_CUTS_MAX} attempts at a consistent cut have failed: {why}", hint="see `fdn problems`")
 
     async def _try_cut(self) -> str:
-        """Hold all logs, and mark consensus meanwhile. Returns the obstacle, or an empty string."""
+        """Pause all logs, and mark consensus meanwhile. Return why the cut has failed, or an empty string."""
         kernel, hooks = self.run.kernel, self.run.hooks()
         began_at = kernel.loop.time()
         try:
@@ -137,5 +148,5 @@ class BackupExport:
 async def _keep_alive(hook: PartBackup) -> None:
     while True:
         await asyncio.sleep(_KEEP_ALIVE_S)
-        with contextlib.suppress(Error):  # the next read names a lasting fault
+        with contextlib.suppress(Error):  # if the fault lasts, the next read reports it
             await hook.keep_alive()

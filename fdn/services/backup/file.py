@@ -1,7 +1,9 @@
-"""The backup file: a header and a chain of compressed, checksummed and perhaps encrypted blocks.
+"""The backup file format: a header and a chain of compressed, checksummed and optionally encrypted blocks.
 
-The blocks carry records, each behind its length. The last record is the manifest. `docs/reference/formats.md` has the
-layout. Only a file with a passphrase imports `cryptography`.
+The blocks carry a stream of length-prefixed records, and the last record is the manifest. Each checksum covers the
+previous one, and the last block is flagged. So a reader detects blocks that are missing, reordered or cut off.
+
+`docs/reference/formats.md` has the layout. Only a file with a passphrase imports `cryptography`.
 """
 
 import codecs
@@ -41,13 +43,13 @@ _FORMAT: Final = 1
 _HEADER: Final = struct.Struct(">BB16s")  # format, cipher and salt
 _PLAIN, _AES_GCM = 0, 1
 _LENGTH: Final = struct.Struct(">I")
-_LAST: Final = 1 << 31  # in a block's length
+_LAST: Final = 1 << 31  # the bit in a block's length that flags the last block
 _STORED_BYTES_MAX: Final = BLOCK_BYTES + 4096
 _RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
 _PASSPHRASE_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHECK_BYTES: Final = 16
-_SCRYPT: Final = {"n": 2**15, "r": 8, "p": 3}  # 32 MiB
-_MANIFEST: Final = "backup"  # the part of the last record
+_SCRYPT: Final = {"n": 2**15, "r": 8, "p": 3}  # needs 32 MiB of memory
+_MANIFEST: Final = "backup"  # the `part` of the manifest's record
 _HINT: Final = "use another backup; `fdn backup verify FILE` checks one"
 _encode = msgspec.msgpack.Encoder().encode
 _decode_record = msgspec.msgpack.Decoder(BackupRecord).decode
@@ -83,9 +85,9 @@ def passphrase_fault(path: str) -> str:
 
 
 def _as_typed(passphrase: bytes, *, required: bool = False) -> bytes:
-    """Undo what an editor adds: a byte order mark, UTF-16, and final white space."""
+    """Normalize a passphrase by undoing what an editor adds: a byte order mark, UTF-16, and final white space."""
     if passphrase.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like that
+        with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like a byte order mark
             passphrase = (passphrase + b"\n" * (len(passphrase) % 2)).decode("utf-16").encode()
     typed = passphrase.removeprefix(codecs.BOM_UTF8).rstrip()
     if required and not typed:
@@ -94,9 +96,9 @@ def _as_typed(passphrase: bytes, *, required: bool = False) -> bytes:
 
 
 def _spellings(passphrase: bytes) -> Iterable[bytes]:
-    """Return the forms in which a passphrase may have encrypted a backup, the likeliest first."""
+    """Return the encodings of a passphrase with which a backup may have been encrypted, the likeliest first."""
     typed = _as_typed(passphrase)
-    forms = [typed, passphrase]  # 0.2.0 has encrypted with the file's bytes
+    forms = [typed, passphrase]  # version 0.2.0 encrypted with the file's raw bytes
     for saved, other in (("utf-8", "cp1252"), ("cp1252", "utf-8")):
         with contextlib.suppress(UnicodeError):
             forms.append(typed.decode(saved).encode(other))
@@ -119,6 +121,7 @@ def _aes() -> Any:
 
 
 def _chained(check: bytes, *pieces: bytes) -> bytes:
+    """Return the next checksum of the chain: BLAKE3 of the previous checksum and the data."""
     digest = blake3.blake3(check)
     for piece in pieces:
         digest.update(piece)
@@ -126,7 +129,7 @@ def _chained(check: bytes, *pieces: bytes) -> bytes:
 
 
 def framed(record: BackupRecord) -> bytes:
-    """Return a record behind its length."""
+    """Encode a record, and prefix it with its length."""
     encoded = _encode(record)
     return _LENGTH.pack(len(encoded)) + encoded
 
@@ -151,7 +154,7 @@ def manifest_of(record: BackupRecord | None) -> BackupManifest | None:
 
 
 class RecordParser:
-    """Cuts bytes into records, however the bytes arrive. Pure.
+    """An incremental parser that splits a byte stream into records, wherever its chunks end. Pure.
 
     Attributes:
         last: The last complete record.
@@ -165,7 +168,7 @@ class RecordParser:
         """Return the records that `data` completes.
 
         Raises:
-            Corrupt: The bytes are no records.
+            Corrupt: The bytes are not valid records.
         """
         held, start, records = self._held, 0, []
         held += data
@@ -185,7 +188,7 @@ class RecordParser:
         return records
 
     def manifest(self) -> BackupManifest:
-        """Return the manifest, after the last bytes.
+        """Return the manifest. Call it after the last bytes have been fed.
 
         Raises:
             Corrupt: The bytes do not end with a manifest.
@@ -288,7 +291,7 @@ class BackupReader:
             raise Corrupt(f"{self._name} has further bytes after its end at byte {self.size}", hint=_HINT)
 
     def _decrypted(self, spellings: Iterable[bytes], number: int, stored: bytes, context: bytes) -> bytes:
-        """Decrypt a block. The first block tells which spelling of the passphrase is the right one."""
+        """Decrypt a block. The first block determines which encoding of the passphrase is the right one."""
         for cipher in [self._cipher] if number else (_cipher(it, self._salt) for it in spellings):
             from cryptography.exceptions import InvalidTag
 
@@ -326,7 +329,10 @@ class BackupReader:
 
 
 class NewFile:
-    """A private file that gets its name only when it is complete and synced. Methods raise `OSError`."""
+    """A private file that is written atomically: it gets its name only when it is complete and synced.
+
+    Methods raise `OSError`.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -334,14 +340,14 @@ class NewFile:
         self.stream: BinaryIO = open(self._partial, "xb", opener=private_opener)  # noqa: SIM115
 
     def keep(self) -> None:
-        """Sync the file, and give it its name."""
+        """Sync the file, and rename it to its final name."""
         self.stream.flush()
         sync(self.stream.fileno())
         os.replace(self._partial, self._path)
         sync_folder(self._path.parent)
 
     def close(self) -> None:
-        """Close the file, and remove it unless it was kept."""
+        """Close the file, and remove it unless `keep` was called."""
         with contextlib.suppress(OSError):
             self.stream.close()
         self._partial.unlink(missing_ok=True)

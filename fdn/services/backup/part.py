@@ -1,4 +1,11 @@
-"""Backups as a part of a node: leads clients' runs, serves other members' runs, and keeps the schedule."""
+"""The part `backup`: coordinates backups and restores for clients, and runs the backup schedule.
+
+A *run* is one backup or restore. It spans many requests, so the part keeps it by id until it ends, or has been unused
+for `backup.stall_max_s`. The part also serves the requests of runs that other members coordinate.
+
+An unfinished restore must stay visible as a problem. So each member follows its metadata record, announces it in its
+own gossiped record, and keeps a flag file that survives a restart.
+"""
 
 import asyncio
 import contextlib
@@ -34,16 +41,16 @@ if TYPE_CHECKING:
 
 __all__ = ("BackupPart",)
 
-_FLAG: Final = "backup.restoring"  # in the data directory, so that the part starts again after a restart
+_FLAG: Final = "backup.restoring"  # a file in the data directory, which makes the part load again after a restart
 _TIMEOUT_S: Final = 10.0
 _SCHEDULES_S: Final = 2.0
-_SILENT_S: Final = 30.0  # without progress, after which a restore counts as interrupted
-_SERVED_MAX: Final = 64  # runs of other members
+_SILENT_S: Final = 30.0  # a restore without progress for this time counts as interrupted
+_SERVED_MAX: Final = 64  # runs that other members coordinate
 _Led = TypeVar("_Led", BackupExport, BackupRestore)
 
 
 class BackupPart(Part):
-    """Runs on the user's loop."""
+    """The backups and restores of one node. It runs on the user's loop."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -162,7 +169,7 @@ class BackupPart(Part):
             await restore.finish()
         self._forget(request.id)
         self.kernel.journal.write("backup", "restore", "the restore is complete", key=request.id)
-        # A backup from before the restore holds other data.
+        # Reset the last backup, because it holds the data from before the restore.
         fresh = LastBackup(due=self.kernel.wall(), is_due=True)
         try:
             await change_last(self._last_row, lambda _: fresh)
@@ -177,14 +184,17 @@ class BackupPart(Part):
             await restore.stop(request.error)
 
     async def _check_members(self, id: str) -> None:
-        """A member that does not know the commands of a restore would apply the log of consensus differently."""
+        """Raise unless every live member can take part in a restore.
+
+        A member that does not know a restore's commands would apply the Raft log differently.
+        """
         asked = await self.ask_all(requests.AskBackupMember(id), timeout_s=_TIMEOUT_S)
         for name, why in asked.missing.items():
             if why.reason in ("failed", "denied"):
                 raise VersionMismatch(f"node {name} cannot take part in a restore: {why.detail}", hint="upgrade it")
             if why.reason not in ("dead", "left"):
                 raise Conflict(f"node {name} does not answer", hint="see `fdn members`, and run the restore again")
-        await self._restore_row.read(_TIMEOUT_S)  # begins consensus, which confirms a new cluster's version
+        await self._restore_row.read(_TIMEOUT_S)  # starts consensus, which confirms a new cluster's version
         if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.2.0"):
             raise VersionMismatch("the cluster's upgrade is not confirmed", hint="run `fdn upgrade confirm` first")
 
@@ -193,6 +203,7 @@ class BackupPart(Part):
             self._watching = self._tasks.spawn(self._follow_restore())
 
     async def _follow_restore(self) -> None:
+        """Follow the record of the unfinished restore, and mirror it in this node's record and in the flag file."""
         changed = asyncio.Event()
 
         def take(row: UnfinishedRestore | None) -> None:
@@ -208,13 +219,14 @@ class BackupPart(Part):
 
     async def _store_flag(self, *, is_set: bool) -> None:
         if (folder := self.kernel.identity.folder) is not None:
-            with contextlib.suppress(OSError):  # the members' records still start this part
+            with contextlib.suppress(OSError):  # without the file, the members' records still load this part
                 await (offload(replace_file, folder / _FLAG, b"") if is_set else offload((folder / _FLAG).unlink, True))
 
     # -- runs
 
     @answers(requests.AskBackupMember)
     async def _serve(self, request: requests.AskBackupMember) -> Any:
+        """Handle a request from the member that coordinates a run, or pass it to a part's hooks."""
         access, key = self.kernel.access, asking.get()
         if access is not None and isinstance(key, bytes) and not access.keyring.may_change(key):
             raise Denied(f"only members send {request.NAME}", hint="use `fdn backup`")
@@ -234,11 +246,14 @@ class BackupPart(Part):
     def _new_run(self) -> BackupRun:
         run = BackupRun(self.kernel, random_bytes(8).hex())
         run.requester = key if isinstance(key := asking.get(), bytes) else None
-        asking.set("")  # from here on, this node asks with its own rights
+        asking.set("")  # from here on, this node sends requests with its own permissions
         return run
 
     def _add(self, led: BackupExport | BackupRestore) -> str:
-        """Keep a run. At the limit, it displaces a run whose client has been silent."""
+        """Register a run that this node coordinates, and return its id.
+
+        At `backup.runs_max`, the run displaces one whose client has gone silent, or is refused.
+        """
         others, now = [id for id, it in self._runs.items() if not isinstance(it, BackupRun)], self.kernel.loop.time()
         if len(others) >= self._settings.runs_max:
             used_at = self._timers[others[0]].when() - self._settings.stall_max_s
@@ -249,6 +264,7 @@ class BackupPart(Part):
         return led.run.id
 
     def _keep(self, id: str, run: BackupExport | BackupRestore | BackupRun) -> None:
+        """Store a run as the most recently used one, and restart its expiry timer."""
         if self._runs.pop(id, None) is not None:
             self._timers[id].cancel()
         self._runs[id], self._timers[id] = (
@@ -264,7 +280,7 @@ class BackupPart(Part):
 
     @contextlib.asynccontextmanager
     async def _using(self, id: str, kind: type[_Led]) -> AsyncIterator[_Led]:
-        """Lend a run to one request. An error ends the run."""
+        """Give one request exclusive use of a run. An error ends the run."""
         if not isinstance(led := self._runs.get(id), kind) or id in self._busy:
             raise NotFound("this node has ended the run, or has restarted", hint="run the command again")
         self._keep(id, led)

@@ -30,9 +30,10 @@ _RESTORE: Final = Permission("admin", "backup.restore")
 
 
 class BackupItem(msgspec.Struct):
-    """One thing that a restore can select by name.
+    """One named group of records that a restore can select, such as `streams/orders`.
 
     Attributes:
+        part: The part whose hooks restore the item.
         count: The number of keys, events, tasks or other entries. Entries that changed during the backup may be missed.
         size: The bytes of the item's records, before compression.
     """
@@ -44,14 +45,14 @@ class BackupItem(msgspec.Struct):
 
 
 class BackupManifest(msgspec.Struct):
-    """The description that ends a backup.
+    """The description of a backup, which is its last record.
 
     Attributes:
-        at: The time of the cut, in seconds since 1970.
+        at: The time of the cut, the moment whose state the backup shows, in seconds since 1970.
         revision: The revision of consensus at the cut.
         version: The version of fdn that made the backup.
-        paused_s: For how long the cut has paused the commits of streams, tasks and actors.
-        notes: What the backup lacks.
+        paused_s: How long the cut paused the commits of streams, tasks and actors.
+        notes: Warnings about data that the backup lacks.
     """
 
     id: str
@@ -66,19 +67,21 @@ class BackupManifest(msgspec.Struct):
 
 
 class LastBackup(msgspec.Struct, frozen=True):
-    """The row `fdn.backup/last`. Times are seconds since 1970.
+    """The metadata record `fdn.backup/last`: the last backup, and the state of the schedule.
+
+    Times are seconds since 1970.
 
     Attributes:
         at: The cut of the last complete backup; 0 if there is none.
         node: The name of the node that made the last complete backup.
-        due: The scheduled time that the last attempt was for; at first, when a node began to watch the backups.
-        tried_at: The last sign of life of the last scheduled attempt.
+        due: The scheduled time of the last attempt. At first, it is the time when a node began to watch the backups.
+        tried_at: The last heartbeat of the last scheduled attempt.
         tried_by: The name of the node that made the last scheduled attempt.
         error: Why the last scheduled attempt has failed.
         is_running: Whether the last scheduled attempt has not ended.
-        holds: The entries of the last complete backup, by kind of item, such as `kv` or `tasks`; None if unknown.
+        holds: The number of entries in the last complete backup, by kind of item, such as `kv`; None if unknown.
         was_empty: Whether the last scheduled attempt has found no data, and has written no file.
-        is_due: Whether a restore has ended since the last scheduled attempt began.
+        is_due: Whether a restore has ended since the last scheduled attempt began, which makes a backup due.
     """
 
     at: float = 0.0
@@ -96,11 +99,13 @@ class LastBackup(msgspec.Struct, frozen=True):
 
 
 class UnfinishedRestore(msgspec.Struct, frozen=True):
-    """The row `fdn.backup/restore`, which exists from the first change of a restore until its end.
+    """The metadata record `fdn.backup/restore`, which exists from the first change of a restore until its end.
 
     Attributes:
+        id: The id of the restore's run.
         backup: The id of the backup.
-        at: The last progress, in seconds since 1970.
+        only: The patterns of `--only`.
+        at: The time of the last progress, in seconds since 1970.
         error: Why the restore has stopped, if that is known.
     """
 
@@ -116,7 +121,7 @@ class ScheduleInfo(msgspec.Struct, frozen=True):
     """One node's settings for scheduled backups.
 
     Attributes:
-        when: The interval or the cron expression, for people.
+        when: The interval or the cron expression, as text for display.
         next_at: When the next backup is due, in seconds since 1970.
     """
 
@@ -137,12 +142,12 @@ class BackupStatus(msgspec.Struct):
 
 @request("fdn.backup.begin", _CREATE, "never", audited=True)
 class BeginBackup(Request[str]):
-    """Begins a backup on this node. The answer is its id."""
+    """Begins a backup that this node coordinates. The reply is its id."""
 
 
 @request("fdn.backup.read", _CREATE, "never")
 class ReadBackup(Request[tuple[bytes, str]]):
-    """Asks for the bytes from `offset`, and the name of their item. Empty bytes end the backup."""
+    """Returns the next block from `offset`, and the name of its item. An empty block ends the backup."""
 
     id: str
     offset: int
@@ -159,12 +164,15 @@ class EndBackup(Request[None]):
 
 @request("fdn.backup.status", Permission("admin", "backup.status"), "read")
 class ReadBackupStatus(Request[BackupStatus]):
-    """Asks for the last backup and the unfinished restore."""
+    """Returns the last backup, the unfinished restore and the members' schedules."""
 
 
 @request("fdn.backup.restore", _RESTORE, "never", audited=True)
 class BeginRestore(Request[str]):
-    """Checks that a backup fits, and unless `dry_run` is set, removes what it replaces. The answer is the run's id."""
+    """Checks that a backup can be restored. Unless `dry_run` is set, it also removes the data to be replaced.
+
+    The reply is the run's id.
+    """
 
     manifest: BackupManifest
     file: str = ""
@@ -184,7 +192,7 @@ class WriteRestore(Request[None]):
 
 @request("fdn.backup.finish", _RESTORE, "never", audited=True)
 class FinishRestore(Request[list[str]]):
-    """Puts the restored data into service. The answer holds notes for the operator."""
+    """Puts the restored data into service. The reply holds notes for the operator."""
 
     id: str
 
@@ -199,7 +207,13 @@ class AbortRestore(Request[None]):
 
 @request("fdn.backup.member", Permission("admin", "backup.member"), "never")
 class AskBackupMember(Request[Any]):
-    """One member's request to a part's hooks on another member. Without `part`, the backup part answers."""
+    """A request from the coordinator of a backup or restore to another member.
+
+    Attributes:
+        id: The run's id.
+        part: The part whose backup hooks handle the request. If it is empty, the part `backup` handles it.
+        verb: The name of the operation.
+    """
 
     id: str
     part: str = ""

@@ -1,4 +1,9 @@
-"""One restore, on the node that leads it: checks the cluster, and passes each record to its part."""
+"""One restore, on the node that coordinates it: checks the cluster, and passes each record to its part.
+
+The metadata record `fdn.backup/restore` marks the cluster from the first change until the end, so an interrupted
+restore is never mistaken for a complete one. Each write of that record is a compare-and-set, which fences a restore
+that another has taken over.
+"""
 
 import collections
 import contextlib
@@ -22,8 +27,8 @@ __all__ = ("RESTORE_KEY", "BackupRestore", "selected")
 RESTORE_KEY: Final = "fdn.backup/restore"
 _TIMEOUT_S: Final = 20.0
 _CLOCK_BEHIND_S_MAX: Final = 60.0
-_PROGRESS_S: Final = 2.0  # between two writes of the row
-_READ_BACK_S_MAX: Final = 200.0  # the command waits 300 s for the end of a restore
+_PROGRESS_S: Final = 2.0  # between two writes of the progress
+_READ_BACK_S_MAX: Final = 200.0  # the command waits only 300 s for the end of a restore
 _NAMES_SHOWN: Final = 5
 
 
@@ -49,15 +54,15 @@ def selected(items: Collection[BackupItem], only: Collection[str]) -> list[Backu
 
 
 class BackupRestore:
-    """Call `check`, `mark`, `begin`, `write` for all bytes, and `finish`. Each method raises `fdn.Error`.
+    """One restore. Call `check`, `mark`, `begin`, `write` for all bytes, and `finish`, in this order.
 
-    A later restore of the same backup takes over, and this one then fails.
+    Each method may raise `fdn.Error`. A later restore of the same backup takes over, and this one then fails.
     """
 
     def __init__(self, run: BackupRun, request: BeginRestore) -> None:
         self.run, self._request, self._kernel = run, request, run.kernel
         run.only = request.only
-        self._names: dict[str, set[str]] = collections.defaultdict(set)  # by part
+        self._names: dict[str, set[str]] = collections.defaultdict(set)  # the selected items, by part
         for item in selected(request.manifest.items, request.only):
             self._names[item.part].add(item.name)
         self._rows = rows_of(run)
@@ -67,7 +72,11 @@ class BackupRestore:
         self._noted_at = 0.0
 
     async def check(self) -> None:
-        """Refuse a restore that would replace data, unless the operator wants that. This changes nothing."""
+        """Raise if the restore must not start. This changes nothing.
+
+        The reasons are a clock behind the backup's time, another unfinished restore, and existing data without
+        `--replace`.
+        """
         request, manifest, now = self._request, self._request.manifest, self._kernel.wall()
         if now < manifest.at - _CLOCK_BEHIND_S_MAX:
             raise Conflict(
@@ -103,7 +112,8 @@ class BackupRestore:
     async def begin(self) -> None:
         """Remove the data that the backup replaces."""
         for hook in self.run.hooks():
-            if hook.part in self._names or hook.part == "consensus":  # tokens skip ahead with any item
+            # fencing tokens must skip ahead, whatever is restored
+            if hook.part in self._names or hook.part == "consensus":
                 await hook.prepare(self._names.get(hook.part, ()))
 
     async def write(self, offset: int, data: bytes) -> None:
@@ -131,10 +141,11 @@ class BackupRestore:
         await self._replace(None)
 
     async def stop(self, error: str) -> None:
-        """Note why the restore has stopped."""
+        """Record why the restore has stopped."""
         await self._note(error[:500] or "it has stopped")
 
     async def _verify(self, hooks: list[PartBackup]) -> None:
+        """Read the restored data back through each hook. Stop with a note after `_READ_BACK_S_MAX`."""
         ends_at = self._kernel.loop.time() + _READ_BACK_S_MAX
         for hook in hooks:
             async with contextlib.aclosing(hook.verify()) as pieces:
@@ -149,6 +160,7 @@ class BackupRestore:
             await self._note("")
 
     async def _note(self, error: str) -> None:
+        """Write the restore's metadata record, with the current time and this error."""
         request = self._request
         row = UnfinishedRestore(
             self.run.id, request.manifest.id, request.file, request.only, self._kernel.wall(), error
@@ -157,6 +169,7 @@ class BackupRestore:
         self._noted_at = self._kernel.loop.time()
 
     async def _replace(self, value: bytes | None) -> None:
+        """Set or delete the metadata record by compare-and-set. Raise `Conflict` if another restore has changed it."""
         revision = await self._rows.replace([StoredRow(RESTORE_KEY, revision=self._revision)], {RESTORE_KEY: value})
         if not revision:
             raise Conflict("another restore has taken over", hint="`fdn backup status` shows it")

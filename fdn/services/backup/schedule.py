@@ -1,4 +1,9 @@
-"""Scheduled backups: when one is due, which node makes it, which files stay, and which problems follow."""
+"""Scheduled backups: when one is due, which node makes it, which files are kept, and the resulting problems.
+
+Every node with `backup.dir` runs the schedule. They coordinate through the metadata record `fdn.backup/last`: a node
+claims a due backup by compare-and-set, and then writes heartbeats into the record. Another node takes over when the
+heartbeats stop.
+"""
 
 import asyncio
 import contextlib
@@ -33,17 +38,17 @@ _log = logging.getLogger(__name__)
 LAST_KEY: Final = "fdn.backup/last"
 _DAY_S: Final = 86_400.0
 _TIMEOUT_S: Final = 10.0
-_LOOK_S: Final = 30.0  # the wall clock may jump
-_ALIVE_S: Final = 10.0  # between two signs of life of a running backup
-_SILENT_S: Final = 60.0  # after which a running backup counts as failed
-_AHEAD_S: Final = 60.0  # from which a stored time counts as wrong
+_LOOK_S: Final = 30.0  # the longest sleep, because the wall clock may jump
+_ALIVE_S: Final = 10.0  # between two heartbeats of a running backup
+_SILENT_S: Final = 60.0  # a running backup without a heartbeat for this time counts as failed
+_AHEAD_S: Final = 60.0  # a stored time further in the future comes from a wrong clock
 _RETRY_S: Final = 60.0
-_YIELD_S: Final = 5.0  # for which other nodes let the last successful node go first
+_YIELD_S: Final = 5.0  # other nodes wait this long, so that the last successful node goes first
 _LOOK: Final = "fdn backup status"
 
 
 async def change_last(row: DesiredRow[LastBackup], change: Callable[[LastBackup], LastBackup]) -> None:
-    """Replace the row of the last backup with `change(row)`."""
+    """Apply `change` to the stored `LastBackup` by compare-and-set, and retry until that succeeds."""
     while True:
         last, revision = await row.read(_TIMEOUT_S)
         if await row.replace(change(last or LastBackup()), revision, {}, _TIMEOUT_S):
@@ -51,10 +56,10 @@ async def change_last(row: DesiredRow[LastBackup], change: Callable[[LastBackup]
 
 
 class BackupSchedule:
-    """One node's share of the schedule. The node that claims the row first makes the backup.
+    """One node's share of the schedule. The node that first claims a due backup makes it.
 
     Attributes:
-        last: The row, as this node has last seen it; None before the first read.
+        last: The metadata record, as this node has last seen it; None before the first read.
     """
 
     def __init__(
@@ -72,7 +77,7 @@ class BackupSchedule:
         self.last: LastBackup | None = None
 
     def on_row(self, last: LastBackup | None) -> None:
-        """Take the row's new value."""
+        """Store the metadata record's new value, and wake `run`."""
         self.last = last or LastBackup()
         self._changed.set()
 
@@ -120,7 +125,7 @@ class BackupSchedule:
         )
 
     async def run(self) -> None:
-        """Make each backup that falls to this node."""
+        """Run the schedule until cancelled, and make each backup that this node claims."""
         while True:
             self._changed.clear()
             wait_s = _LOOK_S
@@ -136,6 +141,10 @@ class BackupSchedule:
         return self._cron.first(time) if self._cron else time + (self._settings.every_s or _DAY_S)
 
     def _next_at(self, last: LastBackup) -> float:
+        """Return the time at which this node should try the next backup.
+
+        The node that last succeeded goes first. After a failure, the other nodes go first.
+        """
         if last.is_running:
             at = last.tried_at + _SILENT_S
         elif last.is_due:
@@ -148,7 +157,7 @@ class BackupSchedule:
         return at if is_first else at + _YIELD_S
 
     async def _step(self, last: LastBackup) -> float:
-        """Return the seconds until the next look."""
+        """Claim and make a backup if one is due. Return the seconds until the next check."""
         now = self._kernel.wall()
         if max(last.due, last.at, last.tried_at) > now + _AHEAD_S:
             await change_last(self._row, lambda it: _from_now(it, now))
@@ -162,7 +171,7 @@ class BackupSchedule:
                 await self._row.replace(replace(last, due=now), revision, {}, _TIMEOUT_S)
             else:
                 has_failed_so_far = last.tried_by and not (last.at or last.was_empty)
-                due = last.due if has_failed_so_far else now  # the age counts from `due` until a success
+                due = last.due if has_failed_so_far else now  # the age counts from `due` until the first success
                 claim = replace(last, due=due, tried_at=now, tried_by=self._name, is_running=True, is_due=False)
                 if await self._row.replace(claim, revision, {}, _TIMEOUT_S):
                     await self._attempt(now)
@@ -170,6 +179,7 @@ class BackupSchedule:
         return 0.0
 
     async def _attempt(self, due: float) -> None:
+        """Make a claimed backup, and store its outcome."""
         self._progress_at = self._kernel.wall()
         alive = start_task(self._show_life(), name="fdn-backup")
         outcome: dict[str, Any]
@@ -186,17 +196,17 @@ class BackupSchedule:
         await change_last(self._row, lambda it: replace(it, is_running=False, **outcome))
 
     async def _show_life(self) -> None:
-        """Keep other nodes from taking over, unless the target has stalled for too long."""
+        """Write heartbeats, so that no other node takes over. Stop if the target has stalled for too long."""
         while self._kernel.wall() < self._progress_at + self._settings.stall_max_s:
             await asyncio.sleep(_ALIVE_S)
             with contextlib.suppress(Error):
                 await change_last(self._row, lambda it: replace(it, tried_at=self._kernel.wall()))
 
     async def _write(self) -> dict[str, Any]:
-        """Write a backup unless the cluster is empty. Returns the changed fields of `LastBackup`."""
+        """Write a backup unless the cluster is empty, and return the changed fields of `LastBackup`."""
         kernel, settings = self._kernel, self._settings
         folder, prefix = await offload(_absolute, settings.dir), f"{kernel.settings.cluster}-"
-        prefix += f"{kernel.identity.cluster_id}-"  # a new cluster must not remove the former one's backups
+        prefix += f"{kernel.identity.cluster_id}-"  # so that a new cluster does not delete an earlier cluster's backups
         moment = datetime.datetime.fromtimestamp(kernel.wall(), datetime.UTC)
         path = folder / f"{prefix}{moment:%Y%m%dT%H%M%S}Z.fdn"
         passphrase = await offload(read_passphrase, settings.passphrase_file) if settings.passphrase_file else b""
@@ -205,7 +215,7 @@ class BackupSchedule:
             export = await self._begin()
             stack.push_async_callback(export.close)
             block = await export.read()
-            if export.is_complete and not export.has_data:  # spares an empty cluster the key's derivation
+            if export.is_complete and not export.has_data:  # saves an empty cluster the costly key derivation
                 return {"was_empty": True}
             file = await offload(NewFile, path)
             stack.callback(file.close)
@@ -225,7 +235,10 @@ class BackupSchedule:
 
 
 def _from_now(last: LastBackup, now: float) -> LastBackup:
-    """Return the row without the future times of a clock that was wrong. The last backup's age is unknown then."""
+    """Return the record with future times clamped to `now`, and with a backup due.
+
+    Future times come from a clock that was wrong, so the age of the last backup is unknown.
+    """
     return replace(last, due=min(last.due, now), at=min(last.at, now), tried_at=min(last.tried_at, now), is_due=True)
 
 
@@ -234,12 +247,12 @@ def _absolute(folder: str) -> Path:
 
 
 def _tidy(folder: Path, prefix: str, keep: int, newest: Path | None = None) -> None:
-    """Create the folder. Remove the cluster's oldest scheduled backups, and the partial files of stopped nodes."""
+    """Create the folder, and delete this cluster's partial files and all but `keep` of its scheduled backups."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     pattern = re.compile(re.escape(prefix) + r"\d{8}T\d{6}Z\.fdn(\.\w+\.partial)?")
     own = sorted(path for path in folder.iterdir() if pattern.fullmatch(path.name))
     complete = [path for path in own if path.suffix == ".fdn"]
-    # A name after the newest one comes from a clock that was ahead.
+    # A name that sorts after `newest` comes from a clock that was ahead, so it counts as oldest.
     kept = sorted(complete, key=lambda path: newest is not None and path <= newest)[-keep:]
     for path in own:
         if path not in kept:

@@ -46,7 +46,7 @@ class BackupSettings:
             Cron(str(self.cron), str(self.timezone))  # the types are checked later
 
     def path_faults(self) -> dict[str, str]:
-        """Return why the folder or the passphrase file is unusable, by setting. It blocks."""
+        """Return why the folder or the passphrase file is unusable, by setting. This does blocking file I/O."""
         from fdn.services.backup.file import passphrase_fault
 
         return {

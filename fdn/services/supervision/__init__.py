@@ -1,6 +1,10 @@
 """Supervision trees: long-running children on any node, restarted by the rules of Erlang's OTP.
 
-`tree` decides, `ledger` stores the trees in a partition, and `host` runs the children of one node.
+A *child* is a function with `@app.child`. A *run* is one execution of it, and a *death* is the end of a run.
+
+- `fdn.services.supervision.tree` is the pure restart logic of one tree.
+- `fdn.services.supervision.ledger` stores all trees on one partition's leader, and assigns their children to nodes.
+- `fdn.services.supervision.host` runs the children of one node.
 """
 
 __all__ = ()

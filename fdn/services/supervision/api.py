@@ -1,4 +1,4 @@
-"""`spawn` and `children` on nodes and clients, and the descriptions `fdn.Child` and `fdn.Supervisor`."""
+"""The user's API for supervision: `spawn`, `children`, and the descriptions `fdn.Child` and `fdn.Supervisor`."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, TypedDict, TypeVarTuple, Unpack, get_args, overload
@@ -186,7 +186,7 @@ class ChildTree(Handle):
         async def read(wait_s: float) -> DeathPage:
             try:
                 return await self._ask(ReadDeaths(self.name, after, wait_s), wait_s)
-            except DeadlineExceeded:  # the trees have no leader; the deaths are stored
+            except DeadlineExceeded:  # the trees have no leader now; deaths are stored, so none is missed
                 return DeathPage()
 
         while True:
@@ -246,6 +246,7 @@ class ChildTree(Handle):
             raise DeadlineExceeded(f"the tree {self.name} still stops", hint=f"see `fdn actor tree {self.name}`")
 
     async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
+        """Send a request to this cluster, or call the exported service of the federated cluster that runs the tree."""
         timeout_s = self._port.timeout_s + wait_s
         if not self._service:
             return await self._port.ask(request, timeout_s)
@@ -367,6 +368,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
 
 
 def _checked(spec: ChildSpec) -> ChildSpec:
+    """Validate a description by the constraints of `ChildSpec`, and return it."""
     for option, kind in (("restart", RestartPolicy), ("strategy", RestartStrategy)):
         if (value := getattr(spec, option)) not in get_args(kind):
             hint = f"expected one of {', '.join(get_args(kind))}"

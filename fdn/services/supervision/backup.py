@@ -1,4 +1,4 @@
-"""The item `supervision` of a backup: all trees, with their children and deaths."""
+"""Backup hooks for the item `supervision`: all trees, with their children and deaths."""
 
 import msgspec
 
@@ -8,7 +8,7 @@ __all__ = ("SupervisionBackup",)
 
 
 class SupervisionBackup(TenantBackup):
-    """The number of the last run is a fencing token, so it skips ahead."""
+    """Restores the trees' rows. The last run number is a fencing token, so a restore moves it past all earlier ones."""
 
     def is_counted(self, key: str) -> bool:
         return key.startswith("t/")

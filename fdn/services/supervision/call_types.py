@@ -1,4 +1,4 @@
-"""The type with which mypy checks the arguments of `spawn` against a function that also takes supplied parameters."""
+"""A type that lets mypy check the arguments of `spawn` against a function that also takes injected parameters."""
 
 from typing import TYPE_CHECKING
 
@@ -8,12 +8,12 @@ if TYPE_CHECKING:
     from fdn.sync.node import Node as BlockingNode
 
     class ChildSupplied(ChildContext, Node, BlockingNode):  # type: ignore[misc]
-        """Fits each parameter that fdn supplies to a child."""
+        """A subtype of every type that fdn injects into a child, so it matches each such parameter."""
 
 else:
 
     class ChildSupplied:
-        """Fits each parameter that fdn supplies to a child."""
+        """The run-time placeholder for the type above."""
 
 
 __all__ = ("ChildSupplied",)

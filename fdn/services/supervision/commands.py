@@ -1,4 +1,4 @@
-"""`fdn actor tree`: the supervision trees."""
+"""The command `fdn actor tree`, which lists, scales, changes and stops supervision trees."""
 
 import sys
 from typing import Any, Final
@@ -65,6 +65,7 @@ def _count_of(text: str) -> tuple[str, int]:
 
 
 def _supervisor(text: str) -> Any:
+    """Import the `fdn.Supervisor` that `--change MODULE:NAME` names."""
     from fdn.hosting.loading import load_apps
 
     module, _, attribute = text.partition(":")

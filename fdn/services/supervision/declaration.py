@@ -1,4 +1,4 @@
-"""A function that `@app.child` has registered, and the context of its runs."""
+"""The checked declaration of an `@app.child` function, and `fdn.ChildContext`, which describes one run."""
 
 import functools
 import inspect
@@ -33,7 +33,7 @@ class ChildContext(msgspec.Struct, frozen=True):
 
 
 class ChildFunction:
-    """A checked declaration. `fdn.App.child` describes the options.
+    """The checked declaration of a child's function. `fdn.App.child` describes the options.
 
     Raises:
         ConfigError: The function cannot be a child.
@@ -51,7 +51,7 @@ class ChildFunction:
             self.check()
 
     def check(self) -> None:
-        """Raise `ConfigError` unless the annotations can be read, and fit."""
+        """Raise `ConfigError` if the annotations cannot be read, or if an isolated child takes `fdn.Node`."""
         if self.is_isolated and any(kind.__module__ == "fdn.node" for kind in self._injected.values()):
             hint = "take fdn.sync.Node, or make it an `async def` without `isolated`"
             raise ConfigError(f"the child {self.name} runs in a worker process, and takes fdn.Node", hint=hint)

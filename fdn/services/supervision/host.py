@@ -1,4 +1,11 @@
-"""The children of one node. The node reports all its runs to the leader, and gets the runs that it must have."""
+"""The host of one node's supervised children: a reconciliation loop against the leader of the trees.
+
+The node reports all its runs in a long poll. The leader replies with the runs that the node should have, and the node
+starts and stops runs to match. Both messages carry the full state, so a lost one or a new leader needs no recovery.
+
+A node that cannot reach the leader for `supervision.silence_s` stops its children, because the cluster may already have
+replaced them.
+"""
 
 import asyncio
 import contextlib
@@ -37,6 +44,8 @@ class ChildHost:
     """Runs children on the user's loop, or in worker processes.
 
     Args:
+        generation: Returns the node's generation, which rises with each restart.
+        started_at: The node's start time, from which the reports are numbered.
         ask: Sends a message to the leader, with a timeout in seconds.
 
     Attributes:
@@ -56,9 +65,9 @@ class ChildHost:
         self._generation, self._settings, self._injected, self._ask = generation, settings, injected, ask
         self.functions: dict[str, ChildFunction] = {}
         self._numbers = itertools.count(number_at(started_at))
-        self._tasks: dict[int, asyncio.Task[None]] = {}  # by run
+        self._tasks: dict[int, asyncio.Task[None]] = {}  # by run number
         self._stopping: dict[int, tuple[RunEnd, asyncio.TimerHandle]] = {}
-        self._ended: dict[int, RunEnd] = {}  # until the leader has them
+        self._ended: dict[int, RunEnd] = {}  # kept until the leader has acknowledged them
         self._news = asyncio.Event()
         self._is_draining = False
         self._following: asyncio.Task[None] | None = None
@@ -67,7 +76,7 @@ class ChildHost:
         return len(self._tasks)
 
     def start(self) -> None:
-        """Begin to follow the leader."""
+        """Start the reconciliation loop, unless it is running."""
         if self._following is None:
             self._following = start_task(self._follow(), name="fdn-children", context=contextvars.Context())
 
@@ -78,17 +87,18 @@ class ChildHost:
         await self._stop_all("its node has drained")
 
     async def leave(self) -> None:
-        """Tell the leader of the ends that it lacks."""
+        """Report the ended runs that the leader has not acknowledged, in one attempt."""
         if self._ended:
             with contextlib.suppress(Error):
                 await self._ask(msgspec.msgpack.encode(self._report(0.0)), 1.0)
 
     async def close(self) -> None:
-        """Stop following, and stop the children."""
+        """Stop the reconciliation loop and the children."""
         await stop_task(self._following)
         await self._stop_all("its node has stopped")
 
     async def _follow(self) -> None:
+        """Report to the leader and apply its reply, until cancelled."""
         timeout_s, failures, now = self._settings.silence_s / 2, 0, asyncio.get_running_loop().time
         answered_at = now()
         while True:
@@ -97,7 +107,7 @@ class ChildHost:
             try:
                 wanted = await self._exchange(report, timeout_s)
             except Error as error:
-                failures += 1  # one failure may be this node's own pause
+                failures += 1  # a single failure may come from a pause of this node
                 if failures > 1 and now() - answered_at >= self._settings.silence_s and self._tasks:
                     _log.error("this node stops its children, because their supervisors are out of reach: %s", error)
                     await self._stop_all("its node has lost contact with the cluster")
@@ -113,7 +123,7 @@ class ChildHost:
                 await asyncio.sleep(0)  # a run counts as started after its first step
 
     async def _exchange(self, report: HostReport, timeout_s: float) -> dict[int, ChildRun] | None:
-        """Return the leader's answer, or None as soon as this node has more to report."""
+        """Send a report, and return the wanted runs. Return None as soon as this node has a change to report."""
         asking = as_future(self._ask(msgspec.msgpack.encode(report), timeout_s))
         news: asyncio.Future[Any] = as_future(self._news.wait())
         try:
@@ -134,6 +144,7 @@ class ChildHost:
             self._tasks[run].add_done_callback(lambda _: self._end(run, RunEnd("raised", "its task was cancelled")))
 
     async def _run(self, run: int, wanted: ChildRun) -> None:
+        """Run a child's function, and record how the run has ended."""
         try:
             declared = self.functions[wanted.function]
             given = declared.given(self._injected, ChildContext(wanted.path, wanted.index, run))
@@ -163,6 +174,7 @@ class ChildHost:
             self._end(run, RunEnd("returned", "it has returned"))
 
     def _stop(self, run: int, end: RunEnd) -> None:
+        """Cancel a run, which then ends as `end`. Stop waiting for it after `supervision.stop_timeout_s`."""
         def give_up() -> None:
             _log.error("%s goes on after its cancellation", task.get_name())
             task.cancel()
@@ -180,6 +192,7 @@ class ChildHost:
             await asyncio.wait(tasks, timeout=self._settings.stop_timeout_s)
 
     def _end(self, run: int, end: RunEnd) -> None:
+        """Record the first end of a run for the next report. A run that was being stopped keeps the stop's reason."""
         if self._tasks.pop(run, None) is not None:
             if run in self._stopping:
                 end, timer = self._stopping.pop(run)

@@ -1,7 +1,9 @@
-"""The lease of a child's worker process, which ends the worker while its node's process is frozen.
+"""A watchdog lease that kills a child's worker process when its node's process is frozen.
 
-A thread of the node touches a file, and a thread of the worker watches that file. A blocked event loop keeps the lease,
-as it keeps the node's membership.
+The cluster replaces the children of a frozen node, so a worker that kept running would be a duplicate.
+
+A thread of the node touches a file, and a thread of the worker watches that file. A blocked event loop does not end the
+lease, just as it does not end the node's membership.
 """
 
 import contextlib
@@ -17,22 +19,27 @@ from typing import Any, Final
 __all__ = ("WorkerLease",)
 
 _log = logging.getLogger(__name__)
-_TICKS: Final = 8  # in the lease's time
+_TICKS: Final = 8  # renewals in one lease period
 
 
 class _LeasedFunction:
+    """The worker's side of the lease: a picklable wrapper that starts the watchdog, and then calls the function."""
+
     def __init__(self, function: Callable[..., Any], path: str, tick_s: float) -> None:
         self._function, self._path, self._tick_s = function, path, tick_s
 
     def __call__(self, /, **arguments: Any) -> Any:
-        with contextlib.suppress(FileNotFoundError):  # a cleaner of temporary files has come first
+        with contextlib.suppress(FileNotFoundError):  # a cleaner of temporary files has removed it; run without a lease
             descriptor = os.open(self._path, os.O_RDWR)
             os.unlink(self._path)
             threading.Thread(target=self._watch, args=(descriptor,), name="fdn-child-lease", daemon=True).start()
         return self._function(**arguments)
 
     def _watch(self, descriptor: int) -> None:
-        """Count ticks and not seconds, so that a pause of the whole machine ends no worker."""
+        """Kill the worker's process group when the renewals stop. First grow the file, for `has_lapsed`.
+
+        This counts ticks and not seconds, so that a pause of the whole machine kills no worker.
+        """
         seen, missed = None, 0
         while missed < _TICKS:
             time.sleep(self._tick_s)
@@ -47,7 +54,7 @@ class WorkerLease:
     """The node's side of one lease. Close it when the run has ended.
 
     Attributes:
-        function: What the worker runs in place of the child's function.
+        function: The function that the worker must run in place of the child's own.
     """
 
     def __init__(self, function: Callable[..., Any], seconds: float) -> None:
@@ -65,11 +72,11 @@ class WorkerLease:
 
     @property
     def has_lapsed(self) -> bool:
-        """Whether the worker has ended itself."""
+        """Whether the worker has killed itself, because the lease expired."""
         return self._descriptor is not None and os.fstat(self._descriptor).st_size > 0
 
     def close(self) -> None:
-        """End the renewals."""
+        """Stop the renewals, and remove the file."""
         self._is_closed.set()
         if self._descriptor is not None:
             os.close(self._descriptor)
@@ -79,7 +86,7 @@ class WorkerLease:
     def _renew(self, descriptor: int, tick_s: float) -> None:
         count = 0
         while not self._is_closed.wait(tick_s):
-            count += 2  # some file systems keep only even seconds
+            count += 2  # some file systems store times with a resolution of two seconds
             with contextlib.suppress(OSError):
                 os.utime(descriptor, (count, count))
         os.close(descriptor)

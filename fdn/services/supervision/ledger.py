@@ -1,7 +1,14 @@
-"""The trees of the cluster, at the leader of their partition: stores them, places their children, and answers.
+"""The store of all supervision trees, on the leader of their partition. It also assigns children to nodes.
 
-Rows: `t/NAME` is a tree's header, `s/NAME` its specification, `c/PATH` a child's record, `d/NAME/NUMBER` a death,
-`run` the number of the last run, and `order/` begins the answers to orders.
+It drives one `SupervisionTree` for each tree, from the reports of the nodes (`HostReport`) and from users' requests.
+Every reply waits until a majority has all changes so far, so a node never starts a run that a new leader would not
+know.
+
+Rows:
+
+    t/NAME           a tree's header       d/NAME/NUMBER    a death
+    s/NAME           its specification     run              the number of the last run
+    c/PATH           a child's record      order/...        the replies to idempotent requests
 """
 
 import asyncio
@@ -42,7 +49,7 @@ __all__ = ("TreeLedger",)
 
 _PAGE_MAX: Final = 500
 _LISTED_MAX: Final = 2000
-_GREETING_S: Final = 0.5  # for which a new leader waits for all hosts, so that the first one does not get every child
+_GREETING_S: Final = 0.5  # a new leader waits this long for all hosts, so that the first does not get every child
 _UNPLACED_S: Final = 10.0
 _STORM_RESTARTS_MIN: Final = 3
 _encode: Final = msgspec.msgpack.encode
@@ -52,19 +59,24 @@ _REQUESTS: Final = {each.NAME: each for each in get_args(_Asked)}
 
 
 class _Header(msgspec.Struct):
+    """The stored metadata of one tree. `token` identifies the `spawn` call that created it."""
+
     token: str = ""
-    deaths_before: int = 0  # of the trees that had this name earlier
+    deaths_before: int = 0  # the deaths of earlier trees with this name
     deaths_count: int = 0
     ended_at: float = 0.0
-    headers: dict[str, str] | None = None  # of the spawner
-    pending: ChildSpec | None = None  # the description that a change waits to apply
-    unscaled: bytes = b""  # the digest of the description before its first scaling
+    headers: dict[str, str] | None = None  # the headers of the `spawn` call
+    pending: ChildSpec | None = None  # the new specification of a change that has not been applied yet
+    unscaled: bytes = b""  # the digest of the specification before its first scaling
 
 
 class TreeLedger:
-    """The tenant of the trees' partition.
+    """The tenant of the trees' partition. It exists for one leadership.
 
     Args:
+        table: The tenant's rows.
+        settings: The limits and timings of supervision.
+        wall: Returns the seconds since 1970.
         candidates: Returns the instances that may run a child, each with its rank. A lower rank is better.
     """
 
@@ -83,7 +95,7 @@ class TreeLedger:
         self._hosts: dict[str, HostReport] = {}
         self._unplaced: dict[TreeEntry, float] = {}
         self._timers: dict[str, tuple[float, asyncio.TimerHandle]] = {}
-        self._events: dict[str, asyncio.Event] = {}  # by node id, or by a tree's name behind a slash
+        self._events: dict[str, asyncio.Event] = {}  # wake long polls: by node id, or by "/" and a tree's name
         self._last_run: int = _decode(table.get("run") or b"\0")
         for key, value in self._rows("t/"):
             name, header = key[2:], _decode(value, type=_Header)
@@ -105,7 +117,7 @@ class TreeLedger:
     # -- the tenant's interface
 
     async def answer(self, sender: str, request: bytes) -> bytes:
-        """Answer a member, after a majority has all changes so far."""
+        """Handle a member's report or request. Reply only when a majority has all changes so far."""
         message = _decode(request, type=LedgerMessage)
         answer = _encode(
             await (self._report(sender, message) if isinstance(message, HostReport) else self._ask(message))
@@ -114,7 +126,7 @@ class TreeLedger:
         return answer
 
     def on_members(self, alive: frozenset[str]) -> None:
-        """Free the children of the nodes that have gone."""
+        """Record the children of dead nodes as lost, so that their supervisors restart them."""
         self._hosts = {node: report for node, report in self._hosts.items() if node in alive}
         gone = [child for node in sorted(self._held.keys() - alive) for child in self._held.pop(node).values()]
         for child in gone:
@@ -134,7 +146,7 @@ class TreeLedger:
     # -- for the part
 
     def look(self, *, unplaced_only: bool = False) -> None:
-        """Take the next step in each tree, because the nodes or the clock have changed."""
+        """Advance each tree, or only those with unplaced children, because the nodes or the clock have changed."""
         self._settle(*(map(_name_of, self._unplaced) if unplaced_only else self._trees))
 
     def idle_s(self) -> float:
@@ -175,9 +187,13 @@ class TreeLedger:
                     since=since,
                 )
 
-    # -- hosts
+    # -- reports from hosts
 
     async def _report(self, node: str, report: HostReport) -> dict[int, ChildRun] | None:
+        """Apply a node's report, and long-poll until its wanted runs differ from its running ones.
+
+        Return the wanted runs by number, or None for an outdated report.
+        """
         last, held = self._hosts.get(node), self._held[node]
         if last is not None and (report.generation, report.number) < (last.generation, last.number):
             return None
@@ -213,6 +229,10 @@ class TreeLedger:
         self.look(unplaced_only=True)
 
     def _place(self, child: TreeEntry) -> bool:
+        """Assign a child to a node with a new run number, and return whether a node was available.
+
+        The best rank wins, and then the fewest children for the node's weight.
+        """
         found = self._candidates(child.spec)
         ready = [it for it in found if it[1].node in self._hosts and not self._hosts[it[1].node].is_draining]
         if not ready or (self._is_new and any(it.node not in self._hosts for _, it in found)):
@@ -229,9 +249,10 @@ class TreeLedger:
         self._held[chosen.node][record.run] = child
         return True
 
-    # -- users
+    # -- requests from users
 
     async def _ask(self, message: TreeRequest) -> object:
+        """Carry out an `fdn.child.*` request, and return its result. A retried request acts only once."""
         request: _Asked = _decode(message.payload, type=_REQUESTS[message.name])
         name: str = request.tree.name if isinstance(request, SpawnTree | ChangeTree) else request.name
         if message.function:
@@ -239,7 +260,8 @@ class TreeLedger:
             specs = [*known, request.tree] if isinstance(request, SpawnTree | ChangeTree) else known
             if not name or any(leaf.function != message.function for spec in specs for leaf in spec.leaves()):
                 raise Denied(f"the service {message.function} reaches only trees of its own function", hint="name one")
-        token = self._table.orders.find(message.order) if message.order else None  # of the tree that it has changed
+        # If this request has been applied before, this is the token of the tree that it changed.
+        token = self._table.orders.find(message.order) if message.order else None
         if token is not None and not isinstance(request, StopTree):
             return None
         if token is not None and (name not in self._headers or self._headers[name].token.encode() != token):
@@ -274,7 +296,7 @@ class TreeLedger:
         return DeathPage(deaths, tree.has_ended and len(deaths) < _PAGE_MAX)
 
     def _keep(self, order: str, name: str) -> None:
-        """Store that an order has acted on a tree. Nodes of earlier releases give their orders no id."""
+        """Record that a request has been applied to a tree. Nodes of earlier releases send no request id."""
         if order:
             self._table.write(self._table.orders.keep(order, self._headers.get(name, _Header()).token.encode()))
 
@@ -315,7 +337,7 @@ class TreeLedger:
         self._settle(name)
 
     def _admit(self, spec: ChildSpec, old: SupervisionTree | None) -> None:
-        """Refuse a description that cannot take the place of `old`."""
+        """Raise if `spec` cannot replace the tree `old`: storage is full, a limit is passed, or names collide."""
         if self._table.refusal is not None and (old is None or old.has_ended or spec.size > len(old.entries)):
             raise self._table.refusal
         limit = self._settings.children_max
@@ -334,11 +356,11 @@ class TreeLedger:
     # -- storage and time
 
     def _settle(self, *names: str) -> None:
-        """Take each tree's next step, store what has changed, and wake the requests that wait for it."""
+        """Advance each of these trees, store what has changed, and wake the long polls that wait for it."""
         for name in dict.fromkeys(names):
             tree, header, now = self._trees[name], self._headers[name], self._wall()
             for each in tree.changed:
-                self._unplaced.pop(each, None)  # the step enters it again if it still finds no node
+                self._unplaced.pop(each, None)  # `step` adds it again if it still finds no node
             changes = self._adopt(tree)
             tree.step(now, self._place)
             changes |= {f"c/{it.path}": _encode(it.record) for it in tree.changed}
@@ -358,7 +380,10 @@ class TreeLedger:
             self._plan(name, now)
 
     def _adopt(self, tree: SupervisionTree) -> dict[str, bytes | None]:
-        """Apply a tree's pending description if that is possible now. Returns the rows of the former one, deleted."""
+        """Apply a tree's pending specification, if that is possible now.
+
+        Return the row changes: the new specification, and the deletion of the previous records.
+        """
         former = tree.entries
         if not tree.adopt():
             return {}
@@ -370,6 +395,7 @@ class TreeLedger:
         return {**dict.fromkeys(f"c/{path}" for path in former), f"s/{tree.root.path}": _encode(tree.root.spec)}
 
     def _plan(self, name: str, now: float) -> None:
+        """Set a tree's timer for its next restart or its expiry. Delete the tree if it has expired."""
         tree, ended_at = self._trees[name], self._headers[name].ended_at
         if name in self._timers:
             self._timers.pop(name)[1].cancel()
@@ -386,6 +412,7 @@ class TreeLedger:
             self._timers[name] = min(times), self._loop.call_later(min(times) - now + 0.001, settle)
 
     async def _until(self, key: str, condition: Callable[[], bool], wait_s: float) -> bool:
+        """Wait up to `wait_s` for a condition, which is checked at each event of `key`. Return whether it holds."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 while not condition():
@@ -394,7 +421,7 @@ class TreeLedger:
 
     def _rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         start = prefix
-        while page := self._table.scan(start, prefix[:-1] + "0", _PAGE_MAX):  # "0" follows the slash
+        while page := self._table.scan(start, prefix[:-1] + "0", _PAGE_MAX):  # "0" is the character after "/"
             yield from page
             start = page[-1][0] + "\x01"
 
@@ -407,6 +434,7 @@ def _name_of(entry: TreeEntry) -> str:
 
 
 def _is_ending(tree: SupervisionTree) -> bool:
+    """Whether every child of a tree has ended, or is stopping for good."""
     return tree.pending is None and all("ended" in (it.record.state, it.record.then) for it in tree.leaves)
 
 

@@ -11,31 +11,35 @@ __all__ = ("CAPABILITY", "PARTITION", "TENANT", "ChildRun", "HostReport", "Ledge
 
 TENANT: Final = "supervision"
 PARTITION: Final = partition_of(TENANT)
-CAPABILITY: Final = "child"  # marks the service that stands for a child's function
+CAPABILITY: Final = "child"  # marks the service that represents a child's function in the registry
 
 
 class ChildRun(msgspec.Struct, frozen=True):
-    """A run that a node must have. `arguments` is empty if the node has reported the run already."""
+    """A run that a node should have. `arguments` is empty if the node has already reported the run."""
 
     path: str
     function: str
     index: int
     arguments: bytes
-    headers: dict[str, str] | None = None  # of the spawner
+    headers: dict[str, str] | None = None  # the headers of the `spawn` call
 
 
 class RunEnd(msgspec.Struct, frozen=True):
-    """How a run has ended."""
+    """The kind and the reason of a run's end."""
 
     kind: DeathKind
     reason: str
 
 
 class HostReport(msgspec.Struct, tag=True):
-    """All runs of one node, by number. The answer holds the wanted runs, as soon as they differ from `running`.
+    """A node's report of all its runs, by run number. It is a long poll.
+
+    The reply holds the runs that the node should have, and comes as soon as they differ from `running`.
 
     Attributes:
-        number: Counts the reports of one `generation`, so that the leader can ignore a repeated old one.
+        generation: Rises with each restart of the node.
+        number: Counts the reports of one `generation`, so that the leader can ignore a late duplicate.
+        wait_s: The longest time for which the leader may hold the reply.
     """
 
     generation: int
@@ -48,9 +52,13 @@ class HostReport(msgspec.Struct, tag=True):
 
 
 class TreeRequest(msgspec.Struct, tag=True):
-    """An `fdn.child.*` request. With `function`, it may touch only a tree that runs nothing but that function.
+    """An `fdn.child.*` request, as a member forwards it to the leader.
 
-    A request with an `order` acts once. See `fdn.services.log.orders`.
+    Attributes:
+        name: The request's name.
+        payload: The encoded request.
+        function: If set, the request may touch only a tree that runs nothing but this function.
+        order: The request id, with which a retry acts once. See `fdn.services.log.orders`.
     """
 
     name: str

@@ -1,4 +1,7 @@
-"""Supervision as a part of a node: runs the node's children, leads the trees, and passes requests to their leader."""
+"""The part `supervision`: runs the node's children, and forwards requests to the leader of the trees.
+
+On the node that leads the trees' partition, it also provides their `TreeLedger`.
+"""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -41,11 +44,11 @@ if TYPE_CHECKING:
 __all__ = ("SupervisionPart",)
 
 _DEPTH_MAX: Final = 16
-_LAGGING_MS: Final = 100  # a node with a slower loop gets a child only if no other node fits
+_LAGGING_MS: Final = 100  # a node whose event loop lags more gets a child only if no other node fits
 
 
 class SupervisionPart(Part):
-    """Loaded by an app with a child, by the first request, or by the partition that holds the trees."""
+    """Supervision on one node. An app with a child, the first request, or the trees' partition loads it."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -58,7 +61,7 @@ class SupervisionPart(Part):
         return map(self._serve, declarations)
 
     def _serve(self, declared: ChildFunction) -> Declared:
-        """Add an app's child. Returns the service that stands for it in the registry."""
+        """Add an app's child, and return the service that represents it in the registry."""
         declared.check()
         self._host.functions[declared.name] = declared
         return Declared(
@@ -79,6 +82,10 @@ class SupervisionPart(Part):
         return TreeLedger(table, self._settings, self.kernel.wall, self._candidates)
 
     async def respond(self, request: Request[A], timeout_s: float | None, function: str = "") -> A:
+        """Validate an `fdn.child.*` request, forward it to the leader of the trees, and return the result.
+
+        With `function`, the request may touch only trees that run nothing but that function.
+        """
         if isinstance(request, SpawnTree | ChangeTree):
             self._check(request.tree, depth=0)
         partitions = await self.kernel.load(PartitionsPart)
@@ -141,6 +148,7 @@ class SupervisionPart(Part):
         return [each for each in found if CAPABILITY in each.capabilities and each.beyond is None]
 
     def _candidates(self, spec: ChildSpec) -> list[tuple[Any, Instance]]:
+        """Return the instances that may run a child, each with its rank: `match` preferences first, then lag."""
         members, match, found = self.kernel.view().members, match_of(spec.match) if spec.match else None, []
         for each in self._instances(spec.function):
             if each.is_well and each.node in members and spec.on in ("", each.node_name, each.node):
@@ -151,7 +159,7 @@ class SupervisionPart(Part):
         return found
 
     def _check(self, spec: ChildSpec, depth: int) -> None:
-        """Refuse a tree that could never run, so that a misspelt name does not wait in silence."""
+        """Refuse a tree that could never run, so that a misspelt name fails instead of waiting for ever."""
         if bool(spec.function) == bool(spec.children) or (depth == 0 and (spec.function or spec.count > 1)):
             hint = "a child has a function; a supervisor has children; the root is one supervisor"
             raise BadRequest(f"{spec.name} is neither a child nor a supervisor", hint=hint)
@@ -172,7 +180,10 @@ class SupervisionPart(Part):
 
 
 class _ChildService:
-    """Spawns and steers trees of one function. A cluster that exports this service lets another cluster do so."""
+    """The service of one child's function: it spawns and manages trees that run only that function.
+
+    A cluster that exports this service lets a federated cluster do so.
+    """
 
     def __init__(self, part: SupervisionPart, function: str) -> None:
         self._part, self._function = part, function

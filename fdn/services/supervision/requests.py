@@ -1,4 +1,4 @@
-"""The `fdn.child.*` requests, and their answers."""
+"""The `fdn.child.*` requests, and their replies."""
 
 from typing import Annotated, Final, Literal, TypeAlias
 
@@ -37,7 +37,10 @@ _READ: Final = Permission("read", "fdn.child/{name}")
 
 
 class ChildSpec(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A child, or a supervisor if `function` is empty. `arguments` is the MessagePack of `[args, kwargs]`."""
+    """The specification of a child, or of a supervisor if `function` is empty.
+
+    `arguments` is the MessagePack of `[args, kwargs]`. `fdn.Child` and `fdn.Supervisor` describe the other fields.
+    """
 
     name: _Name
     restart: RestartPolicy = "permanent"
@@ -86,7 +89,13 @@ class ChildInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChildList(msgspec.Struct):
-    """Each supervisor, followed by its children. `omitted` counts the entries that the answer has no room for."""
+    """The reply to `ListChildren`.
+
+    Attributes:
+        children: Each supervisor, followed by its children.
+        omitted: The number of entries beyond the reply's limit.
+        tree: The tree's specification, if the request has `has_tree`.
+    """
 
     children: list[ChildInfo] = []
     omitted: int = 0
@@ -134,7 +143,7 @@ class SpawnTree(Request[None]):
 
 @request("fdn.child.change", ADMIN, "never", audited=True)
 class ChangeTree(Request[None]):
-    """Gives the running tree of the same name this description. The children that it leaves alike keep running."""
+    """Gives the running tree of the same name this specification. Unchanged children keep running."""
 
     tree: ChildSpec
 
@@ -166,7 +175,7 @@ class StopTree(Request[bool]):
 
 @request("fdn.child.deaths", _READ, "read")
 class ReadDeaths(Request[DeathPage]):
-    """Returns the deaths behind the number `after`, as soon as there is one. After `wait_s`, the page is empty."""
+    """A long poll for the deaths after the number `after`. If none occurs within `wait_s`, the page is empty."""
 
     name: str
     after: Annotated[int, msgspec.Meta(ge=0)] = 0

@@ -1,7 +1,10 @@
-"""One supervision tree: which child stops or starts next, after each death. Pure.
+"""The restart logic of one supervision tree: which children stop and start after each death. Pure.
 
-The strategies, restart types and intensity are those of OTP's `supervisor`. Two rules are added for a cluster: the
-pause before a restart grows, and the loss of a node does not count towards the intensity.
+The strategies, restart types and restart intensity are those of OTP's `supervisor`. Two rules are added for a cluster:
+restarts have exponential backoff, and the loss of a node does not count towards the intensity.
+
+Children stop in reverse order and start in order, and no child starts while another must still stop. The copies of one
+`count` start and stop together.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -21,10 +24,13 @@ class ChildRecord(msgspec.Struct, omit_defaults=True):
     """The stored state of one child or supervisor.
 
     Attributes:
-        node: The id of the node that has the child; `generation` counts that node's starts.
-        run: Grows with each start of any child.
-        then: What follows the end of a run that must stop; empty while the run may go on.
-        due_at: The earliest start. Children with one due time start in order.
+        node: The id of the node that runs the child, or empty.
+        generation: That node's generation when it got the child. Another generation means that the node has restarted.
+        run: The run number, which grows with each start of any child.
+        then: If the run must stop, the state that follows its end. Empty while the run may continue.
+        due_at: The earliest start. Children with the same due time start in order.
+        restarts: The number of restarts after the entry's own deaths.
+        reason: The reason of the last death.
         recent: The times of a supervisor's last restarts.
     """
 
@@ -44,7 +50,8 @@ class TreeEntry:
     """A child or a supervisor in its tree. `index` is its number among its copies.
 
     Attributes:
-        identity: Equal in two descriptions of a tree if a change leaves this entry as it is, whatever the counts.
+        identity: Matches the entry across two specifications of a tree if a change leaves it as it is. Counts do not
+            matter.
     """
 
     def __init__(self, spec: ChildSpec, parent: "TreeEntry | None" = None, index: int = 0) -> None:
@@ -56,7 +63,7 @@ class TreeEntry:
         self.children: list[TreeEntry] = [TreeEntry(it, self, n) for it in spec.children for n in range(it.count)]
 
     def walk(self) -> "Iterator[TreeEntry]":
-        """Yield this entry and all below it, in the order of their starts."""
+        """Yield this entry and all below it, in start order."""
         yield self
         for child in self.children:
             yield from child.walk()
@@ -67,11 +74,15 @@ class TreeEntry:
 
 
 class SupervisionTree:
-    """Changes the entries' records. The caller stores `changed` and `deaths`, and empties both.
+    """The state machine of one tree. It changes the entries' records.
+
+    After each call, the caller stores `changed` and `deaths`, and empties both.
 
     Attributes:
         deaths_count: The number of the last death.
-        pending: The root of a new description, until the children that it lacks have stopped.
+        pending: The root of a new specification, until the children that it drops or changes have stopped.
+        changed: The entries whose records have changed.
+        deaths: The new deaths.
     """
 
     def __init__(self, spec: ChildSpec, records: Mapping[str, ChildRecord], deaths_count: int = 0) -> None:
@@ -115,7 +126,10 @@ class SupervisionTree:
                 self._edit(each).state = "waiting"
 
     def change(self, spec: ChildSpec) -> None:
-        """Stop the children that a new description lacks or changes. That restarts no sibling. `adopt` follows."""
+        """Begin a change: stop the children that the new specification drops or changes.
+
+        Their ends restart no sibling. `adopt` completes the change.
+        """
         self.pending = TreeEntry(spec)
         kept = {each.identity for each in self.pending.leaves()}
         for each in self.leaves:
@@ -123,7 +137,7 @@ class SupervisionTree:
                 self._take_down(each, "waiting", 0.0)
 
     def adopt(self) -> bool:
-        """Replace the entries by the pending ones, once no child must stop. Returns whether it has."""
+        """Replace the entries by the pending ones, once no child must still stop. Return whether it did."""
         if self.pending is None or any(each.record.then for each in self.leaves):
             return False
         former = {each.identity: each for each in self.entries.values()}
@@ -136,13 +150,13 @@ class SupervisionTree:
         return True
 
     def step(self, now: float, place: Callable[[TreeEntry], bool]) -> None:
-        """Begin the next stops, or else the next starts. `place` gives a child's record a node, if one fits."""
+        """Begin the next stops, or else the next starts. `place` assigns a child to a node, or returns False."""
         if leaving := [each for each in self.leaves if each.record.then]:
             for each in leaving:
                 if _are_copies(each, leaving[-1]) and each.record.state != "stopping":
                     self._edit(each).state = "stopping"
             return
-        first: dict[float, TreeEntry] = {}  # of the children that have not started, by due time
+        first: dict[float, TreeEntry] = {}  # by due time: the first child that is not running yet
         for each in self.leaves:
             record = each.record
             if record.state in ("waiting", "starting"):
@@ -151,7 +165,7 @@ class SupervisionTree:
                     self._edit(each).state = "starting"
 
     def describe(self) -> Iterator[ChildInfo]:
-        """Yield each entry. A supervisor's state sums up its children."""
+        """Yield a `ChildInfo` for each entry. A supervisor's state summarises those of its children."""
         for each in self.entries.values():
             record, state = each.record, each.record.state
             if not each.spec.function and state != "failed":
@@ -169,6 +183,10 @@ class SupervisionTree:
             )
 
     def _restart(self, dead: TreeEntry, now: float, *, counts: bool) -> None:
+        """Apply the supervisor's strategy to a dead entry, or escalate if the intensity is exceeded.
+
+        `counts` says whether this death counts towards the intensity and the backoff.
+        """
         supervisor = dead.parent
         assert supervisor is not None
         spec, record = supervisor.spec, self._edit(supervisor)
@@ -189,6 +207,10 @@ class SupervisionTree:
                     self._take_down(leaf, "ended" if is_final else "waiting", now + pause_s)
 
     def _escalate(self, supervisor: TreeEntry, dead: TreeEntry, now: float) -> None:
+        """Let a supervisor give up: stop everything below it, and apply its parent's strategy.
+
+        A root or a temporary supervisor fails for good instead.
+        """
         spec = supervisor.spec
         reason = f"more than {spec.restarts_max} restarts within {format_duration(spec.within_s)}"
         self._record_death(supervisor, "escalated", f"{reason}; {dead.path}: {dead.record.reason}"[:1000], now)
@@ -205,6 +227,7 @@ class SupervisionTree:
             self._restart(supervisor, now, counts=True)
 
     def _take_down(self, child: TreeEntry, then: Literal["waiting", "ended"], due_at: float) -> None:
+        """Put a child into the state `then`: at once if it has no run, and otherwise after its run has stopped."""
         record = self._edit(child)
         record.due_at = due_at
         if record.node:
@@ -220,12 +243,13 @@ class SupervisionTree:
         self.deaths.append(death)
 
     def _edit(self, entry: TreeEntry) -> ChildRecord:
+        """Return an entry's record, and mark it as changed."""
         self.changed[entry] = None
         return entry.record
 
 
 def scaled(spec: ChildSpec, path: str, count: int) -> ChildSpec:
-    """Return a supervisor's description in which the child at `path` has `count` copies.
+    """Return a supervisor's specification in which the child at `path` has `count` copies.
 
     Raises:
         NotFound: No child has this path.

@@ -1,4 +1,4 @@
-"""Timers as a part of a node. The first timer that an app declares loads it."""
+"""The part `timers`, which runs the functions that an app declares on a schedule. The first timer loads it."""
 
 import dataclasses
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -17,11 +17,12 @@ if TYPE_CHECKING:
 
 __all__ = ("TimersPart",)
 
-_PROGRESS_PERIOD_S_MIN: Final = 2.0  # a more frequent timer would spend its time on writes, and soon runs again anyway
+# A more frequent timer stores no progress: the writes would dominate, and it soon runs again anyway.
+_PROGRESS_PERIOD_S_MIN: Final = 2.0
 
 
 class TimersPart(Part):
-    """Runs the timers of the node's apps, and an election for each singleton timer."""
+    """Runs the timers of the node's apps. A singleton timer runs only on the node that wins its election."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -42,7 +43,7 @@ class TimersPart(Part):
         if not singleton:
             self._timers.add(name, **options)
             return
-        from fdn.coordination.locks.singleton_timer import SingletonTimer  # here, because it imports consensus
+        from fdn.coordination.locks.singleton_timer import SingletonTimer  # imported late: it loads consensus
         from fdn.services.timers.progress import TimerProgress
 
         kernel, schedule = self.kernel, options["schedule"]

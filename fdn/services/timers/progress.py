@@ -1,6 +1,8 @@
-"""The stored progress of a singleton timer: when its first unfinished run is due.
+"""The stored progress of a singleton timer: the due time of its first unfinished run.
 
-The holder of the timer writes the row after each run. A successor reads it, and makes up a run that nobody finished.
+The timer's holder, the node that has won its election, writes this metadata record after each run. A successor reads
+it, and catches up on a run that no holder finished. The hold fences each write, so a former holder cannot overwrite its
+successor's progress.
 """
 
 import logging
@@ -25,12 +27,12 @@ _RETRY_S: Final = 1.0
 
 
 class NextRun(msgspec.Struct, frozen=True):
-    """The row `fdn.every/NAME`.
+    """The metadata record `fdn.every/NAME`.
 
     Attributes:
-        schedule: The schedule that `due` belongs to. A timer with another schedule ignores the row.
+        schedule: The schedule that `due` belongs to. A timer with another schedule ignores the record.
         due: Seconds since 1970.
-        tries: The number of holders that have begun to make up this run.
+        tries: The number of holders that have begun to catch up on this run.
     """
 
     schedule: str
@@ -39,13 +41,13 @@ class NextRun(msgspec.Struct, frozen=True):
 
 
 class TimerProgress:
-    """Reads and writes one timer's row. Without a majority, both wait until the caller is cancelled.
+    """Reads and writes one timer's `NextRun`. Without a majority, both wait until the caller is cancelled.
 
     Args:
         name: The timer's name.
         schedule: The text of the timer's schedule.
         kv: Returns the key-value store.
-        may_write: Whether all members write the row. A holder of version 0.1.0 would leave it stale.
+        may_write: Returns whether all members maintain the record. A holder of version 0.1.0 would leave it stale.
         warnings: The node's warnings.
     """
 
@@ -62,7 +64,7 @@ class TimerProgress:
         self._has_warned = False
 
     async def read(self, hold: "Guarding", now: float) -> NextRun | None:
-        """Return the row as the holder of `hold`, which fences all later writes."""
+        """Return the stored progress, or None if there is none for this schedule. `hold` fences all later writes."""
         self._hold = hold
         row = await self._patiently(lambda: self._kv().get(self._key, returns=NextRun))
         if row is None or row.schedule == self._schedule:
@@ -79,9 +81,10 @@ class TimerProgress:
             await self._patiently(lambda: self._kv().put(self._key, row, guard=self._hold))
 
     async def _patiently(self, request: Callable[[], Awaitable[_T]]) -> _T | None:
+        """Retry a request through outages. Return None if it fails for another reason, which is logged once."""
         try:
             return await repeat(request, _RETRY_S)
-        except Conflict:  # the lease has ended, and the successor owns the row
+        except Conflict:  # the lease has ended, and the successor owns the record
             return None
         except Error as error:
             if not self._has_warned:

@@ -1,7 +1,9 @@
-"""Timers: functions that a node runs by itself, again and again.
+"""The scheduler of a node's timers: functions that run at an interval or by a cron expression.
 
-A timer never overlaps with itself: what falls due while it runs is skipped, and counted. A run that raises is logged
-and counted, and the next one comes as planned.
+A timer never overlaps with itself: runs that fall due during a run are skipped and counted. A run that raises is logged
+and counted, and the next run starts as scheduled.
+
+Interval timers follow the event loop's monotonic clock. Cron timers follow the wall clock, and cope with its being set.
 """
 
 import asyncio
@@ -36,27 +38,27 @@ __all__ = ("Timers", "TimersStats")
 _log = logging.getLogger("fdn.runtime.timers")
 # The wall clock may be set while a cron timer waits, so it is read again at least this often.
 _RECHECK_S: Final = 60.0
-_STEP_S: Final = 1.0  # a smaller step back is waited out
-_SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
+_STEP_S: Final = 1.0  # if the wall clock goes back by less than this, the timer just waits longer
+_SET_BACK_S: Final = 3600.0  # if the wall clock goes back by less than this, a job at a fixed time is not repeated
 _LEASE_RECHECK_S: Final = 0.5
-_MAKE_UP_TRIES_MAX: Final = 2  # so that a run that kills its node does not go on killing
+_MAKE_UP_TRIES_MAX: Final = 2  # so that a run that crashes its node does not crash node after node
 _RUNS_JUDGED: Final = 10
 _FAILURES_MIN: Final = 3
-_HANGING_S: Final = 300.0  # of one run that has made the timer skip the next
-_FAILING_HOLD_S: Final = 30.0  # a frequent timer gets further tries, and a daily one does not
+_HANGING_S: Final = 300.0  # a run counts as hanging after this time, if the timer has had to skip a run for it
+_FAILING_HOLD_S: Final = 30.0  # a problem is reported after this time, in which a frequent timer may recover
 
 
 class Timers:
     """All timers of one node.
 
     Args:
-        node_name: For contexts.
-        node: Node id, for contexts.
-        loop: Where they run, and the clock of those that go by an interval.
-        wall: The clock of those that go by a cron expression: seconds since 1970.
-        rng: For jitter.
-        givens: Type to value: what a handler is given where it asks by annotation, beside its `fdn.Context`.
-        spans: Takes the span of each run.
+        node_name: The node's name, for each run's `fdn.Context`.
+        node: The node's id, for each run's `fdn.Context`.
+        loop: Runs the timers, and is the clock of interval timers.
+        wall: The clock of cron timers: returns the seconds since 1970.
+        rng: The source of jitter.
+        givens: The values that handlers can request by annotation, by type. `fdn.Context` is always available.
+        spans: Records the span of each run.
     """
 
     def __init__(
@@ -89,9 +91,17 @@ class Timers:
         may_wait: Callable[[], bool] = lambda: False,
         progress: "TimerProgress | None" = None,
     ) -> "_Timer":
-        """Run `handler` by `schedule` from `start` on.
+        """Add a timer that runs `handler` by `schedule`, once `start` is called.
 
-        A run that `may_run` refuses is dropped, unless `may_wait` lets it wait. `progress` stores each finished run.
+        Args:
+            name: The timer's name.
+            handler: The function to run.
+            schedule: When runs are due.
+            jitter_s: The longest random delay of a run.
+            at_once: Whether the first run is due at the start.
+            may_run: Returns whether this node may run the timer now. If not, a due run is dropped.
+            may_wait: Returns whether a run that `may_run` refuses should wait instead of being dropped.
+            progress: Stores each finished run of a singleton timer.
 
         Raises:
             ConfigError: The handler has a parameter that the node cannot supply.
@@ -103,7 +113,7 @@ class Timers:
 
         def call() -> Any:
             trace, span = new_trace(), new_span()
-            scope_var.set(Scope(trace, span))  # what it calls is one trace
+            scope_var.set(Scope(trace, span))  # the calls of one run share a trace
             context = Context(
                 node=self._node_name,
                 node_id=self._node,
@@ -122,18 +132,18 @@ class Timers:
         return timer
 
     def start(self) -> None:
-        """Begin. Each runs for the first time when it is first due, or now if it is to run at once."""
+        """Schedule the first run of each timer: at its first due time, or now if it has `at_once`."""
         for timer in self._timers:
             timer.start()
 
     async def drain(self) -> None:
-        """Begin no further run, and return when none is under way. Bound it with a timeout."""
+        """Start no further run, and wait for the running ones. The caller must set a timeout."""
         tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
         if tasks:
             await asyncio.wait(tasks)
 
     async def close(self) -> None:
-        """Begin no further run, and cancel what is under way."""
+        """Start no further run, and cancel the running ones."""
         tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
         cancel(*tasks)
         if tasks:
@@ -146,11 +156,11 @@ class Timers:
                 yield problem
 
     def idle_s(self) -> float:
-        """Return the seconds until the next run; 0 while a run is under way."""
+        """Return the seconds until the next run; 0 while a run is in progress."""
         return min((timer.idle_s() for timer in self._timers), default=float("inf"))
 
     def skip(self, seconds: float) -> None:
-        """The wall clock of a test has jumped by `seconds`, and the loop's clock has not."""
+        """Adjust the timers after a test has advanced the wall clock by `seconds`, but not the loop's clock."""
         for timer in self._timers:
             timer.skip(seconds)
 
@@ -165,7 +175,7 @@ class Timers:
 
 
 class _Timer:
-    """One timer. Its task is the run that is under way; between two runs it has none."""
+    """One timer. `task` is the run in progress, and None between runs."""
 
     may_wait: Callable[[], bool]
     progress: "TimerProgress | None"
@@ -198,20 +208,26 @@ class _Timer:
         self._stopped = False
         self._due = self._begins_at = 0.0
         self._last_due: float | None = None
-        self._making_up: tuple[float, int] | None = None  # the due time and the number of the try that is planned
-        self._looked_at = self._offset = 0.0  # the last reading of the clock, and its distance from the loop's
+        # the scheduled catch-up run: its original due time, and its attempt number
+        self._making_up: tuple[float, int] | None = None
+        # The last reading of the timer's clock, and its offset from the loop's clock at that moment.
+        self._looked_at = self._offset = 0.0
         self.task: asyncio.Task[None] | None = None
         self.n_runs = self.n_failed = self.n_skipped = 0
-        self._errors: collections.deque[str] = collections.deque(maxlen=_RUNS_JUDGED)  # empty for a run that succeeded
+        # the error types of the last runs; "" for a success
+        self._errors: collections.deque[str] = collections.deque(maxlen=_RUNS_JUDGED)
 
     def start(self) -> None:
         now = self._clock()
         self._plan(now if self._at_once else self._schedule.first(now))
 
     async def take_over(self, hold: "Guarding") -> None:
-        """Continue from the stored progress. Any number of missed runs collapse into one, which begins now."""
+        """Continue from the stored progress, after this node has won the timer's election.
+
+        Any number of missed runs collapse into one catch-up run, which starts now.
+        """
         assert self.progress is not None
-        if self.task is not None:  # a run of this node's former term is still ending
+        if self.task is not None:  # a run from this node's previous term is still ending
             await asyncio.wait([self.task])
         row = await self.progress.read(hold, self.wall())
         if self._stopped:
@@ -238,23 +254,26 @@ class _Timer:
             self._plan(due)
 
     def stop_waiting(self) -> bool:
-        """Cancel the planned run. Returns whether the timer has stopped."""
+        """Cancel the scheduled run, and return whether the timer has stopped."""
         cancel(self._handle)
         self._handle = None
         return self._stopped
 
     def stop(self) -> bool:
-        """Begin no further run. Returns whether one is under way."""
+        """Start no further run, and return whether one is in progress."""
         self._stopped = True
         self.stop_waiting()
         return self.task is not None
 
     def missed(self) -> int:
-        """How many runs the one that is under way has cost by now."""
+        """Return the number of runs that the run in progress has displaced so far."""
         return 0 if self.task is None else self._schedule.after(self._due, self._clock())[1]
 
     def problem(self, node: str) -> Problem | None:
-        """Judge the last runs. A singleton timer that has moved to another node is judged there."""
+        """Return a problem if a run hangs or the last runs have failed.
+
+        The failures of a singleton timer are reported only by the node that holds it now.
+        """
         facts: dict[str, Any] = {"subject": f"{self._name}@{node}", "look": f"fdn logs {node}", "node": node}
         if (missed := self.missed()) and (age_s := self._clock() - self._begins_at) > _HANGING_S:
             return Problem(
@@ -296,6 +315,7 @@ class _Timer:
                 self._wait()
 
     def _on_wall(self, at: float) -> float:
+        """Convert a time on the timer's clock to wall time."""
         return at if self._schedule.by_wall_clock else at - self._clock() + self.wall()
 
     def _plan(self, due: float) -> None:
@@ -312,7 +332,7 @@ class _Timer:
         self._handle = self._loop.call_later(pause_s, self._look)
 
     def _follow_clock(self, was_waiting: bool) -> bool:
-        """Plan by the new time if the wall clock was set back since the last reading. Returns whether it did."""
+        """Reschedule a cron timer if the wall clock was set back since the last reading. Return whether it did."""
         if not self._schedule.by_wall_clock:
             return False
         back_s = self._offset + self._loop.time() - self._clock()
@@ -328,6 +348,7 @@ class _Timer:
         return True
 
     def _look(self) -> None:
+        """Start the run if it is due and allowed. Otherwise wait longer, or drop the run."""
         if self._follow_clock(was_waiting=True):
             return
         now = self._clock()
@@ -366,7 +387,7 @@ class _Timer:
         except BaseException as error:
             if self._stopped if isinstance(error, asyncio.CancelledError) else ends_task(error):
                 raise
-            # A cancellation that the timer did not request is the handler's own: it awaited something that was
+            # A cancellation that the timer did not request is the handler's failure: it has awaited something that was
             # cancelled.
             self.n_failed += 1
             self._errors.append(type(error).__name__)
@@ -376,6 +397,7 @@ class _Timer:
             await self.progress.write(self._on_wall(self._schedule.after(self._due, self._clock())[0]))
 
     def _ended(self, task: "asyncio.Task[None]") -> None:
+        """Schedule the next run after one has ended, and count the runs that were skipped meanwhile."""
         self.task = None
         if self._stopped or self._follow_clock(was_waiting=False):
             return

@@ -1,7 +1,8 @@
-"""Ends the tasks of an unloaded workflow whose code swallows each cancellation, as a loop around a bare `except` does.
+"""Forced termination of an unloaded workflow's tasks when their code swallows every cancellation.
 
-No exception can end such a task, and its loop never yields while each operation raises. So the operation suspends it,
-and the task counts as cancelled without another step. Its awaiters and the loop's shutdown then go on.
+A loop around a bare `except` does that. No exception can end such a task. It also blocks the event loop, because each
+operation raises without yielding. So the operation suspends the task, and `abandon` marks it as cancelled without
+resuming it. The task's awaiters, and the event loop's shutdown, can then proceed.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from typing import Any, Final
 
 __all__ = ("RefusedCalls", "abandon")
 
-# Unloaded code that calls more operations for each task, or calls them for longer, swallows its cancellation.
+# After the unloading, a task that exceeds this number of operations, or this time, is swallowing its cancellation.
 _REFUSALS_MAX: Final = 100
 _REFUSALS_S_MAX: Final = 5.0
 
@@ -27,12 +28,13 @@ class RefusedCalls:
         self._counts = collections.Counter[object]()
 
     def add(self, task: "asyncio.Task[Any]", now: float) -> "list[asyncio.Task[Any]]":
-        """Count a call of the running task, and return the tasks that must be abandoned."""
+        """Count one refused operation of the running task, and return the tasks that must be abandoned."""
         self._counts[task] += 1
         is_late = now - self._began_at > _REFUSALS_S_MAX and sys.exception() is None
         if self._counts[task] > (1 if is_late else _REFUSALS_MAX):
             return [task]
-        if is_late or len(self._counts) > _REFUSALS_MAX * (1 + len(self._tasks)):  # a loop starts a task for each call
+        # The second condition detects a loop that starts a new task for each call.
+        if is_late or len(self._counts) > _REFUSALS_MAX * (1 + len(self._tasks)):
             return [task, *(it for it in self._tasks if it.cancelling())]
         return []
 
@@ -45,7 +47,7 @@ def abandon(tasks: Iterable[Any]) -> None:
         for callback, _ in waiter._callbacks or ():
             if getattr(callback, "__self__", None) is task:
                 waiter.remove_done_callback(callback)
-    # The code swallows `GeneratorExit` too, which Python would print at each unloading.
+    # Such code also swallows `GeneratorExit`, and Python would print that error at each unloading.
     hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
     try:
         for task in tasks:

@@ -1,4 +1,8 @@
-"""Tells the races of parallel branches apart. Their keys only count them, and an edit may change their order."""
+"""Tags that tell which branch of a workflow owns a stored `flow.race`.
+
+The key of a race holds only an occurrence number. A code change may reorder the races of parallel branches, so the key
+alone could give a branch the race of another.
+"""
 
 import asyncio
 import hashlib
@@ -15,13 +19,14 @@ _SCALARS: Final = frozenset({str, int, float, bool})
 
 
 class RaceOwners:
-    """The tags of one history's races. A tag is `OWNER:CONTENT`: digests of the calling branch and of the contenders.
+    """The race tags of one history, and the identities of the branches in the current pass.
 
-    Each entry stores the tags of the races around it, because a race has no entry until it is decided.
+    A tag is `OWNER:CONTENT`: a digest of the calling branch, and a digest of the racing coroutines. Each entry stores
+    the tags of its enclosing races, because a race has no entry of its own until it is decided.
     """
 
     def __init__(self, steps: Iterable[StepRow]) -> None:
-        self._stored: dict[str, str] = {}  # by the race's key
+        self._stored: dict[str, str] = {}  # the stored tags, by race key
         self._owners: dict[asyncio.Task[Any] | None, str] = {}
         for step in steps:
             if step.races:
@@ -30,11 +35,11 @@ class RaceOwners:
                     self._stored.setdefault("/".join(parts[: 2 * depth + 1]), tag)
 
     def begin(self) -> None:
-        """Note that the present task runs the workflow's function."""
+        """Register the current task as the one that runs the workflow's function."""
         self._owners[asyncio.current_task()] = _BODY
 
     def note_branch(self) -> None:
-        """Note the present task at its first operation, while its arguments are unchanged."""
+        """Register the current task as a branch. Call it at the first operation, before the task's arguments change."""
         if (task := asyncio.current_task()) not in self._owners and task is not None:
             coroutine: Any = task.get_coro()
             is_operation = getattr(coroutine, "__qualname__", "").startswith("Flow.")
@@ -49,12 +54,20 @@ class RaceOwners:
         self._owners.clear()
 
     def tag(self, contenders: Iterable[Any]) -> str:
-        """Return the tag of a race that the present task begins."""
+        """Return the tag for a race that the current task starts."""
         self.note_branch()
         return f"{self._owners[asyncio.current_task()]}:{_digest(contenders)}"
 
     def is_foreign(self, key: str, tag: str, taken: Container[str]) -> bool:
-        """Return whether a stored race belongs to another branch of this pass. If that is unclear, the order holds."""
+        """Return whether the stored race under `key` belongs to another branch of this pass.
+
+        If the tags leave that unclear, return False, so that the order of occurrence decides.
+
+        Args:
+            key: The key that the new race would take.
+            tag: The tag of the new race.
+            taken: The keys that calls of this pass have already taken.
+        """
         owner, _, content = self._stored.get(key, tag).partition(":")
         if tag.startswith(owner) or owner not in self._owners.values():
             return False
@@ -66,7 +79,7 @@ class RaceOwners:
 
 
 def _digest(coroutines: Iterable[Any]) -> str:
-    """Return a digest of the functions' names, and of those arguments that are equal in each replay."""
+    """Return a digest of the coroutines' function names, and of the arguments that are stable across replays."""
 
     def words(value: Any) -> Any:
         if type(value) is tuple:

@@ -1,4 +1,4 @@
-"""The waiting workflows that a node keeps loaded, so that their next run needs no replay."""
+"""A node's LRU cache of waiting workflows that stay loaded, so that their next run needs no replay."""
 
 import asyncio
 import collections
@@ -15,15 +15,15 @@ from fdn.services.workflows.replay import Replay
 __all__ = ("FlowCache", "LoadedFlow")
 
 _IDLE_S: Final = 0.5
-_IDLE_S_PER_ENTRY: Final = 0.1  # the replay that the cache saves grows with the history
-_FLOW_BYTES: Final = 16 * 1024  # an estimate, like the next
+_IDLE_S_PER_ENTRY: Final = 0.1  # a longer history is kept longer, because its replay costs more
+_FLOW_BYTES: Final = 16 * 1024  # this size and `_ENTRY_BYTES` are estimates
 _ENTRY_BYTES: Final = 1536
-_Key = tuple[str, str]  # a name and an id
+_Key = tuple[str, str]  # the workflow's name and id
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadedFlow:
-    """A frozen pass, with the run whose slots and context its code knows."""
+    """A cached workflow: its frozen pass, and the run whose slots and context the pass's code still references."""
 
     replay: Replay
     run: HeldRun
@@ -32,16 +32,20 @@ class LoadedFlow:
 
 
 class FlowCache:
-    """Unloads a workflow after its idle time, when it needs the room, or when anything but its history wakes it."""
+    """The cached workflows of one node.
+
+    A workflow is evicted and unloaded after its idle time, when the cache exceeds `tasks.cache_bytes_max`, or when
+    anything other than its history wakes it.
+    """
 
     def __init__(self, settings: TaskSettings) -> None:
         self._settings = settings
         self._flows: collections.OrderedDict[_Key, LoadedFlow] = collections.OrderedDict()
         self._size = 0
-        self._unloading: dict[asyncio.Task[None], str] = {}  # with the workflow's name
+        self._unloading: dict[asyncio.Task[None], str] = {}  # each task with its workflow's name
 
     def keep(self, replay: Replay, run: HeldRun) -> None:
-        """Take over a pass that waits."""
+        """Freeze a waiting pass and cache it. The cache is then responsible for unloading it."""
         key, entries = (replay.name, replay.id), len(replay.history.steps)
         self.drop(key)
         drop = functools.partial(self.drop, key)
@@ -56,14 +60,14 @@ class FlowCache:
             self.drop(next(iter(self._flows)))
 
     def take(self, key: _Key) -> LoadedFlow | None:
-        """Return a loaded workflow, which the caller must resume or unload."""
+        """Remove a workflow from the cache and return it. The caller must resume or unload it."""
         if (found := self._flows.pop(key, None)) is not None:
             found.timer.cancel()
             self._size -= found.size
         return found
 
     def drop(self, key: _Key) -> None:
-        """Unload a workflow, if it is loaded."""
+        """Evict a workflow, if it is cached, and unload it in the background."""
         if (found := self.take(key)) is not None:
             task = start_task(found.replay.unload(), context=contextvars.Context())
             self._unloading[task] = found.replay.name

@@ -1,5 +1,9 @@
 # mypy: disable-error-code="overload-cannot-match, overload-overlap"
-"""The signatures of `flow.step`, `flow.child` and `flow.race` for type checkers."""
+"""Overloads of `flow.step`, `flow.child` and `flow.race` for type checkers. They have no effect at run time.
+
+A `Supplied` parameter is one that fdn injects, such as `fdn.Node`, so the caller omits it. The overloads allow one such
+parameter at the start, or up to two at the end.
+"""
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import (
@@ -206,7 +210,8 @@ class _Child(Protocol):
 
 
 class _Race(Protocol):
-    # No two of these take the same number of branches, or an `Any` in a branch's type would make the result `Any`.
+    # Each number of branches matches only one overload. Otherwise an `Any` in a branch's type would make the result
+    # `Any`.
     @overload
     async def __call__(self, a: _Branch[_R], /) -> tuple[Literal[0], _R]: ...
     @overload
@@ -226,15 +231,15 @@ class _Race(Protocol):
 
 
 def typed_as_race(method: Callable[..., Any]) -> _Race:
-    """Return the method unchanged."""
+    """Cast `Flow.race` to its overloads. The method is unchanged."""
     return cast(_Race, method)
 
 
 def typed_as_step(method: Callable[..., Any]) -> _Step:
-    """Return the method unchanged."""
+    """Cast `Flow.step` to its overloads. The method is unchanged."""
     return cast(_Step, method)
 
 
 def typed_as_child(method: Callable[..., Any]) -> _Child:
-    """Return the method unchanged."""
+    """Cast `Flow.child` to its overloads. The method is unchanged."""
     return cast(_Child, method)

@@ -1,4 +1,8 @@
-"""The identity of an operation in a workflow's history: the arguments, the function, and the build."""
+"""Digests and tags that identify a workflow's operation across replays: its arguments, function and build.
+
+The key of a history entry is `KIND:NAME:DIGEST:OCCURRENCE`. Inside a race it has the prefix `RACE_KEY/BRANCH/`. The
+digest of equal arguments must stay equal across processes and releases, or a replay would not find the stored entry.
+"""
 
 import dataclasses
 import functools
@@ -39,17 +43,17 @@ _Field = tuple[type, str]
 
 @dataclasses.dataclass(eq=False)
 class Call:
-    """One operation that the code has reached.
+    """One operation that the workflow's code has called in the current pass.
 
     Attributes:
         row: The entry that the operation would add to the history.
         stem: The entry's key without the digest and the occurrence.
         digest: The digest of `arguments` in the key.
         position: The sequence number of the last stored outcome that the code had received before the call.
-        number: The place among the calls of the pass. Calls that wait together start in this order.
+        number: The call's ordinal in the pass. Calls that wait to start together start in this order.
         returns_nothing: Whether a rehearsal knows the outcome without running the operation.
-        is_trying: Whether the code waits for a step's attempts.
-        site: In a rehearsal, the task and the line in each frame of the code that makes the call.
+        is_trying: Whether the call is inside a step's loop of attempts.
+        site: In a rehearsal, the call site: the calling task, and the line in each frame of its stack.
     """
 
     row: StepRow
@@ -65,7 +69,7 @@ class Call:
 
 
 def digests_of(name: str, arguments: Any) -> tuple[str, str]:
-    """Return the full digest of arguments, and the bare one, which leaves out each field that has its default.
+    """Return the full digest of the arguments, and the bare digest, which omits fields that have their default.
 
     Version 0.2.0 knows only the full digest. Only the bare digest is equal in all processes for every value.
     """
@@ -75,9 +79,10 @@ def digests_of(name: str, arguments: Any) -> tuple[str, str]:
 
 
 def former_digests(name: str, arguments: Any) -> Iterator[str]:
-    """Yield the full digests that the arguments had before their classes got some of their fields with defaults.
+    """Yield the digests under which earlier code may have stored the same arguments.
 
-    Then yield both digests of each former spelling of `msgspec.to_builtins` of a received dataclass.
+    First come the full digests from before the arguments' classes gained some of their fields with defaults. Then come
+    both digests of each earlier form that `msgspec.to_builtins` may have given a received dataclass.
     """
     found: dict[_Field, bool] = {}
     _reduced(name, arguments, lambda field: found.setdefault(field, False))
@@ -90,7 +95,7 @@ def former_digests(name: str, arguments: Any) -> Iterator[str]:
 
 
 def tag_of(function: Callable[..., Any]) -> str:
-    """Return a function's module and qualified name, with a digest of its body where the name tells nothing."""
+    """Return a function's tag, `module:qualname`. A lambda is tagged by a digest of its body instead."""
     name = getattr(function, "__qualname__", "")
     if name.endswith("<lambda>"):
         return f"<lambda>:{_body_of(function)}"
@@ -98,7 +103,7 @@ def tag_of(function: Callable[..., Any]) -> str:
 
 
 def function_of(tag: str) -> Callable[..., Any] | None:
-    """Return the function with a tag, if its module is loaded, and if a call needs no instance."""
+    """Return the function that a tag names, or None if it is not loaded or is an instance method."""
     owner, found = _lookup(tag)
     if isinstance(owner, type) and inspect.isfunction(inspect.getattr_static(owner, tag.rpartition(".")[2], None)):
         return None
@@ -106,13 +111,16 @@ def function_of(tag: str) -> Callable[..., Any] | None:
 
 
 def is_replaced(tag: str, function: Callable[..., Any] | None) -> bool:
-    """Return whether a tag names a function that still exists beside `function`, which is then no moved copy."""
+    """Return whether `tag` still names a function with another body than `function`.
+
+    If so, `function` is a different function, and not the tagged one after a move or a rename.
+    """
     found = _lookup(tag)[1]
     return found is not None and _body_of(found) != _body_of(function)
 
 
 def are_related(one: Any, other: Any) -> bool:
-    """Return whether two functions have equal bodies, or one of them names the other."""
+    """Return whether two functions have equal bodies, or one refers to the other by name."""
     one, other = inspect.unwrap(one), inspect.unwrap(other)
     if not inspect.isfunction(one) or not inspect.isfunction(other):
         return False
@@ -128,7 +136,10 @@ def is_same(one: Any, other: Any) -> bool:
 
 
 def build_of(workflow: Callable[..., Any]) -> str:
-    """Return a digest of the application's source, and of the workflow's function, which a factory may have made."""
+    """Return the build id: a digest of the application's source and of the workflow's function.
+
+    The function's closure counts too, because a factory may make several workflows from the same source.
+    """
     checksum = LOADED.remember({(workflow.__module__ or "").partition(".")[0]})
     function = inspect.unwrap(workflow)
     captured = [it if type(it) in _SCALARS else getattr(it, "__qualname__", "") for it in _captured(function)]
@@ -136,7 +147,7 @@ def build_of(workflow: Callable[..., Any]) -> str:
 
 
 def _lookup(tag: str) -> tuple[Any, Any]:
-    """Return the object with a tag, after its module or class."""
+    """Return the module or class that contains a tag's object, and the object itself, or None if it is missing."""
     module, _, name = tag.partition(":")
     owner, found = None, sys.modules.get(module)
     for part in name.split("."):
@@ -172,7 +183,7 @@ def _digest(name: str, arguments: Any) -> str:
 
 
 def _canonical(name: str, value: Any) -> bytes:
-    """Encode a value so that the order of a set or a dict does not count, if their members can be sorted."""
+    """Encode a value independently of the order of its sets and dicts, as long as their members can be sorted."""
 
     def pack(part: Any) -> bytes:
         return without_marks(pack_value(f"the arguments of step {name}", part))
@@ -184,7 +195,7 @@ def _canonical(name: str, value: Any) -> bytes:
 
 
 def _reduced(name: str, value: Any, omits: Callable[[_Field], bool]) -> Any:
-    """Return a value with a fixed order, and without those fields at their default that `omits` selects."""
+    """Return a value in a form for hashing: in a fixed order, and without the default fields that `omits` selects."""
     kind: Any = type(value)
     if kind in _SCALARS:
         return value
@@ -216,7 +227,7 @@ def _reduced(name: str, value: Any, omits: Callable[[_Field], bool]) -> Any:
         while items and items[-1] is _NO_DEFAULT:
             items.pop()
         return [msgspec.msgpack.Ext(0, b"") if it is _NO_DEFAULT else it for it in items]
-    # A dict would be sorted, and the fields of a class keep their order.
+    # Encode here: `_canonical` would sort a dict, but the fields of a class must keep their order.
     return msgspec.Raw(msgspec.msgpack.encode({key: msgspec.Raw(_canonical(name, it)) for key, it in kept.items()}))
 
 
@@ -229,7 +240,7 @@ def _fields_of(kind: Any) -> list[tuple[str, str, Any]] | None:
     """Return the attribute, the encoded name and the default of each field, or None for a class without fields."""
 
     def default(value: Any, factory: Any) -> Any:
-        # Another factory may give a new value each time. The mark of a missing default equals no field's value.
+        # Other factories may return a new value each time. The sentinel for a missing default equals no field's value.
         return factory() if factory in (list, dict, set, tuple, frozenset) else value
 
     if issubclass(kind, msgspec.Struct):

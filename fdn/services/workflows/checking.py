@@ -1,4 +1,7 @@
-"""Plays a stored history through a workflow's code without effects, for `fdn code breaks` and `fdn.testing.replay`."""
+"""Offline check of a stored history against a workflow's code, for `fdn code breaks` and `fdn.testing.replay`.
+
+The check consists of rehearsals, so it runs no step and needs no node.
+"""
 
 import builtins
 import dataclasses
@@ -30,11 +33,11 @@ __all__ = ("HistoryVerdict", "check_history", "read_export", "workflow_of")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HistoryVerdict:
-    """Whether code fits a history. Both texts are empty if it does.
+    """The result of `check_history`. Both fields are empty if the code fits the history.
 
     Attributes:
         misfit: Why the workflow would be parked, or would miss a signal.
-        doubt: Why the replay could not reach the end of the history.
+        doubt: Why the check is inconclusive: the replay could not reach the end of the history.
     """
 
     misfit: str = ""
@@ -42,7 +45,7 @@ class HistoryVerdict:
 
 
 class _AbsentNode:
-    """Stands for a node, which a check does not have."""
+    """A stub for the node and other injected parameters. It records any use, which makes the check inconclusive."""
 
     is_used = False
 
@@ -60,7 +63,7 @@ def read_export(data: bytes) -> FlowExport:
     """Decode the result of `TaskRun.export`.
 
     Raises:
-        BadRequest: `data` has another form.
+        BadRequest: `data` is not an exported history.
     """
     try:
         return msgspec.msgpack.decode(data, type=FlowExport)
@@ -71,7 +74,11 @@ def read_export(data: bytes) -> FlowExport:
 async def check_history(
     workflow: TaskDefinition, stored: FlowExport, results: Mapping[str, Any] = types.MappingProxyType({})
 ) -> HistoryVerdict:
-    """Judge a history as a replay would. `results` holds the results of new steps, by name."""
+    """Return whether a replay with this code would fit the history.
+
+    `results` supplies the results of new steps, by name. A workflow that is being cancelled or undone only needs to
+    find its undos.
+    """
     signature, node = workflow.signature, _AbsentNode()
     head = stored.head
     only_undoes = head.is_cancelling or head.undoing_from or any(it.kind == "undo" for it in stored.steps)
@@ -93,7 +100,8 @@ async def check_history(
     real = Pass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
     await (rehearsal := Rehearsal(real, given)).run(play)
     prelude = Prelude(real, rehearsal.adopted)
-    if rehearsal.any_misfit() or rehearsal.doubt:  # look again, with all that a real pass knows at its first new call
+    # Rehearse again, from the state in which a real pass would make its first new call.
+    if rehearsal.any_misfit() or rehearsal.doubt:
         await prelude.run(play)
         await (rehearsal := Rehearsal(prelude, given)).run(play)
     if node.is_used:
@@ -107,7 +115,7 @@ async def check_history(
 
 
 def _unheard_signal(rehearsal: Rehearsal) -> str:
-    """Return why the code seems to have renamed a signal. Such a workflow is not parked, and waits in vain."""
+    """Return a message if the code seems to have renamed a signal. The workflow would wait in vain, unparked."""
     history = rehearsal.history
     stored = {it.name for it in history.steps.values() if it.kind == "signal"}
     called = {it.row.name for it in history.calls.values() if it.row.kind == "signal"}
@@ -118,7 +126,7 @@ def _unheard_signal(rehearsal: Rehearsal) -> str:
 
 @functools.lru_cache(maxsize=64)
 def _unknown_name(workflow: Callable[..., Any]) -> str:
-    """Return why a part of the function that no history has reached yet would raise `NameError`."""
+    """Return a message if the function uses an undefined global name, even in code that no history has reached."""
     function = inspect.unwrap(workflow)
     for name in _global_names(function.__code__):
         if name not in function.__globals__ and not hasattr(builtins, name) and not _is_assigned_later(function, name):
@@ -134,6 +142,7 @@ def _global_names(code: types.CodeType) -> Iterator[str]:
 
 
 def _is_assigned_later(function: Callable[..., Any], name: str) -> bool:
+    """Return whether the function's module has a `global` statement for the name, and so may define it at run time."""
     try:
         return bool(re.search(rf"\bglobal\b.*\b{name}\b", inspect.getsource(sys.modules[function.__module__])))
     except (KeyError, OSError, TypeError):

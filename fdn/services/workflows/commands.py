@@ -1,4 +1,4 @@
-"""`fdn task signal`, `update`, `query`, `export` and `resume`: the commands that only workflows obey."""
+"""The subcommands of `fdn task` for workflows: `signal`, `update`, `query`, `export` and `resume`."""
 
 import contextlib
 from collections.abc import Callable, Sequence
@@ -67,18 +67,22 @@ def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool
 
 
 def _is_parked(task: TaskInfo, is_undo: bool) -> bool:
+    """Return whether `resume` applies to a task: it is parked, or it is cancelled and `--undo` was given."""
     return (task.state == "scheduled" and task.error.startswith(_PARKED)) or (is_undo and task.state == "cancelled")
 
 
 def _is_name(client: "Client", word: str) -> bool:
-    """Return whether a word is a paused name, or a name that is no task's id."""
+    """Return whether the argument of `resume` means a task name, and not a workflow id.
+
+    A paused name always does. Any other known name does unless a task also has it as its id.
+    """
     try:
         if not (rows := client.tasks.counts(word)) or rows[0].paused_at:
             return bool(rows)
         client.tasks.get(word)
     except (BadRequest, Conflict):
         return False
-    except (Denied, NotFound):  # a key that may not search all names can only mean a name
+    except (Denied, NotFound):  # credentials that may not search all task names can only mean a name
         return True
     return False
 
@@ -96,17 +100,19 @@ def _message_options(function: _Command) -> _Command:
 
 
 def _run(client: "Client", task_id: str, name: str) -> Any:
-    """Return a workflow's handle. With a name, this needs no permission to read."""
+    """Return a workflow's handle. If `name` is given, this needs no read permission."""
     return client.tasks.run(name or client.tasks.get(task_id).name, task_id)
 
 
 def _value(words: Sequence[str]) -> Any:
+    """Parse a message's value from the command line: nothing, one VALUE, or NAME=VALUE pairs."""
     if len(words) > 1 and not all(map(is_field, words)):
         raise click.UsageError("a message has one value; quote text that has spaces, or give only NAME=VALUE")
     return None if not words else fields_of(words) if is_field(words[0]) else value_of(words[0])
 
 
 def _arguments(start: str | None, name: str) -> list[Any] | None:
+    """Parse `--start` into the workflow's arguments."""
     if start is None:
         return None
     if not name or not isinstance(args := value_of(start), list):

@@ -1,8 +1,14 @@
-"""Matches the operations of one pass through a workflow's code with the entries of its history.
+"""The matching of a pass's operations with the entries of the workflow's history, and the detection of mismatches.
 
-An entry is *unmatched* until the code calls it. It is *ahead* while it is younger than every outcome that the code has
-received. Unchanged code has matched every entry by the time that it waits for something new, unless a clock or a cache
-lets it pass over one.
+Calls match entries by key, and not by position, so changed code may add and remove steps. The checks here guard against
+a change that would repeat an effect, lose a signal or skip an undo.
+
+An entry is *unmatched* until the code calls it. An unmatched entry is *ahead* while it is newer than every outcome that
+the code has received. Unchanged code has matched every entry by the time that it waits for something new, unless it
+reads a clock or a cache and therefore skips one.
+
+A new call is *inserted* if changed code makes it before older entries, and *astray* if the code has skipped the newest
+entries. See `StepRow.place`.
 """
 
 import contextvars
@@ -18,16 +24,18 @@ from fdn.services.workflows.calls import Call, are_related, former_digests, func
 
 __all__ = ("FlowCursor",)
 
-_EFFECTS: Final = ("step", "child")  # the kinds of entries that an edit may turn into each other
+_EFFECTS: Final = ("step", "child")  # the kinds of entries that a code change may convert into each other
 _NIL: Final = b"\xc0"
-# An inserted entry is younger than the entries after it. So its branch lags behind the others, and counts for itself.
+# The position of a branch that has received the outcome of an inserted entry. Such an entry is newer than the entries
+# that follow it in the code. So that branch lags behind the others, and tracks its own position.
 _lagging: contextvars.ContextVar[int | None] = contextvars.ContextVar("fdn_flow_position", default=None)
 
 
 class FlowCursor:
-    """The entries of one workflow, and how far one pass has followed them.
+    """The entries of one workflow, and the progress of one pass through them.
 
     Attributes:
+        head: The stored state of the workflow as a whole.
         steps: The entries, by key.
         unmatched: The entries that the code has not called, by key, the oldest first.
         calls: The call that has taken each key.
@@ -49,19 +57,24 @@ class FlowCursor:
             if not key.startswith(BEFORE):
                 self._unclaimed.pop(head.origin_of(step), None)
         self._first_free: dict[str, int] = {}
-        # An operator has accepted the older entries, or a retry has removed an outcome that led to them.
+        # Entries up to this sequence number may stay unmatched: an operator has accepted them, or a retry has removed
+        # an outcome that led to them.
         self._excused = max(head.accepted, head.rewound)
         self._own_from = max(self._excused, head.built_from) if head.build == build else math.inf
-        self._passed = 0  # by outcomes that were stored while nothing was ahead
-        self.reached = 0  # also by outcomes of code that has left the history's path
+        self._passed = 0  # like `reached`, but without the outcomes of astray calls
+        self.reached = 0  # includes the outcomes of astray calls
 
     def begin(self) -> None:
-        """Prepare the present task for a pass."""
+        """Prepare the current task to run the workflow's function."""
         _lagging.set(None)
         self.races.begin()
 
     def enter(self, call: Call) -> None:
-        """Give a call the key of the first occurrence that no earlier call, other function or other branch has."""
+        """Register a call, and give it its key, ordinal and position.
+
+        The key has the first occurrence number that is not taken by an earlier call, by an entry of another function,
+        or by a race of another branch.
+        """
         row, group = call.row, f"{call.stem}{call.digest}:"
         first = self._first_free.get(group, 1)
         while f"{group}{first}" in self.calls:
@@ -81,7 +94,7 @@ class FlowCursor:
             row.origin = self._claim_origin(call)
 
     def match(self, call: Call, key: str) -> StepRow | None:
-        """Return the entry with a key, which from now on is the call's key."""
+        """Give a call the key `key`, mark the entry with that key as matched, and return the entry if it exists."""
         call.row.key = key
         self.unmatched.pop(key, None)
         if (known := self.steps.get(key)) is not None:
@@ -90,12 +103,12 @@ class FlowCursor:
         return known
 
     def place(self, call: Call, place: str) -> None:
-        """Note how a call lies to the history's path."""
+        """Set a call's `StepRow.place`, and keep inserted calls out of `counted`."""
         self.counted += (call.row.place == "inserted") - (place == "inserted")
         call.row.place = place
 
     def deliver(self, call: Call, outcome: StepRow) -> None:
-        """Note that the code receives an outcome."""
+        """Advance the cursor when the code receives an outcome."""
         own = _lagging.get()
         if call.row.place == "inserted":
             _lagging.set(call.position)
@@ -106,34 +119,44 @@ class FlowCursor:
             if own is not None:
                 _lagging.set(max(own, outcome.sequence))
 
-    # -- judgements
+    # -- mismatch detection
 
     def ahead(self) -> list[StepRow]:
         """Return the entries that the code must still reach to catch up."""
         return self._unmatched_after(self.reached)
 
     def is_own(self, sequence: int) -> bool:
-        """Return whether this very build has run the code that follows an outcome, and no operator has excused it."""
+        """Return whether the current build has already run the code after the outcome `sequence`.
+
+        Outcomes that an operator has accepted, or that a retry has rewound, do not count.
+        """
         return sequence > self._own_from or not self._own_from
 
     def is_astray(self) -> bool:
-        """Return whether the code goes on without the youngest entries of its history."""
+        """Return whether the code continues without having matched the newest entries of its history."""
         return bool(self._unmatched_after(self._passed))
 
     def is_doubtful(self, call: Call) -> bool:
-        """Return whether a new call needs a rehearsal. Other branches may have passed the entries that follow it."""
+        """Return whether a new call needs a rehearsal, because it may be a changed form of an unmatched entry.
+
+        The call's own position counts, because other branches may have passed the entries that follow the call.
+        """
         after = max(call.position, self.head.accepted)
         is_before_intact = any(after < it.sequence <= self.head.intact for it in self.unmatched.values())
         return bool(is_before_intact or self._unmatched_after(call.position) or self.namesakes(call))
 
     def namesakes(self, call: Call) -> list[StepRow]:
-        """Return the unmatched entries with a call's name, and with its kind or one that it may have had."""
+        """Return the unmatched entries with a call's name and kind. Steps and children count as one kind."""
         kinds = _EFFECTS if call.row.kind in _EFFECTS else (call.row.kind,)
         return [it for it in self.unmatched.values() if it.name == call.row.name and it.kind in kinds]
 
     def predecessor(self, call: Call) -> StepRow | None:
-        """Return an unmatched entry that is this call in another spelling, or whose result an operator has kept."""
-        if call.row.kind == "race":  # its branches already run under its own key
+        """Return an unmatched entry that a new call may adopt, or None.
+
+        The entry is the same call under another digest, or one whose result an operator has kept by
+        `resume(keep=True)`.
+        """
+        if call.row.kind == "race":  # its branches already run under its own key, so the key must not change
             return None
         if namesakes := self.namesakes(call):
             digests = {call.digest, call.row.alias, *former_digests(call.row.name, call.arguments)} - {""}
@@ -145,13 +168,24 @@ class FlowCursor:
         return next((it for it in kept if it.kind == call.row.kind or not it.is_open), None)
 
     def misfit(self, call: Call, *, is_inserted: bool, is_admitted: bool) -> str:
-        """Return why a new call may repeat a stored one. Ask at the end of a rehearsal."""
+        """Return why a new call may repeat the effect of a stored one, or an empty string.
+
+        Call it at the end of a rehearsal, when all entries that the code can match are matched.
+
+        Args:
+            call: The call that has no entry.
+            is_inserted: Whether the code goes on to stored entries after the call.
+            is_admitted: Whether the call would start.
+        """
         name, accepted = call.row.name, self.head.accepted
-        if not is_admitted and self._has_lost(call.row):  # only a background task outlives its lost branch
+        # In a branch that has lost its race, only the call of a background task can still start.
+        if not is_admitted and self._has_lost(call.row):
             return ""
         for it in self.namesakes(call):
-            is_beside = it.key.startswith(call.stem)  # in one branch with the call, which runs although that has lost
-            if self._has_lost(it) and _digest_of(it) != call.digest and not is_beside:  # a loser stops at an added step
+            # The entry is in the same branch as the call, and the call runs even if that branch has lost.
+            is_beside = it.key.startswith(call.stem)
+            # A losing branch stops at an added step, and so leaves its later entries unmatched.
+            if self._has_lost(it) and _digest_of(it) != call.digest and not is_beside:
                 continue
             if it.sequence > accepted and (is_inserted or it.sequence > call.position):
                 if it.kind != call.row.kind:
@@ -173,13 +207,17 @@ class FlowCursor:
         return ""
 
     def cut_short(self, *, restarts: bool, goes_on: bool = False) -> str:
-        """Return why the code must not end here: it would drop a signal, strand an effect, or repeat a step.
+        """Return why the code must not end here, or an empty string.
 
-        `goes_on` says that the code receives an outcome before its end that is younger than the whole history.
+        An early end could drop a signal, leave an effect without its follow-up or its undo, or repeat a step.
+
+        Args:
+            restarts: Whether the code ends with `flow.restart`.
+            goes_on: Whether the code receives an outcome before its end that is newer than the whole history.
         """
         called = {(it.row.kind, it.row.name) for it in self.calls.values()}
         skipped = self._unmatched_after(self._passed)
-        # Code that has only lost a step still reaches the wait after it, or goes on with new steps.
+        # If a change has only removed a step, the code still reaches the wait after it, or continues with new steps.
         leaves_wait = any(it.is_open for it in skipped)
         for it in skipped:
             is_looped = (it.kind, it.name) in called
@@ -192,11 +230,12 @@ class FlowCursor:
         return ""
 
     def skipped_own(self, new: Iterable[Call] = ()) -> tuple[list[StepRow], list[StepRow]]:
-        """Return the unmatched entries that this very build has stored: the harmless ones, and the others.
+        """Return the entries that the current build has stored and now skips, as two lists: harmless, and others.
 
-        A finished step is harmless if it has no undo, and if a later outcome precedes the code's new calls.
+        Such entries show that the code is not deterministic. A sleep that is over is harmless. So is a finished step
+        without an undo, if the code receives a later outcome before its `new` calls.
         """
-        # A race and a marker replace no step, and a race begins before its branches' entries.
+        # Ignore races and markers: neither replaces a step, and a race begins before the entries of its branches.
         positions = (it.position for it in new if it.row.kind != "race" and it.stem != MARKER)
         passed = min(positions, default=self.reached)
         harmless, others = list[StepRow](), list[StepRow]()
@@ -207,7 +246,7 @@ class FlowCursor:
         return harmless, others
 
     def _is_past_sleep(self, step: StepRow) -> bool:
-        """Whether this very build has stored a sleep that is over, such as one until a time on the clock."""
+        """Whether an entry is a sleep that the current build has stored and that is over, so the code may skip it."""
         is_over = not step.is_open or step.due_at <= self.now + 1e-6
         return step.kind == "sleep" and is_over and step.sequence > self._own_from
 
@@ -218,7 +257,11 @@ class FlowCursor:
         return any(race and race.kind == "race" and str(PLAIN.decode(race.packed)) != place for race, place in races)
 
     def _claim_origin(self, call: Call) -> str:
-        """Return the origin that a call had before a retry, a new one if its usual one was another call's, or none."""
+        """Return the `StepRow.origin` of a new step after a retry, so that each repeated step keeps its stable key.
+
+        That is the origin that the same call had before the retry. Failing that, it is a new origin if the default one
+        was another call's, and otherwise empty.
+        """
         usual, identity = self.head.origin_of(call.row), call.row.identity
         if former := [origin for origin, it in self._unclaimed.items() if it == identity]:
             del self._unclaimed[claimed := usual if usual in former else former[0]]
@@ -228,11 +271,15 @@ class FlowCursor:
         return f"{usual}\n{call.row.function}" if is_taken else ""
 
     def _unmatched_after(self, sequence: int) -> list[StepRow]:
+        """Return the unmatched entries after a sequence number, without those that the code may skip."""
         after = max(sequence, self._excused)
         return [it for it in self.unmatched.values() if it.sequence > after and not self._is_past_sleep(it)]
 
     def _renamed(self, call: Call) -> list[StepRow]:
-        """Return the unmatched steps and children with a call's arguments whose function the call replaces."""
+        """Return the unmatched steps and children that may be this call under an earlier name.
+
+        They have the call's arguments, and the call's function supersedes theirs.
+        """
         if not call.row.function and call.row.kind != "child":
             return []
         module = getattr(call.function, "__module__", "")
@@ -247,10 +294,11 @@ class FlowCursor:
         ]
 
     def _may_own_result(self, call: Call) -> bool:
-        """Whether an equal call has taken an entry that lies where this call is. Either call may be the new one."""
+        """Whether an equal call has taken a stored result at this call's position. Either call could be the new one."""
         group, site = call.stem + call.digest, self.calls.get(call.row.key, call).site
         twins = [it for key, it in self.calls.items() if key.rpartition(":")[0] == group and it.row.key in self.steps]
-        if call.row.kind == "race" or all(it.site == site for it in twins):  # a loop has got more turns
+        # the same call site: a loop has gained iterations
+        if call.row.kind == "race" or all(it.site == site for it in twins):
             return False
         taken = (self.steps[it.row.key] for it in twins)
         return any(
@@ -273,12 +321,16 @@ class FlowCursor:
 
 
 def _fits(stored: StepRow, new: StepRow) -> bool:
-    """Whether two entries may have the same function. Version 0.2.0 stores none, and `name=` replaces it."""
+    """Whether two entries may have the same function. Entries of version 0.2.0, or with `name=`, store none."""
     return not stored.function or not new.function or stored.function == new.function
 
 
 def _is_succeeded_by(stored: StepRow, call: Call, former: Any) -> bool:
-    """Whether an entry's function `former` is gone, or a child is or was another way to run it."""
+    """Whether a call's function supersedes `former`, the function of a stored entry.
+
+    It does if `former` no longer exists or is the same function. It also does if either side is a child, and the two
+    functions are related.
+    """
     if former is not None and "child" in (stored.kind, call.row.kind) and are_related(former, call.function):
         return True
     return former in (None, call.function) and not is_replaced(stored.function, call.function)

@@ -1,4 +1,9 @@
-"""`fdn.Flow`: the durable operations of a workflow."""
+"""`fdn.Flow`: the durable operations of a workflow.
+
+Each operation builds a `Call`, and looks it up in the history. A stored outcome is returned in its original order. A
+new call waits until the pass admits it, runs, and is stored before the code sees its outcome. The `Pass` behind the
+flow decides whether anything really runs: a replay has effects, and a rehearsal has none.
+"""
 
 import asyncio
 import contextvars
@@ -42,16 +47,19 @@ __all__ = ("Flow",)
 
 _R = TypeVar("_R")
 _WAIT_S_MAX: Final = 3e9
-_MOMENT_MIN: Final = 1e8  # a smaller number is a duration
+_MOMENT_MIN: Final = 1e8  # a smaller number is probably a duration, not a timestamp
 _INTERRUPTED_HINT: Final = "its finished steps have taken effect; to try again, send the update with a new id"
 _decode_update = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 
 
 class _Branch(NamedTuple):
-    """A branch of a race: the prefix of its keys, and the tags of its races.
+    """The race branch in which the current task runs.
 
     Attributes:
-        decisions: The ends of the stored races that the branch has lost. It begins and awaits nothing before them.
+        prefix: The prefix of the keys of the branch's entries.
+        races: The tags of the enclosing races.
+        decisions: One event for each stored race that the branch has lost, set when that race ends. Until then the
+            branch starts no new call, and waits for no open entry.
     """
 
     prefix: str = ""
@@ -169,7 +177,8 @@ class Flow:
             hint = "pass a datetime or seconds since 1970; flow.sleep takes a duration"
             raise BadRequest(f"flow.sleep_until({moment!r:.80}) is not a point in time", hint=hint)
         call = self._next("sleep", "sleep", ["until", float(at)])
-        call.row.until, call.row.due_at = at, max(at - time.time(), 1e-6)  # an older leader reads only the span
+        # an older leader reads only the duration in `due_at`
+        call.row.until, call.row.due_at = at, max(at - time.time(), 1e-6)
         call.returns_nothing = True
         self._history.deliver(call, await self._waited(call))
 
@@ -230,7 +239,8 @@ class Flow:
         """
         step_signature(valid_task_name(name), handler, "update").bind([None], {})
         while True:
-            if not (packed := (await self._received(UPDATE + name, timeout))[1]):  # a rehearsal lacks the value
+            # in a rehearsal, the stand-in has no value
+            if not (packed := (await self._received(UPDATE + name, timeout))[1]):
                 await self._replay.stall()
             update_id, value = _decode_update(packed)
             error = Conflict(f"the handler of the update {name} was interrupted", hint=_INTERRUPTED_HINT)
@@ -271,7 +281,7 @@ class Flow:
         undo = _pop_function(kwargs, "undo")
         call = self._next("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
         call.function = definition.function if definition else None
-        # The arguments of a stored child were accepted once, and a replay must not judge them by later rules.
+        # The arguments of a stored child have already been accepted. A replay must not validate them by newer rules.
         known = self._history.steps.get(call.row.key)
         judge = definition if known is None or known.state == "waiting" else None
         checks = self._is_constrained and known is None
@@ -316,7 +326,7 @@ class Flow:
                 pass
             if known is None:
                 await self._replay.linger(row.key)
-            for task in tasks:  # each replay stops the losers where the first run did
+            for task in tasks:  # cancel now, so that each replay stops the losers where the first run did
                 task.cancel()
             row.state, row.packed = "succeeded", pack_value("the winner", first)
             self._history.deliver(call, await self._noted(call, known))
@@ -352,12 +362,12 @@ class Flow:
         self._workflow.signature.read(packed)
         await self._replay.restart(packed)
 
-    # -- how
+    # -- internals
 
     def _next(
         self, kind: Any, name: str, arguments: Any, function: Any = None, *, is_named: bool = False, race: str = ""
     ) -> Call:
-        """Return a new call, whose key is made of the kind, the name, the arguments and the occurrence."""
+        """Create and register a call, whose key consists of the kind, name, arguments and occurrence."""
         self._replay.check()
         digest, alias = digests_of(name, arguments)
         if self._history.head.has_bare_keys:
@@ -375,6 +385,7 @@ class Flow:
         return self._history.head.stable_key(self.name, self.id, row)
 
     def _register(self, call: Call, function: Any, read: Callable[[bytes], Any], policy: Mapping[str, Any]) -> None:
+        """Register `function` as the undo of a call. `read` decodes the call's result for it."""
         undo = define_step(function, "", **policy)
         stored = step_signature(undo.name, function).stored
         try:
@@ -387,7 +398,7 @@ class Flow:
         self._replay.undos[call] = Undo(undo, read)
 
     async def _register_before(self, step: Call, function: Any, policy: Mapping[str, Any]) -> None:
-        """Store an entry with an undo, whose result is the stable key of a step that is about to start."""
+        """Implement `undo_before=`: store an extra entry with the undo, whose result is the step's stable key."""
         row = StepRow(BEFORE + step.row.key, "step", f"before-{step.row.name}", "succeeded", is_named=True)
         row.packed = pack_value("the stable key", self._stable_key(step.row))
         call = Call(row, BEFORE + step.stem, step.digest, step.arguments, position=step.position, returns_nothing=True)
@@ -412,7 +423,7 @@ class Flow:
         return await self._admit(call) or await self._replay.write(call.row) or call.row
 
     async def _handle(self, name: str, handler: Callable[[Any], Any], update_id: str, value: Any) -> tuple[bool, Any]:
-        """Call an update's handler, and store its answer. Return whether it has accepted the update, and its result."""
+        """Call an update's handler and store its reply. Return whether it accepted the update, and its result."""
         signature, is_accepted, result = step_signature(name, handler, "update"), False, None
         try:
             given = msgspec.msgpack.encode(([value], {}))
@@ -442,12 +453,14 @@ class Flow:
         return is_accepted, result
 
     async def _received(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
+        """Wait for the next signal or update with this name, and return its call and its encoded value."""
         await self._replay.enter()
         call = self._next("signal", name, None)
         call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
         return call, await self._outcome(call, await self._waited(call), bytes)
 
     async def _waited(self, call: Call, child: NewTask | None = None) -> StepRow:
+        """Return the finished entry of a sleep, signal or child. Store it if it is new, and wait while it is open."""
         if (known := self._replay.find(call)) is not None and not known.is_open:
             await self._replay.turn(known)
         while known is None or known.is_open:
@@ -465,10 +478,11 @@ class Flow:
         values: Mapping[str, Any],
         raises: ErrorClasses = (),
     ) -> StepRow:
+        """Return the final entry of a step or an undo. Unless it is stored, run the attempts, with their backoff."""
         if known is not None and known.state != "waiting":
             await self._replay.turn(known)
             return known
-        values = own_copies(values)  # another branch may change them before the step starts
+        values = own_copies(values)  # another branch may mutate the arguments before the step starts
         call.is_trying = True
         try:
             while known is None or known.state == "waiting":
@@ -496,7 +510,10 @@ class Flow:
         raises: ErrorClasses,
         replaced: bytes,
     ) -> str:
-        """Call a step's function once, and put the outcome into `row`. Return why the workflow must park."""
+        """Call a step's function once, and put the outcome into `row`.
+
+        Return why the workflow must be parked, or an empty string.
+        """
         loop = asyncio.get_running_loop()
         began, trouble = loop.time(), ""
         try:
@@ -504,13 +521,14 @@ class Flow:
             result = await self._call(row, step, own_copies(values) if step.retries else values)
         except Exception as error:
             row.state, row.packed = "failed", pack_error(error, raises)
-            if step.pool.processes and isinstance(error, BadRequest) and error.facts.get("bad_result"):  # it has run
+            # The function has run, but its result could not leave the worker process.
+            if step.pool.processes and isinstance(error, BadRequest) and error.facts.get("bad_result"):
                 if row.kind == "undo":
                     row.state, row.packed = "succeeded", b""
                 elif undo is not None:
                     trouble = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
             elif step.retry_rule(row.attempts - 1).repeats(type(error)):
-                assert self._workers is not None  # only a rehearsal has none
+                assert self._workers is not None  # only a rehearsal has no workers
                 self._workers.plan_retry(row, step, error, replaced, raises)
         else:
             _store(row, step, result, self._replay.warn)
@@ -520,6 +538,7 @@ class Flow:
         return trouble
 
     async def _call(self, row: StepRow, step: TaskDefinition, values: dict[str, Any]) -> Any:
+        """Add the injected parameters to `values`, and call a step's function on a worker."""
         signature = step_signature(step.name, step.function)
         context = TaskContext(self._stable_key(row), step.name, row.attempts)
         for key, kind in signature.supplied.items():
@@ -527,11 +546,14 @@ class Flow:
         if is_limited_task(step.function):
             detail = "flow.step calls the function directly, without the limits of its @app.task"
             self._replay.warn(STEP_IGNORES_LIMITS, f"step {step.name}", detail)
-        assert self._workers is not None  # only a rehearsal has none
+        assert self._workers is not None  # only a rehearsal has no workers
         return await self._workers.call(step, *signature.call_with(values), context)
 
     async def _undo_at_once(self, row: StepRow, undo: TaskDefinition, result: Any) -> str:
-        """Undo a step whose result cannot be stored, while the result is in memory. Return why that has failed."""
+        """Undo a step whose result cannot be stored, while that result is still in memory.
+
+        Return why the undo has failed, or an empty string.
+        """
         try:
             await self._call(StepRow(f"undo/{row.key}", "undo", undo.name, attempts=1), undo, _bound(undo, result))
         except Exception as error:
@@ -540,7 +562,10 @@ class Flow:
         return ""
 
     async def _outcome(self, call: Call, row: StepRow, read: Callable[[bytes], Any], raises: ErrorClasses = ()) -> Any:
-        """Decode a stored outcome. The first run does so too, so that a replay takes the same branch."""
+        """Return an entry's decoded result, or raise its error.
+
+        The first run also decodes the stored form, so that it sees the same value as each replay.
+        """
         self._history.deliver(call, row)
         if row.state == "failed":
             self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
@@ -548,13 +573,15 @@ class Flow:
         return await self._result(row, read)
 
     async def _result(self, row: StepRow, read: Callable[[bytes], Any]) -> Any:
+        """Decode an entry's result, or park the workflow if the result does not fit its annotation."""
         try:
-            return read(row.packed) if row.packed else None  # a rehearsal may lack a value
+            return read(row.packed) if row.packed else None  # a rehearsal's stand-in may have no value
         except BadRequest:
             reason = f"the stored result of the step {row.name} does not fit its return annotation"
         return await self._replay.park(reason, "restore the annotation, or retry from that step", is_misfit=True)
 
     async def _undo(self, undo: Undo, done: StepRow) -> None:
+        """Run the undo of the finished entry `done`, unless it has already run. Park the workflow if it fails."""
         step = undo.step
         signature = step_signature(step.name, step.function)
 
@@ -580,7 +607,10 @@ _NO_OPTIONS: Final[_Options] = {}, {}, {}, None, ()
 
 
 def _split(options: dict[str, Any]) -> _Options:
-    """Return a step's options, those of them that a task has too, its keyword arguments, `undo_before` and `raises`."""
+    """Split the keywords of `flow.step` into its options and the function's keyword arguments.
+
+    Return the step's options, the subset that tasks share, the keyword arguments, `undo_before` and `raises`.
+    """
     chosen: dict[str, Any] = {key: options.pop(key) for key in _STEP_OPTIONS if key in options}
     undo_before = _pop_function(options, "undo_before")
     raises = pop_classes(options, "raises")
@@ -591,28 +621,30 @@ def _split(options: dict[str, Any]) -> _Options:
 
 
 async def _after_decisions() -> None:
+    """Wait until every stored race that the current branch has lost has ended."""
     for decided in _branch.get().decisions:
         await decided.wait()
 
 
 def _note_end(ended: "asyncio.Queue[int]", place: int, task: "asyncio.Task[Any]") -> None:
     if not task.cancelled():
-        task.exception()  # the error of a loser has no reader
+        task.exception()  # retrieve it, so that asyncio does not log a loser's error
     ended.put_nowait(place)
 
 
 def _pop_function(options: dict[str, Any], key: str) -> Any:
-    """Take an option that is a function. Any other value is an argument, because a function cannot be one."""
+    """Pop an option if its value is callable. Any other value is an argument, since a function cannot be stored."""
     return options.pop(key) if callable(options.get(key)) else None
 
 
 def _bound(undo: TaskDefinition, result: Any) -> dict[str, Any]:
+    """Return an undo's arguments: the step's result, if the undo has a parameter for it."""
     signature = step_signature(undo.name, undo.function)
     return signature.bind([result][: len(signature.stored.parameters)], {})
 
 
 def _store(row: StepRow, step: TaskDefinition, result: Any, warn: Warn) -> None:
-    """Put a step's result into its entry, or the reason why a replay could not read it."""
+    """Put a step's result into its entry, or fail the entry if a replay could not read the result back."""
     what = f"the result of step {step.name}"
     try:
         row.state, row.packed = "succeeded", pack_value(what, result)
@@ -621,7 +653,7 @@ def _store(row: StepRow, step: TaskDefinition, result: Any, warn: Warn) -> None:
         if may_differ(result, signature.read_result(row.packed), row.packed) and row.kind != "undo":
             signature.report_changes(warn, "return", result)
     except Exception as error:
-        is_undo = row.kind == "undo"  # nothing reads its result
+        is_undo = row.kind == "undo"  # nothing reads the result of an undo
         row.state, row.packed = ("succeeded", b"") if is_undo else ("failed", pack_error(error))
 
 

@@ -1,4 +1,7 @@
-"""Finds what a pass has dropped or repeated, for the warnings about a workflow's code. Pure."""
+"""Detection of signals that a pass has lost, and of effects that it may have repeated.
+
+These pure functions supply the warnings `signal_lost_in_race`, `step_replaced` and `step_key_in_doubt`.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -11,7 +14,7 @@ __all__ = ("doubtful_keys", "replaced_by", "swallowed_signals")
 
 
 def swallowed_signals(race: StepRow, inside: Iterable[StepRow]) -> list[str]:
-    """Return the signals that the losers of a race have received, and have not followed with a step or a child."""
+    """Return the names of the signals that a race's losers received, and did not follow with a step or a child."""
     unused: dict[str, list[str]] = {}  # by branch
     for step in sorted((it for it in inside if not it.is_open), key=lambda it: it.sequence):
         branch = step.key.removeprefix(f"{race.key}/").partition("/")[0]
@@ -24,7 +27,7 @@ def swallowed_signals(race: StepRow, inside: Iterable[StepRow]) -> list[str]:
 
 
 def replaced_by(call: Call, history: FlowCursor) -> StepRow | None:
-    """Return the finished step or child that the history has where the code makes a new call of a function."""
+    """Return the finished step or child that the history has at the position of a new step or child, or None."""
     after = max(call.position, history.head.accepted)
     following = (it for it in history.unmatched.values() if it.sequence > after and not it.key.startswith(BEFORE))
     if (call.function is None and call.row.kind != "child") or (step := next(following, None)) is None:
@@ -34,7 +37,11 @@ def replaced_by(call: Call, history: FlowCursor) -> StepRow | None:
 
 
 def doubtful_keys(history: FlowCursor, stored_until: int) -> Iterator[str]:
-    """Yield the steps that began where an interrupted run had stopped, before a namesake with the same arguments."""
+    """Yield the names of the new steps that may have taken the stable key of another function.
+
+    That can happen where an interrupted run had stopped, if two functions share a step's name and arguments.
+    `stored_until` is the last sequence number of the history as it was loaded.
+    """
     first: dict[str, Call] = {}
     for call in history.calls.values():
         step = history.steps.get(call.row.key)

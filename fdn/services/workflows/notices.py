@@ -1,6 +1,7 @@
-"""Reports the warnings about a workflow's code: in this node's log, and on the page of the single workflow.
+"""Reporting of warnings about a workflow's code, to this node's log and to the workflow's own record.
 
-The leader learns of them apart from the steps, because some arise while a workflow is unloaded and has no grant.
+The leader gets the warnings in a message of their own, and not with the steps. Some arise while a workflow is being
+unloaded, when the node has no grant for it.
 """
 
 from collections.abc import Callable
@@ -15,7 +16,7 @@ __all__ = ("FlowNotices",)
 
 
 class FlowNotices:
-    """The warnings of one workflow name. `send` takes a message to the leader in the background."""
+    """Reports the warnings of one workflow name. `send` sends a message to the leader in the background."""
 
     def __init__(self, name: str, log: WarningLog, send: Callable[[NoteFlow], object]) -> None:
         self._name = name
@@ -23,7 +24,10 @@ class FlowNotices:
         self._send = send
 
     def warn(self, workflow_id: str, head: FlowRow, kind: WarningKind, part: str, detail: str) -> None:
-        """Report a warning about a part of a workflow, or with an empty part about the whole."""
+        """Report a warning about a part of a workflow, such as `step pack`.
+
+        An empty `part` means the whole workflow.
+        """
         place = f"{part} of workflow {self._name}" if part else f"workflow {self._name}"
         self._log.warn(kind, place, detail)
         text = kind.line(f"{part}: {detail}" if part else detail)
@@ -31,6 +35,9 @@ class FlowNotices:
             self._send(NoteFlow(self._name, workflow_id, warning=text))
 
     def note_cleanup(self, workflow_id: str, token: int, step: str) -> None:
-        """Name the step that a cancellation would skip. The leader cancels a workflow without undos by itself."""
+        """Report to the leader the clean-up step that a cancellation would skip.
+
+        The leader needs it for its warning, because it cancels a workflow without undos by itself, without a run.
+        """
         if self._log.is_on(STEP_SKIPPED):
             self._send(NoteFlow(self._name, workflow_id, cleanup=step, token=token))

@@ -1,18 +1,20 @@
-"""Finds the branches of a workflow that await outside work: a thread, a call, a socket or a module's lock.
+"""Detection of workflow branches that await external work: a thread, a call, a socket or a module-level lock.
 
-No entry of the history ends such an await, so the leader would never wake a workflow that was unloaded during it.
+No entry of the history ends such an await, so the leader would never wake a workflow that was unloaded during it. The
+pass must therefore stay running.
 
-asyncio does not say who will resolve a future. So the code that awaits decides, which is the innermost frame outside
-the primitives of asyncio and anyio:
+asyncio does not reveal what will resolve a future. So an await is classified by the code that awaits, which is the
+innermost frame outside the primitives of asyncio and anyio:
 
 | The frame belongs to | The branch awaits |
 |---|---|
 | `fdn.Flow` | the history |
-| the application | another branch, unless it awaits a thread, a foreign task or a module's lock |
-| the rest of fdn, or a library | outside work, unless it awaits a task group or a library's pause |
+| the application | another branch, unless it awaits a thread, a foreign task or a module-level lock |
+| the rest of fdn, or a library | external work, unless it awaits a task group or a library's sleep |
 
-A library's event, queue or lock may also connect two branches. Such an await counts only for `PATIENCE_S`, like that
-of a module's lock. A module's event or queue may never fire, so it causes a warning at once, and keeps no slot.
+A library's event, queue or lock may also connect two branches. Such an await counts as external only for `PATIENCE_S`,
+as does one for a module-level lock. A module-level event or queue may never fire. So it causes a warning at once, and
+does not keep the workflow's slot.
 """
 
 import asyncio
@@ -45,17 +47,22 @@ _SUSPENDABLE: Final = {
 
 
 class OutsideAwait(NamedTuple):
-    """The function that awaits outside work, and the loop's time until which the await counts."""
+    """One external await: the awaiting function's name, and the loop time until which it counts as external."""
 
     function: str
     until: float
 
 
 class OutsideWork:
-    """The awaits of one pass. Only a task that has run is judged again, because thousands of branches may wait.
+    """Tracks the external awaits of one pass.
+
+    Only the tasks that have run since the last check are classified again, because thousands of branches may be
+    waiting.
 
     Args:
-        module: The module of the workflow's function. Its package is the application's, even if it is installed.
+        module: The module of the workflow's function. Its package counts as application code, even if it is installed.
+        body: The task that runs the workflow's function.
+        scheduler: The pass's scheduler, which knows the other tasks.
         operations: The futures that the operations of `fdn.Flow` wait for.
     """
 
@@ -70,9 +77,9 @@ class OutsideWork:
         scheduler.stepped = dict.fromkeys(self._tasks())
 
     def longest(self) -> OutsideAwait | None:
-        """Return the await that counts for the longest time. Ask while the code is at rest."""
+        """Return the external await with the latest `until`, or None. Call it only while the workflow is idle."""
         stepped, self._scheduler.stepped = self._scheduler.stepped or {}, {}
-        # A `gather` outlasts its thread, so an await without a limit is judged again.
+        # A `gather` may outlast its thread without waking its task, so awaits without a limit are classified again too.
         for task in [*stepped, *(task for task, it in self._found.items() if it.until == math.inf)]:
             self._found.pop(task, None)
             if (found := self._judge(task)) is not None and self._is_branch(task):
@@ -83,11 +90,15 @@ class OutsideWork:
         return itertools.chain([self._body], self._scheduler.tasks)
 
     def _is_branch(self, task: Any) -> bool:
-        """Whether the application has started a task or runs in it. A connection's reader is no branch."""
+        """Whether the application has started a task, or has a frame in it.
+
+        This excludes a connection's reader task.
+        """
         is_started = task is self._body or (task in self._scheduler.tasks and self._is_own(task.starter))
         return is_started or any(self._is_own(frame.f_globals) for _, frame in _stack(task))
 
     def _judge(self, task: Any) -> OutsideAwait | None:
+        """Classify a suspended task's await by the table in the module docstring. Return None unless it is external."""
         if task._fut_waiter is None or task._fut_waiter in self._operations or _is_racing(task):
             return None
         frames = [frame for _, frame in _stack(task)]
@@ -95,7 +106,8 @@ class OutsideWork:
             return None
         patience_s = PATIENCE_S if _module(last) in _SHARED else math.inf
         caller = next((it for it in reversed(frames) if not _is_primitive(it)), None)
-        if last.f_code is asyncio.sleep.__code__:  # only a pause inside a request of fdn is no timer of the workflow
+        # A sleep is external only inside one of fdn's own requests. Any other sleep is a timer of the workflow.
+        if last.f_code is asyncio.sleep.__code__:
             is_outside = (
                 caller is not None and _module(caller).startswith("fdn.") and not self._is_own(caller.f_globals)
             )
@@ -114,7 +126,10 @@ class OutsideWork:
         return OutsideAwait((caller or last).f_code.co_qualname, task.get_loop().time() + patience_s)
 
     def _has_foreign(self, awaited: Any) -> bool:
-        """Whether a future, or one in a collection or a `gather`, stands for a thread or for another owner's task."""
+        """Whether a future stands for a thread, or for a task outside this workflow.
+
+        Lists, sets and the children of a `gather` are searched too.
+        """
         if isinstance(awaited, list | set):
             return any(map(self._has_foreign, awaited))
         if not isinstance(awaited, asyncio.Future) or awaited.done():
@@ -122,7 +137,7 @@ class OutsideWork:
         if isinstance(awaited, asyncio.Task):
             return awaited is not self._body and awaited not in self._scheduler.tasks
         callbacks = (callback for callback, _ in awaited._callbacks or ())
-        is_thread = any(getattr(it, "__module__", "") == "asyncio.futures" for it in callbacks)  # by `wrap_future`
+        is_thread = any(getattr(it, "__module__", "") == "asyncio.futures" for it in callbacks)  # set by `wrap_future`
         return is_thread or self._has_foreign(getattr(awaited, "_children", None))
 
     def _is_own(self, names: dict[str, Any]) -> bool:
@@ -145,7 +160,7 @@ def _stack(task: "asyncio.Task[Any]") -> Iterator[tuple[object, types.FrameType]
 
 
 def _is_racing(task: "asyncio.Task[Any]") -> bool:
-    """Whether a task awaits the branches of a race. This commonest case needs no frames, which are costly to make."""
+    """Whether a task is inside `Flow.race`. This fast path for the commonest case avoids creating frame objects."""
     awaited: Any = task.get_coro()
     while type(awaited) is types.CoroutineType and awaited.__qualname__ != "Flow.race":
         awaited = awaited_by(awaited)
@@ -164,8 +179,8 @@ def _is_primitive(frame: types.FrameType) -> bool:
 
 
 def _is_shared_outside(primitive: object, caller: types.FrameType, tasks: Iterator[Any]) -> bool:
-    """Whether a lock, an event or a queue belongs to a module, and no other branch is inside its `async with`."""
-    # The collector's view reaches `settings.LOCK` and `LOCKS[name]`, and runs no code of a lazy object.
+    """Whether a lock, event or queue is module-level, and no other branch is inside its `async with`."""
+    # `gc.get_referents` finds `settings.LOCK` and `LOCKS[name]` without running the code of a lazy object.
     named = [caller.f_globals.get(it) for it in caller.f_code.co_names]
     members = gc.get_referents(*(it for it in named if type(it) is not types.FunctionType))
     inner = gc.get_referents(*(it for it in members if type(it) is dict))

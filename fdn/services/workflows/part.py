@@ -1,4 +1,4 @@
-"""Workflows as a part of a node. The part `tasks` stores and schedules them, with a runner from this folder."""
+"""The part `workflows`. The part `tasks` stores and schedules workflows, and runs them with `WorkflowRunner`."""
 
 from collections.abc import Sequence
 
@@ -11,7 +11,7 @@ __all__ = ("WorkflowsPart",)
 
 
 class WorkflowsPart(Part):
-    """Hands each declared workflow to the part `tasks`."""
+    """Registers each declared workflow with the part `tasks`."""
 
     async def declare(self, declarations: Sequence[TaskDefinition]) -> tuple[()]:
         tasks = await self.kernel.load(TasksPart)

@@ -1,4 +1,8 @@
-"""The base of replays and rehearsals: they run a workflow's code, and give it stored outcomes in their first order."""
+"""`Pass`, the base class of replays and rehearsals: it runs a workflow's code deterministically.
+
+It starts the workflow's function on a private `Scheduler`, and delivers outcomes in their stored order. The subclasses
+`Replay` and `Rehearsal` decide what happens to a call that the history lacks.
+"""
 
 import asyncio
 import dataclasses
@@ -31,38 +35,40 @@ if TYPE_CHECKING:
 __all__ = ("Body", "Pass", "Undo", "Work", "is_broken_code", "is_cause", "undo_key")
 
 _LAG_POLL_S: Final = 1.0
-_BETWEEN: Final = 0.5  # puts a turn between two sequence numbers
-Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with arguments of its own
-Work = Callable[[], Coroutine[Any, Any, str]]  # calls a step's function, and returns why the workflow must park
+_BETWEEN: Final = 0.5  # orders a turn between two sequence numbers
+Body = Callable[["Pass"], Coroutine[Any, Any, Any]]  # calls the workflow's function, with freshly decoded arguments
+Work = Callable[[], Coroutine[Any, Any, str]]  # calls a step's function, and returns a reason to park, or ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Undo:
-    """A compensation, and the decoder of its step's result. Without a decoder, the parameter's annotation holds."""
+    """A compensation, and the decoder of its step's result. If `read` is None, the undo's own annotation is used."""
 
     step: TaskDefinition
     read: Callable[[bytes], Any] | None
 
 
 class Pass:
-    """One pass through a workflow's code. `Flow` calls it from the workflow's tasks.
+    """One execution of a workflow's function from its start. `Flow` calls this object from the workflow's tasks.
 
-    Every outcome, stored or new, reaches the code as a turn: alone, by its sequence number, and while the code is at
-    rest. No other wake-up of an operation runs the workflow's own code. So a replay takes the path of the first run.
+    A *turn* is the delivery of one outcome. Invariant: every outcome, stored or new, reaches the code in a turn of its
+    own, in sequence order, and while the code is idle. No other wake-up of an operation runs the workflow's own code.
+    So a replay takes the same path as the first run.
 
-    Outside work, such as a thread, runs again in a replay. Later outcomes wait for a branch that lags behind that way.
+    External work, such as a thread, runs again in a replay. A branch that awaits it *lags*, and later outcomes wait for
+    that branch.
 
     Attributes:
-        flow: The object that the code uses, once the function has been called.
-        dead_ends: The keys of the new calls whose branch was cancelled before their start.
-        undos: The calls that have a compensation.
+        flow: The `Flow` that the code uses, once the function has been called.
+        dead_ends: The keys of the new calls whose branch was cancelled before the call could start.
+        undos: The compensation of each call that has one.
         raised: The errors that stored outcomes have raised into the workflow, by key.
-        handling: For each update whose handler has begun, by id: its answer if the handler goes no further.
-        handled: The ids among these whose handler has ended.
-        interrupted: Those of these answers that hold, until the leader has them.
+        handling: For each update whose handler has begun, by id: the reply to send if the handler gets no further.
+        handled: The ids in `handling` whose handler has ended.
+        interrupted: The replies from `handling` that have become final, until they are sent to the leader.
     """
 
-    # CPython reaches all attributes more slowly once an instance's dict has 30.
+    # CPython's attribute access slows down once an instance's dict has 30 entries.
     __slots__ = (
         "_body",
         "_doomed",
@@ -112,12 +118,13 @@ class Pass:
         self.handled: set[str] = set()
         self.interrupted: dict[str, FlowAnswer] = {}
         self.shown = ShownState()
-        self._turns: list[tuple[float, int, int, asyncio.Future[None]]] = []  # a heap
+        # a heap: order, sequence, tie-breaker, future
+        self._turns: list[tuple[float, int, int, asyncio.Future[None]]] = []
         self._turns_taken = 0
         self._body: asyncio.Task[Any] | None = None
-        self._scheduler: Scheduler  # from `_begin` on
-        self._futures: dict[asyncio.Future[None], None] = {}  # those that operations wait for
-        self._doomed: set[asyncio.Future[None]] = set()  # the turns of the steps that await their canceller
+        self._scheduler: Scheduler  # set by `_begin`
+        self._futures: dict[asyncio.Future[None], None] = {}  # the futures that operations are awaiting
+        self._doomed: set[asyncio.Future[None]] = set()  # the turns of the steps in `await_canceller`
         self._stirred = asyncio.Event()
         self._rested: asyncio.Event | None = None
         self._is_undoing = False
@@ -130,8 +137,8 @@ class Pass:
         self._is_misfit = False
         self._is_unloaded = False
         self._outside: OutsideWork | None = None
-        self._is_lagging = False  # whether the next outcome waits for a branch
-        self._is_patient = True  # until a branch has lagged for `PATIENCE_S`
+        self._is_lagging = False  # whether the next outcome is held back for a lagging branch
+        self._is_patient = True  # false once a branch has lagged for `PATIENCE_S`
         self._refusals: RefusedCalls | None = None
 
     @property
@@ -141,18 +148,25 @@ class Pass:
         return self._is_unloaded or is_stored or bool(self.history.ahead())
 
     def check(self) -> None:
-        """Note activity. Raise `CancelledError` after the unloading, so that a `finally` block has no effect."""
+        """Raise `CancelledError` if the pass is unloaded, so that a `finally` block has no effect.
+
+        Else wake the driver.
+        """
         if self._is_unloaded:
             raise asyncio.CancelledError
         self.stir()
 
     async def enter(self, work: object = None) -> None:
-        """Begin an operation, or refuse it after the unloading. `work` is the function of a step or a child."""
+        """Begin an operation, or raise `CancelledError` if the pass is unloaded.
+
+        `work` is the function of a step or a child. A task that keeps calling operations after the unloading is
+        abandoned.
+        """
         if not self._is_unloaded:
             return
         loop = asyncio._get_running_loop()
         task = asyncio.current_task() if loop and owner_var.get() is self._scheduler else None
-        if loop is None or task is None:  # the coroutine is being closed, and only a suspension ends its loop
+        if loop is None or task is None:  # the coroutine is being closed, and only a suspension breaks its loop
             await asyncio.sleep(0)
             raise asyncio.CancelledError
         if work is not None:
@@ -167,20 +181,24 @@ class Pass:
         raise asyncio.CancelledError
 
     def warn(self, kind: WarningKind, part: str, detail: str) -> None:
-        """Report a warning about a part of the workflow, such as `step pack`. A pass without effects has none."""
+        """Report a warning about a part of the workflow, such as `step pack`. A rehearsal reports none."""
 
     def _on_skipped(self, work: object) -> None:
-        """Note a step or a child that the code calls after the unloading."""
+        """Handle a step or a child that the code calls after the unloading, and that therefore does not run."""
 
     def note_cancelled(self, call: Call) -> None:
-        """Note that a step is cancelled before the code has its outcome."""
+        """Record that a step was cancelled before the code received its outcome."""
 
     def is_cancelled(self, call: Call) -> bool:
         """Return whether a step must `await_canceller`, because an earlier run has cancelled it."""
         return self._scheduler.timers.is_cancelled(call.row.key)
 
     async def await_canceller(self, call: Call) -> None:
-        """Raise the step's cancellation, or return if changed code lets the step run."""
+        """Wait until a step that an earlier run cancelled is cancelled again.
+
+        If nothing cancels it, unchanged code still gets `CancelledError`. For changed code this returns, and the step
+        runs.
+        """
         last = self._scheduler.timers.cancelled[call.row.key]
         self._doomed.add(future := self._future())
         self._queue_turn(last + _BETWEEN, last, future)
@@ -188,7 +206,7 @@ class Pass:
             await self._until(future)
         finally:
             self._doomed.remove(future)
-        # No timer and no outside work is left that could cancel the step.
+        # No timer and no external work is left that could cancel the step.
         if self.history.is_own(last):
             raise asyncio.CancelledError
         if call.row.key not in self.history.steps:
@@ -197,7 +215,7 @@ class Pass:
         self._scheduler.timers.note_cancelled(call.row.key)
 
     def stir(self, *_: object) -> None:
-        """Make the driver look at the state again."""
+        """Wake the driver, the task that runs this pass, so that it checks the state again."""
         self._stirred.set()
 
     def find(self, call: Call) -> StepRow | None:
@@ -205,64 +223,77 @@ class Pass:
         raise NotImplementedError
 
     async def admit(self, call: Call) -> StepRow | None:
-        """Return None when a call may start, or an entry that stands for the call."""
+        """Wait until a new call may start. Return None then, or an entry that the call must use in place of running."""
         raise NotImplementedError
 
     async def wait(self, call: Call) -> StepRow | None:
-        """Return a waiting entry when it has ended, or when its pause is over. None says that a race has removed it."""
+        """Wait until an open entry has ended or its backoff is over, and return it.
+
+        Return None if a race has removed it.
+        """
         raise NotImplementedError
 
     async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow | None:
-        """Commit an entry that `admit` has let start, and return it as stored, unless a race has removed it."""
+        """Commit the entry of an admitted call, and return it as stored. Return None if a race has removed it."""
         raise NotImplementedError
 
     async def perform(self, step: StepRow, work: Work) -> StepRow | None:
-        """Run a step's function outside the scheduler, and then `write` the entry that it has filled."""
+        """Run a step's function outside the workflow's scheduler, and then commit its entry as `write` does."""
         raise NotImplementedError
 
     async def result_of(self, step: StepRow) -> bytes:
-        """Return the result for an entry's undo, also that of a child which does not fit the entry."""
+        """Return the encoded result for an entry's undo. Fetch a child's result that was too large for the entry."""
         raise NotImplementedError
 
     async def turn(self, step: StepRow) -> None:
-        """Return when a stored outcome is the earliest that a branch waits for.
+        """Wait for a stored outcome's turn, which comes when it is the earliest outcome that any branch waits for.
 
-        Equal calls in two branches differ only by occurrence, so branches must go on in the order of their first run.
+        Equal calls in two branches differ only by occurrence, so branches must resume in the order of their first run.
         """
-        # Without `is_read`, the branches that a child's failure has cancelled may have stored later steps.
+        # A failed child without `is_read` comes last: the branches that its failure cancelled may have stored later
+        # steps.
         place = math.inf if (step.kind, step.state, step.is_read) == ("child", "failed", None) else step.sequence
         await self._take_turn(place, step.sequence)
 
     async def linger(self, race: str) -> None:
-        """Return when the losers of an undecided race may be cancelled."""
+        """Wait until the losers of an undecided race may be cancelled. Only a rehearsal needs to wait."""
 
     async def stall(self) -> NoReturn:
-        """Wait for the unloading."""
+        """Block the calling branch until the pass is unloaded."""
         await self._until(self._future())
         raise AssertionError
 
     async def restart(self, packed: bytes) -> NoReturn:
-        """End the pass as soon as the running steps are recorded, and begin anew with these arguments."""
+        """End the pass once the running steps are recorded, and restart the workflow with the arguments in `packed`."""
         if self._restart is None:
             self._restart = packed
             self._interrupt_handlers()
         await self.stall()
 
     async def park(self, reason: str, hint: str, *, is_misfit: bool = False) -> NoReturn:
-        """Set the workflow aside. Only a misfit goes on by itself, on a node with other code."""
+        """Park the workflow, and block the calling branch.
+
+        With `is_misfit`, the workflow resumes by itself on a node with other code. Otherwise an operator must resume
+        it.
+        """
         self._set_aside(reason, hint, is_misfit=is_misfit)
         await self.stall()
 
     def _set_aside(self, reason: str, hint: str, *, is_misfit: bool) -> None:
+        """Record the first reason to park the workflow. The driver acts on it."""
         if not self._parking:
             self._parking, self._hint, self._is_misfit = reason, hint, is_misfit
 
     def _interrupt_handlers(self) -> None:
+        """Make the replies of all updates in progress final, because their handlers will get no further."""
         self.interrupted |= self.handling
         self.handling.clear()
 
     def _bug(self, error: BaseException | None) -> str:
-        """Return why an error of the code says nothing about this workflow's business, or an empty text."""
+        """Return why an error is a defect of the code and no business failure, or an empty string.
+
+        It is a defect if the code raises it before catching up with the history, or if `is_broken_code` holds.
+        """
         if error is None:
             return ""
         what = f"{type(error).__name__}: {message_of(error):.200}"
@@ -271,6 +302,7 @@ class Pass:
         return f"the workflow's code raises {what}" if is_broken_code(error) else ""
 
     def _begin(self, body: Body) -> "asyncio.Task[Any]":
+        """Create the pass's scheduler, and start the workflow's function on it."""
         async def play() -> Any:
             self.history.begin()
             result = await contained(body(self))
@@ -284,6 +316,7 @@ class Pass:
         return self._body
 
     def _cancel(self, *tasks: "asyncio.Task[Any]") -> None:
+        """Mark the pass as unloaded, close its scheduler, and cancel `tasks`, the operations and the branches."""
         if not self._is_unloaded:
             self._is_unloaded = True
             self._scheduler.close()
@@ -291,18 +324,19 @@ class Pass:
                 each.cancel()
 
     def _branches(self) -> "list[asyncio.Task[Any]]":
-        """Return the tasks of each function that has called an operation. Any other task may be a library's."""
+        """Return the tasks that run a function which has called an operation. Any other task may be a library's."""
         if not self._scheduler.tasks:
             return []
         functions = {_code_of(it) for it in self.history.races.tasks(even_ended=True)} - {None}
         return [it for it in self._scheduler.tasks if _code_of(it) in functions]
 
     async def _unload(self, *tasks: "asyncio.Task[Any]") -> None:
+        """Cancel the workflow's code, and wait for `tasks` to end."""
         has_code = self._futures or self._scheduler.tasks or not self._scheduler.is_drained
         self._cancel(*tasks)
         if has_code or not all(it.done() and not it.cancelled() and it.exception() is None for it in tasks):
             await asyncio.gather(*tasks, return_exceptions=True)
-        # Without these cycles, the pass needs no garbage collection.
+        # Break the reference cycles, so that the pass is freed without the garbage collector.
         self.flow = self._body = self._outside = None
         self.history.races.forget_tasks()
 
@@ -318,6 +352,7 @@ class Pass:
             del self._futures[future]
 
     async def _until_start(self, call: Call, future: "asyncio.Future[None]") -> None:
+        """Wait until a call may start. If its branch ends by cancellation first, add the call to `dead_ends`."""
         try:
             await self._until(future)
         except asyncio.CancelledError:
@@ -326,7 +361,7 @@ class Pass:
             raise
 
     def _note_dead_end(self, key: str, task: "asyncio.Task[Any]") -> None:
-        if task.cancelled() and not self._is_unloaded:  # a branch outlives its own time limit
+        if task.cancelled() and not self._is_unloaded:  # a branch survives the cancellation by its own timeout
             self.dead_ends.add(key)
 
     async def _take_turn(self, place: float, sequence: int) -> None:
@@ -335,7 +370,7 @@ class Pass:
         await self._until(future)
 
     def _queue_turn(self, place: float, sequence: int, future: "asyncio.Future[None]") -> None:
-        """Add an outcome. The caller must wake the scheduler or call `_settle`, before it waits."""
+        """Queue an outcome's turn. The caller must wake the scheduler or call `_settle` before it waits."""
         self._turns_taken += 1
         heapq.heappush(self._turns, (place, sequence, self._turns_taken, future))
         self._scheduler.is_busy = True
@@ -344,11 +379,14 @@ class Pass:
         return self._restart is not None or self._body is None or self._body.done()
 
     def _on_rest(self) -> bool:
-        """Hand the code its next outcome, and return whether there was one."""
+        """Fire the next timer or deliver the next outcome, and return whether there was one.
+
+        The scheduler calls this whenever the workflow's code is idle.
+        """
         turns = self._turns
         while turns and turns[0][-1].done():
             heapq.heappop(turns)
-        # After the end, a step that still finishes must not change the result.
+        # Once the function has ended, a step that finishes late must not change the result.
         has_turn = bool(turns and (not self._has_ended() or self._is_undoing or self.history.unmatched))
         may_lag = self._is_patient and bool(self.history.unmatched or self._scheduler.timers.cancelled)
         self._is_lagging = may_lag and self._lags(turns[0][0] if has_turn else math.inf)
@@ -365,9 +403,10 @@ class Pass:
         return has_turn
 
     def _lags(self, upcoming: float) -> bool:
-        """Return whether the next outcome must wait for a branch's timer or outside work.
+        """Return whether the next outcome, whose order is `upcoming`, must wait for a branch's timer or external work.
 
-        That branch may cancel the next turn's step again, or has not reached an entry before the next outcome.
+        There are two cases. The next turn belongs to a cancelled step, which that branch may cancel again. Or the
+        branch has not yet reached an entry that precedes the next outcome.
         """
         if self._doomed and self._turns and self._turns[0][-1] in self._doomed and not self._has_ended():
             is_timed = self._scheduler.timers.has_work or has_timer(self._scheduler, self.history.races.tasks())
@@ -379,7 +418,7 @@ class Pass:
         return found is not None and found.until > asyncio.get_running_loop().time()
 
     def _outside_await(self) -> OutsideAwait | None:
-        """Return what a branch awaits beside the operations of the others."""
+        """Return the longest-lasting external await among the branches, or None."""
         if not self._scheduler.tasks or self._is_undoing or self.flow is None or self._body is None:
             return None
         module = self.flow._workflow.function.__module__ or ""
@@ -391,7 +430,7 @@ class Pass:
         return timers.has_work and timers.fire_next(self._highest_turn, upcoming, is_stored=bool(self._futures))
 
     async def _settle(self) -> None:
-        """Return when the code has received all outcomes, and is at rest."""
+        """Run the code until it has received all queued outcomes and is idle."""
         self._scheduler.run_now()
         lagged_s = 0.0
         while self._scheduler.is_busy or self._is_lagging:
@@ -402,7 +441,8 @@ class Pass:
             began = (loop := asyncio.get_running_loop()).time()
             await done_within(_LAG_POLL_S, self._rested.wait())
             lagged_s += loop.time() - began
-            self._is_patient = lagged_s < PATIENCE_S  # an edit may have removed the entry beside an endless await
+            # Give up eventually: a code change may have removed the expected entry, and the await may never end.
+            self._is_patient = lagged_s < PATIENCE_S
             self._scheduler.wake()
         self._stirred.clear()
 
@@ -417,14 +457,14 @@ def undo_key(step: StepRow) -> str:
 
 
 def is_cause(cause: BaseException, error: BaseException | None) -> bool:
-    """Return whether `error` is `cause`, holds it, or was raised while the code handled it."""
+    """Return whether `error` is `cause`, contains it in a group, or was raised while the code handled it."""
     if isinstance(error, BaseExceptionGroup):
         return any(is_cause(cause, it) for it in error.exceptions)
     return error is not None and (error is cause or is_cause(cause, error.__context__))
 
 
 def is_broken_code(error: BaseException) -> bool:
-    """Return whether an error says that the code cannot run."""
+    """Return whether an error shows that the code cannot run at all: `NameError` or `ImportError`."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_broken_code, error.exceptions))
     return isinstance(error, NameError | ImportError)

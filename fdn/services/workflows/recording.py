@@ -1,4 +1,4 @@
-"""Sends the steps that several workflows finish in one turn of the loop to their leader, in one request."""
+"""Batching of step records: the steps that several workflows finish in one loop iteration share one request."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
@@ -12,14 +12,18 @@ from fdn.services.tasks.messages import RecordRuns, RecordSteps, ToTaskLeader
 __all__ = ("StepBatcher",)
 
 _STEPS_MAX: Final = 128  # in one request
-_RESULT_BYTES_MAX: Final = 4096  # a step with a larger result travels alone
+_RESULT_BYTES_MAX: Final = 4096  # a step with a larger result is sent alone
 _ASK_S: Final = 10.0
-_REFUSED_S: Final = 10.0  # without batches, after a leader of an earlier release has refused one
+_REFUSED_S: Final = 10.0  # how long batching stays off after a leader of an earlier release has refused a batch
 _Batch = list[tuple[RecordSteps, "asyncio.Future[Any]"]]
 
 
 class StepBatcher:
-    """The batches of one workflow name. A batch is asked once; each step that it leaves undecided must go on alone."""
+    """Batches the `RecordSteps` messages of one workflow name into `RecordRuns` requests to the leader.
+
+    A batch is sent once, without retries. If it brings no result for a message, the caller must send that message
+    alone.
+    """
 
     def __init__(
         self,
@@ -33,11 +37,14 @@ class StepBatcher:
         self._resumes_at = 0.0
 
     def add(self, message: RecordSteps) -> "asyncio.Future[Any] | None":
-        """Return None for a message that must travel alone. The future has the stored rows, or None if undecided."""
+        """Add a message to the open batch, or return None if the message must be sent alone.
+
+        The future's result is the stored entries, or None if the batch has brought no result for the message.
+        """
         if len(message.steps) != 1 or message.children or self._loop.time() < self._resumes_at:
             return None
         if message.steps[0].has_undo or len(message.steps[0].packed) > _RESULT_BYTES_MAX:
-            return None  # a stopping node still stores a step that owes an undo
+            return None  # sent alone, so that even a stopping node stores a step that has an undo
         if not 0 < len(self._open) < _STEPS_MAX:
             self._open = []
             self._spawn(self._send(self._open))

@@ -1,4 +1,8 @@
-"""A pass through a workflow's code without effects. It shows what changed code would do with a history."""
+"""Rehearsal: a dry run of a workflow's code against its history, which runs no step and stores nothing.
+
+A call that the history lacks may be an added step, or a stored step that has changed. Only the code after the call
+shows which. So a replay rehearses the function before it starts such a call, and parks the workflow on a mismatch.
+"""
 
 import asyncio
 import contextvars
@@ -24,15 +28,16 @@ _is_past_dead_end: contextvars.ContextVar[bool] = contextvars.ContextVar("fdn_fl
 
 
 class Rehearsal(Pass):
-    """Gives each new call and each open wait a stand-in: a stored result of the same name, or None.
+    """A pass that gives each new call and each open wait a stand-in: a stored result of the same name, or None.
 
     Args:
-        real: The pass whose history is played.
-        results: The true results of new steps, by name.
+        real: The pass whose history is rehearsed.
+        results: The real results of new steps, by name. They replace the stand-ins.
 
     Attributes:
-        doubt: Why the rehearsal has ended before the history's end, if a stand-in may be the cause.
-        adopted: The keys of the entries that calls have taken under another key, by the call's own key.
+        doubt: Why the rehearsal is inconclusive: it has ended early, and a stand-in or an external await may be the
+            cause.
+        adopted: For each call that has taken an entry with another key, that entry's key, by the call's own key.
         new: The calls without an entry, by key.
     """
 
@@ -43,23 +48,23 @@ class Rehearsal(Pass):
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
         self.dead_ends = real.dead_ends
-        self._unreal: set[str] = set()  # the new calls from a dead end on, which never start
+        self._unreal: set[str] = set()  # the new calls at or after one of `dead_ends`, which never start
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
         self._given = results
         self.doubt = ""
-        self._unreached = set(history.unmatched)  # by the real pass
+        self._unreached = set(history.unmatched)  # the entries that the real pass has not matched
         self._heirs: dict[str, str] = {}  # the reverse of `adopted`
         self._inserted: set[str] = set()
         self._admitted: set[str] = set()  # the new calls that would start
-        self._guessed: set[str] = set()  # the calls that have got a stand-in
+        self._guessed: set[str] = set()  # the calls that have received a stand-in
         self._pending: list[str] = []  # the new calls since the last match
-        self._certain: list[Call] = []  # the new calls before the first stand-in that may differ from the truth
+        self._certain: list[Call] = []  # the new calls up to the first stand-in that may differ from the real result
         self._is_certain = True
         self._trouble = ""
-        self._is_broken = False  # whether `_trouble` holds with any stand-ins
+        self._is_broken = False  # whether `_trouble` is independent of the stand-ins
 
     async def run(self, body: Body) -> None:
-        """Play the code until it has matched the whole history, or goes no further."""
+        """Run the code until it has matched the whole history, or makes no more progress."""
         task = self._begin(body)
         try:
             await self._settle()
@@ -69,7 +74,8 @@ class Rehearsal(Pass):
                 self._trouble = self._parking or self._bug(error)
                 self._is_broken = error is None or (is_broken_code(error) and not isinstance(error, UnboundLocalError))
             elif task.done() or self._restart is not None:
-                # A real pass parks at once if the end is certain. Otherwise it runs the last new calls.
+                # If the end depends on no stand-in, a real pass parks at once. Otherwise it runs the last new calls
+                # first.
                 goes_on = not (self._is_certain or self._admitted.isdisjoint(self._pending))
                 self._trouble = self.history.cut_short(restarts=self._restart is not None, goes_on=goes_on)
             elif not self._futures and self.history.unmatched:
@@ -82,27 +88,27 @@ class Rehearsal(Pass):
             await self._unload(task)
 
     def is_inserted(self, call: Call) -> bool:
-        """Return whether the code goes on to entries of the history after a new call, or may do so."""
+        """Return whether the code reaches stored entries after a new call, or may do so."""
         return call.row.key in self._inserted
 
     def misfit(self, call: Call) -> str:
-        """Return why a new call may repeat a stored one."""
+        """Return why a new call may repeat the effect of a stored one, or an empty string."""
         is_admitted = call.row.key in self._admitted
         return self.history.misfit(call, is_inserted=self.is_inserted(call), is_admitted=is_admitted)
 
     def certain_misfit(self) -> str:
-        """Return why the code will not fit its history, whatever its new steps return."""
+        """Return a mismatch that holds whatever the new steps return, or an empty string."""
         found = (self.misfit(it) for it in self._certain if it.row.key in self.new)
         return next(filter(None, found), self._trouble if self._is_certain else "")
 
     def any_misfit(self) -> str:
-        """Return why the code will not fit its history, now or after its new steps."""
+        """Return a mismatch that a real pass would find now or after its new steps, or an empty string."""
         trouble = self._trouble if self._is_certain or self._is_broken else ""
         calls = (it for key, it in self.new.items() if key not in self._unreal)
         return next(filter(None, map(self.misfit, calls)), trouble)
 
     def missing_undo(self) -> str:
-        """Return why a failure or a cancellation would not find an undo."""
+        """Return why a failure or a cancellation would not find an undo that is owed, or an empty string."""
         registered = {it.row.key for it in self.undos}
         for step in owed_undos(self.history.steps.values()):
             if undo_key(step) not in registered and function_of(step.undo) is None and not self.doubt:
@@ -113,7 +119,7 @@ class Rehearsal(Pass):
         history, key = self.history, call.row.key
         frames = traceback.walk_stack(inspect.currentframe())
         call.site = id(asyncio.current_task()), [(it.f_code, line) for it, line in frames]
-        if key in self._heirs:  # the entry's own call has come after all
+        if key in self._heirs:  # the entry's own call has arrived, so the earlier call that adopted the entry is new
             del self.adopted[former := self._heirs.pop(key)]
             self.new[former] = history.calls[former]
             self.new[former].row.key = former
@@ -153,7 +159,10 @@ class Rehearsal(Pass):
         return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
 
     async def linger(self, race: str) -> None:
-        """A stand-in wins at once, although the true step would leave the losers time to follow their entries."""
+        """Let the losers of a race match their entries before a stand-in wins.
+
+        A stand-in returns at once, whereas the real step would leave the losers time for that.
+        """
         if _lies_in(race, self._guessed) and _lies_in(race, self.history.unmatched):
             await self._take_turn(math.inf, self.history.head.sequence + 1)
 
@@ -163,18 +172,21 @@ class Rehearsal(Pass):
         return _lies_in(call.row.key, (it.key for it in steps if it.place != "inserted"))
 
     def _stand_in(self, call: Call) -> StepRow:
+        """Return a succeeded entry with a substitute result, and track whether the rehearsal is still certain."""
         self._guessed.add((row := call.row).key)
         if row.kind != "race" and row.name in self._given:
             return msgspec.structs.replace(row, state="succeeded", packed=self._given[row.name])
-        self._is_certain &= call.returns_nothing and "/" not in row.key.removeprefix(BEFORE)  # outside a race
+        # Inside a race (a key with "/"), even a call without a result could change the winner.
+        self._is_certain &= call.returns_nothing and "/" not in row.key.removeprefix(BEFORE)
         packed = _FALSE if row.key.startswith(MARKER) else self._results.get((row.kind, row.name), b"")
         return msgspec.structs.replace(row, state="succeeded", packed=packed)
 
 
 class Prelude(Rehearsal):
-    """Gives the code the stored outcomes alone, as a real pass does before it starts a new call.
+    """A rehearsal that delivers only stored outcomes, as a real pass does before it starts a new call.
 
-    Like that pass, it adopts only the entries that a whole rehearsal has adopted. A later call may own any other.
+    Like a real pass, it adopts only the entries that a full rehearsal has adopted. Any other entry may belong to a
+    later call.
     """
 
     def __init__(self, real: Pass, adopted: Mapping[str, str]) -> None:
@@ -185,7 +197,7 @@ class Prelude(Rehearsal):
         return self.history.match(call, self.adopted.get(call.row.key, call.row.key))
 
     def certain_misfit(self) -> str:
-        """Return why the code has ended, if it has needed no new call for that."""
+        """Return why the code has ended wrongly without any new call's result, or an empty string."""
         return self._trouble
 
     async def admit(self, call: Call) -> NoReturn:

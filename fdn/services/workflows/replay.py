@@ -1,4 +1,16 @@
-"""One run of a workflow: it replays the history, records new steps, and unloads the workflow when it only waits."""
+"""The driver of a workflow: it replays the history, records new steps, runs the undos, and suspends on a wait.
+
+The workflow's tasks queue their new calls, writes and waits here. `Replay._drive` serves those queues whenever the code
+is idle. Undos are the compensations of the saga pattern: after a failure or a cancellation, they run in the reverse
+order of their steps.
+
+Invariants:
+
+- An outcome is stored before the code receives it, so that each replay sees what the first run saw.
+- A new call that may be a changed form of an unmatched entry starts only after a rehearsal, so that a code change does
+  not repeat an effect.
+- Every record carries the grant's fencing token, so a run whose grant is revoked stops at its next record.
+"""
 
 import asyncio
 import bisect
@@ -57,16 +69,16 @@ _OVERRIDE: Final = f"{_RESTORE}; resume(keep=True) takes the stored result, and 
 
 
 class Replay(Pass):
-    """The pass that has effects. Only `run` and `resume` talk to the leader.
+    """The pass that has effects. Only `run` and `resume` send requests to the leader.
 
     Args:
-        ask: Repeats a message until the leader answers, and returns the plain answer.
-        notices: Takes the warnings.
-        limit_s: The time limit of the whole workflow; 0 for none.
+        ask: Sends a message to the leader, retries until the leader replies, and returns the reply as plain values.
+        notices: Reports the warnings about the workflow's code.
+        limit_s: The timeout of the whole workflow; 0 for none.
 
     Attributes:
         size: The bytes of the stored results.
-        is_loaded: Whether `run` has left a waiting workflow loaded. Call `resume` or `unload` then.
+        is_loaded: Whether `run` has left a waiting workflow loaded. The caller must then call `resume` or `unload`.
     """
 
     def __init__(
@@ -87,29 +99,30 @@ class Replay(Pass):
         self._ask = ask
         self._starts: list[tuple[Call, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
-        self._unstored: dict[str, StepRow] = {}  # the finished steps with an undo, until the leader has them
+        self._unstored: dict[str, StepRow] = {}  # finished steps with an undo that the leader has not stored yet
         self._waits = OpenWaits()
         self._working: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
-        self._stopping: set[asyncio.Task[str]] = set()  # the cancelled ones, whose clean-up precedes new steps
-        self._adopted: dict[str, str] = {}  # see `Rehearsal`
-        self._cleared: dict[str, bool] = {}  # the new calls that a rehearsal has found harmless: whether inserted
+        self._stopping: set[asyncio.Task[str]] = set()  # cancelled step tasks; new steps wait for their clean-up
+        self._adopted: dict[str, str] = {}  # see `Rehearsal.adopted`
+        self._cleared: dict[str, bool] = {}  # for each new call that a rehearsal found harmless: whether it is inserted
         self.size = 0
         self.is_loaded = False
-        self._passed_over: set[str] = set()  # the entries that a warning has named
+        self._passed_over: set[str] = set()  # the skipped entries that have been logged
         self._polls = 0
         self._must_undo = False
         self._limit_s = limit_s
         self._limit: asyncio.TimerHandle | None = None
-        self._is_late = False  # whether the time limit has passed during this run
+        self._is_late = False  # whether the workflow's timeout has expired during this run
         self._notices = notices
         self._has_cleanup = False  # whether the unloaded code has called a step
-        self._is_final = False  # whether no later pass goes on from where this pass stops
-        self._follows_other_code = bool(grant.crashes)  # or may do so, because no entry tells the build
-        self._tickets: list[ClaimTicket] = []  # of the locks that the code has taken outside steps
+        self._is_final = False  # whether the workflow ends or restarts, so no later pass continues this one
+        # Whether another build wrote the history. If no build is stored, a crash counts as a possible change of build.
+        self._follows_other_code = bool(grant.crashes)
+        self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
         self._omitted: Container[str] = ()  # the entries that the last rehearsal has not reached
         self._replacing: dict[str, StepRow] = {}  # the new calls, by the key of the entry in whose place they run
 
-    # -- for the workflow's tasks
+    # -- called by the workflow's tasks
 
     def find(self, call: Call) -> StepRow | None:
         return self.history.match(call, self._adopted.get(call.row.key, call.row.key))
@@ -117,7 +130,8 @@ class Replay(Pass):
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
         if not self._is_next():
-            # Waits that a race has removed come here in one order in the first run, and in another in a replay.
+            # Sort by ordinal: waits that a race has removed arrive here in another order in a replay than in the first
+            # run.
             bisect.insort(self._starts, (call, future := self._future()), key=lambda it: it[0].number)
             await self._until_start(call, future)
         if key not in self._adopted:
@@ -142,7 +156,7 @@ class Replay(Pass):
         self._working[task] = step
         try:
             await self._until(future)
-        except asyncio.CancelledError:  # the branch goes on at once, as it will in a replay
+        except asyncio.CancelledError:  # the branch continues at once, as it will in a replay
             if not self._is_unloaded and task.cancel() and not step.races:
                 self._stopping.add(task)
             raise
@@ -158,7 +172,8 @@ class Replay(Pass):
 
     def note_cancelled(self, call: Call) -> None:
         timers = self._scheduler.timers
-        if self._is_unloaded or self._scheduler.is_in_turn or self._has_ended():  # a replay repeats each turn
+        # A cancellation within a turn needs no record, because a replay repeats each turn.
+        if self._is_unloaded or self._scheduler.is_in_turn or self._has_ended():
             return
         if not timers.note_cancelled(call.row.key, self._highest_turn):
             detail = "the history has no room for another cancellation, so a replay may run the step"
@@ -176,6 +191,7 @@ class Replay(Pass):
             self._notices.note_cleanup(self.id, self._token, name_of(work))
 
     def _on_worked(self, future: "asyncio.Future[None]", task: "asyncio.Task[str]") -> None:
+        """Queue the write of a step whose function has ended, or pass on its cancellation, error or reason to park."""
         step = self._working.pop(task)
         self._stopping.discard(task)
         self.stir()
@@ -193,7 +209,7 @@ class Replay(Pass):
                 self._unstored[step.key] = step
             self._writes.append((step, None, future))
 
-    # -- for the runner
+    # -- called by the runner
 
     async def run(self, body: Body) -> Any:
         """Return the workflow's result. After an error or a cancellation, run the compensations first.
@@ -222,9 +238,10 @@ class Replay(Pass):
             elif error is None and is_expired:
                 text = f"workflow {self.name} has passed its timeout of {format_duration(self._limit_s)}"
                 error = DeadlineExceeded(text, hint="a retry gets the whole time again")
-            elif has_undone and (error is None or not self.history.calls):  # so the first error is unknown
+            elif has_undone and (error is None or not self.history.calls):  # the error that began the undos is unknown
                 if not head.is_cancelling:
-                    await self._record()  # stops a revoked run, which may have loaded a finished cancellation
+                    # stops the run if its grant is revoked; it may have loaded a finished cancellation
+                    await self._record()
                 hint = "retry it, which repeats the undone steps"
                 hint = hint if error is None else f"mend the code's {error!r:.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
@@ -232,7 +249,7 @@ class Replay(Pass):
                 await self._record(causes=causes)
             self._is_undoing = True
             self._parking = ""
-            self._turns.clear()  # the workflow's own branches go no further
+            self._turns.clear()  # the workflow's own branches get no more outcomes
             self._waits = OpenWaits()
             tasks.append(undoing := self._scheduler.spawn(self._undo(await self._prepare_undos(body))))
             undoing.add_done_callback(self.stir)
@@ -248,13 +265,13 @@ class Replay(Pass):
             self._warn_of_edits()
             if not self.is_loaded:
                 await self._unload(*tasks, *self._working)
-            if self._unstored:  # a cancellation has overtaken their results
+            if self._unstored:  # a cancellation came before these results were stored
                 await self._ask(
                     messages.RecordSteps(self.name, self._token, [*self._unstored.values()], build=self.build)
                 )
 
     def freeze(self, on_callback: Callable[[], None]) -> None:
-        """Hold a waiting workflow until `resume`. Any other wake-up cancels it, and calls `on_callback`."""
+        """Freeze a waiting workflow until `resume`. Any other wake-up cancels its code, and calls `on_callback`."""
 
         def on_frozen() -> None:
             self._cancel(*filter(None, [self._body]))
@@ -263,7 +280,7 @@ class Replay(Pass):
         self._scheduler.on_frozen = on_frozen
 
     async def resume(self, grant: TaskGrant) -> bool:
-        """Prepare a loaded workflow for another `run`. Return False if only a replay can tell how it goes on."""
+        """Prepare a cached workflow for another `run`. Return False if it is stale, and needs a replay."""
         page, own = await self._page(_AFTER_ALL_KEYS), self.history.head
         head = page.head
         has_no_other_run = (head.poll, head.build) == ((self._token, self._polls), self.build)
@@ -282,10 +299,10 @@ class Replay(Pass):
         if self._body is not None:
             await self._unload(self._body)
 
-    # -- ends
+    # -- completion, parking and undos
 
     async def _watch_limit(self, now: float) -> bool:
-        """Return whether the time limit has passed, and else have this run end when it passes."""
+        """Return whether the workflow's timeout has expired. If not, set a timer that ends this run when it does."""
 
         def on_limit() -> None:
             self._is_late = True
@@ -300,7 +317,10 @@ class Replay(Pass):
         return left_s <= 0
 
     def _warn_of_edits(self) -> None:
-        """Name the effects that this run may have repeated. Only its end shows which entries the code has left out."""
+        """Warn about effects that this run may have repeated after a code change.
+
+        Call it at the run's end, because only then is it known which entries the code has left out.
+        """
         while self._replacing:
             key, new = self._replacing.popitem()
             if (old := self.history.unmatched.get(key)) is not None and new.key in self.history.steps:
@@ -313,6 +333,7 @@ class Replay(Pass):
         self._follows_other_code = False
 
     def _causes(self, error: BaseException | None) -> list[str]:
+        """Return the keys of the entries whose errors have caused `error`."""
         return [key for key, it in self.raised.items() if is_cause(it, error)]
 
     def _parked(self) -> RunInterrupted:
@@ -320,25 +341,26 @@ class Replay(Pass):
         return RunInterrupted(RunReport(self._token, "parked", packed))
 
     async def _check_end(self, code: "asyncio.Task[Any]", error: BaseException | None, body: Body) -> None:
-        """Return if the code has ended, and has followed its history.
+        """Check that the code has ended without leaving its history, and send the last visible changes.
 
         Raises:
             RunInterrupted: The workflow is parked, or restarts.
         """
         restarts = not code.done()
         reason = self._bug(error) or self.history.cut_short(restarts=restarts)
-        if reason and self._starts and self._causes(error):  # a stored failure has overtaken a branch's new step
+        # a stored failure arrived before a branch's new step could start
+        if reason and self._starts and self._causes(error):
             await (rehearsal := Rehearsal(self)).run(body)
             reason = reason if rehearsal.any_misfit() or rehearsal.doubt else ""
         if reason:
-            if causes := self._causes(error):  # a resume gives an inserted step another try
+            if causes := self._causes(error):  # store them, so that a resume retries an inserted step
                 await self._record(causes=causes)
             self._set_aside(reason, f"{_RESTORE}; resume(force=True) goes on without the entry", is_misfit=True)
         self._check_determinism()
         if self._parking:
             raise self._parked()
         self._is_final = True
-        if error is not None:  # a retry lets the unfinished handlers go on
+        if error is not None:  # only ended handlers reply; a retry continues the unfinished ones
             self.interrupted = {
                 key: it for key, it in (self.interrupted | self.handling).items() if key in self.handled
             }
@@ -353,6 +375,7 @@ class Replay(Pass):
             raise RunInterrupted(RunReport(self._token, "restarted", self._restart or b""))
 
     def _check_determinism(self, new: Iterable[Call] = (), reason: str = "") -> None:
+        """Park the workflow if unchanged code skips an entry of its history. Only log the skips that are harmless."""
         harmless, others = self.history.skipped_own(new)
         for passed in () if others else harmless:
             if passed.key in self._passed_over:
@@ -364,17 +387,17 @@ class Replay(Pass):
         for skipped in others[:1]:
             reason = reason or f"the unchanged code does not reach the {skipped.kind} {skipped.name} of its history"
             hint = "move what differs between runs into a step, and resume; resume(force=True) goes on without it"
-            # Other code could not tell this from a removed step, so the workflow does not go on by itself.
+            # Not a mismatch, which would resume by itself: another build could not tell this skip from a removed step.
             self._set_aside(reason, hint, is_misfit=False)
 
     async def _prepare_undos(self, body: Body) -> dict[str, Undo]:
-        """Return the compensations by key, and have the leader cancel the children.
+        """Return the compensations by key, and request that the leader cancel the children.
 
         Raises:
             RunInterrupted: The code lacks a compensation that the history needs.
         """
         steps, registered = self.history.steps, self.undos
-        if self.history.unmatched:  # the code has stopped at a new step, which must not run any more
+        if self.history.unmatched:  # the code has stopped at a new step that must not run; rehearse to find later undos
             await (rehearsal := Rehearsal(self)).run(body)
             registered = rehearsal.undos | registered
         undos = {call.row.key: undo for call, undo in registered.items() if call.row.key in steps}
@@ -398,6 +421,7 @@ class Replay(Pass):
         return undos
 
     async def _undo(self, undos: dict[str, Undo]) -> None:
+        """Wait for the cancelled children, and then run the compensations, the newest step's first."""
         steps = self.history.steps
         if self.history.head.undoing_from:
             for child in [it for it in steps.values() if it.kind == "child" and it.is_open]:
@@ -415,7 +439,7 @@ class Replay(Pass):
             await self.park(f"the result of the child {step.name} is not stored", "undo it by hand, and cancel")
         return joined(file, [await self._ask(messages.LoadTaskChunk(step.name, file, it)) for it in range(file.chunks)])
 
-    # -- driving
+    # -- the driver
 
     async def _page(self, after: str) -> StepPage:
         return msgspec.convert(await self._ask(messages.LoadSteps(self.name, self.id, after)), StepPage)
@@ -433,7 +457,14 @@ class Replay(Pass):
         return page.now
 
     async def _drive(self, task: "asyncio.Task[Any]", body: Body) -> None:
-        """Serve a task until it has ended or restarts, or until the replay of a workflow to be undone is over."""
+        """Serve the queued writes, starts and waits of the workflow's code.
+
+        Return when `task` has ended, when the code restarts, or when a workflow that must be undone has replayed its
+        history.
+
+        Raises:
+            RunInterrupted: The workflow is suspended, parked or stopped.
+        """
         while True:
             await self._settle()
             is_replayed = self._must_undo and not self._is_undoing
@@ -447,8 +478,8 @@ class Replay(Pass):
                     raise self._parked()
                 else:
                     return
-            elif self._is_late and not self._is_undoing:  # the next run undoes
-                if not any(it.has_undo for it in self._working.values()):  # such a step may finish, for its undo
+            elif self._is_late and not self._is_undoing:  # timed out; the next run does the undos
+                if not any(it.has_undo for it in self._working.values()):  # a step with an undo may finish first
                     raise RunInterrupted(RunReport(self._token, "stopped"))
                 await self._stirred.wait()
             elif self._starts and not self._stopping:
@@ -462,6 +493,10 @@ class Replay(Pass):
                     await asyncio.wait_for(self._stirred.wait(), _POLL_S)
 
     def _works_outside(self) -> bool:
+        """Return whether a branch awaits external work that keeps the workflow running.
+
+        Warn if that await has expired.
+        """
         if (found := self._outside_await()) is None:
             return False
         if is_over := found.until <= asyncio.get_running_loop().time():
@@ -469,6 +504,7 @@ class Replay(Pass):
         return not is_over
 
     def _suspended(self) -> RunInterrupted:
+        """Return the interruption that suspends the workflow, and decide whether the pass may stay loaded."""
         held = [it.wanted for it in self._tickets if not it.is_released]
         for wanted in held:
             self.warn(
@@ -476,11 +512,12 @@ class Replay(Pass):
                 "",
                 f"a wait unloads the code that holds the {wanted.kind}, which excludes no other run then",
             )
-        warning = b"" if held else self._timer_warning()  # a lease has timers of its own
+        warning = b"" if held else self._timer_warning()  # a lock's lease has timers of its own
         self.is_loaded = not (held or warning or self._is_undoing or self._scheduler.is_spinning)
         return RunInterrupted(RunReport(self._token, "suspended", warning))
 
     def _timer_warning(self) -> bytes:
+        """Return an encoded warning if the code has an asyncio timer, which cannot fire during a suspension."""
         if not has_timer(self._scheduler, self.history.races.tasks()):
             return b""
         text = "a timer of asyncio, such as wait_for, timeout or sleep, cannot fire while the workflow waits"
@@ -489,7 +526,7 @@ class Replay(Pass):
         return msgspec.msgpack.encode(to_wire(Error(text, hint=hint)))
 
     def _on_rest(self) -> bool:
-        """Also start the new calls that need no decision of the driver."""
+        """Extend the base method with a fast path: start the new calls that need no decision of the driver."""
         if not self._starts or self._turns or not self._is_plain(len(self._starts)):
             return super()._on_rest()
         self._is_lagging = False
@@ -502,14 +539,18 @@ class Replay(Pass):
         return True
 
     def _is_next(self) -> bool:
-        """Whether the body makes a call that `_on_rest` would start before any other code runs."""
+        """Whether the main task's new call may start at once: `_on_rest` would start it before other code runs."""
         if self._starts or self._turns or not self._scheduler.is_drained:
             return False
         body = self._body
         return body is not None and body is asyncio.current_task() and not body.cancelling() and self._is_plain(1)
 
     def _is_plain(self, added: int) -> bool:
-        """Whether the code has followed its whole history, goes on, and has nothing to store before its new calls."""
+        """Whether `added` new calls may start without the driver.
+
+        The code must have matched its whole history and still be running. Nothing may be waiting to be stored, and the
+        history must have space.
+        """
         goes_on = not (self._has_ended() or self._parking or self._must_undo or self._is_undoing or self._is_late)
         is_due = self._writes or self._stopping or self._may_have_news() or self._scheduler.timers.unsent
         return goes_on and not (is_due or self.history.unmatched or self._is_full(added))
@@ -522,13 +563,15 @@ class Replay(Pass):
         return bool(self.shown.exposed or self.shown.labels or self.history.head.labels or self.interrupted)
 
     async def _start_all(self, body: Body) -> None:
+        """Start the queued calls. First check them against the history and its limits, and store pending changes."""
         starts = [it for it in self._starts if not it[1].done() and (it[0].row.kind == "undo") == self._is_undoing]
         self._starts = []
         steps = self.history.steps
         new = [call for call, _ in starts if call.row.key not in steps and call.row.kind != "undo"]
         if new and self.history.unmatched:
             await self._judge(new, body)
-            if adopting := [it for it in starts if it[0].row.key in self._adopted]:  # catch up before any effect
+            # calls that adopt an entry go first, so that the code catches up before any new effect
+            if adopting := [it for it in starts if it[0].row.key in self._adopted]:
                 self._starts += [it for it in starts if it not in adopting]
                 starts, new = adopting, []
         if new and self._is_full(len(new)):
@@ -544,7 +587,7 @@ class Replay(Pass):
                 future.set_result(None)
 
     async def _judge(self, new: list[Call], body: Body) -> None:
-        """Decide for each new call whether it is a stored call, an addition, or a reason to park."""
+        """Decide for each new call whether it adopts a stored entry, is an addition, or parks the workflow."""
         history = self.history
         doubted = [it for it in new if it.row.key not in self._cleared and history.is_doubtful(it)]
         if doubted:
@@ -568,13 +611,15 @@ class Replay(Pass):
             history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
 
     async def _flush(self) -> None:
+        """Commit one batch of the queued writes, and queue the turns of their outcomes."""
         size = count = 0
         while count < min(len(self._writes), _BATCH_MAX) and size < STEP_BYTES_MAX:
             step, child, _ = self._writes[count]
             size, count = size + len(step.packed) + (len(child.packed) if child else 0), count + 1
         batch, self._writes = self._writes[:count], self._writes[count:]
         children = {step.key: child for step, child, _ in batch if child is not None}
-        # A query that follows an answer must see the handler's changes, and waits for those of the code after it.
+        # Send the exposed values with an update's reply. A query after the reply must see the handler's changes, and it
+        # waits for the changes of the code after the handler.
         has_answer = bool(self.handled) and any(it[0].update_id for it in batch)
         news = self._news() if has_answer else {}
         stored = await self._record(steps=[it[0] for it in batch], children=children, **news)
@@ -593,7 +638,7 @@ class Replay(Pass):
             self._queue_turn(row.sequence, row.sequence, future)
 
     def _keep_attempts(self, race: str) -> None:
-        """Store the retrying steps that outlive their branch again, because the decision of a race removes them."""
+        """Write again the retrying steps that outlive their branch, because a race's decision removes them."""
         steps, calls = self.history.steps | {it.key: it for it, _, _ in self._writes}, self.history.calls
         for step in steps.values():
             if step.is_lost_with(race) and step.key in calls and calls[step.key].is_trying:
@@ -601,7 +646,7 @@ class Replay(Pass):
                 self._writes.append((msgspec.structs.replace(step, started_at=0.0, due_at=1e-6), None, unawaited))
 
     def _drop_losers(self, race: str) -> None:
-        """Forget the waits that the leader removes with the decision of a race."""
+        """Drop the waits that the leader removes when a race is decided, and warn about lost signals."""
         prefix = f"{race}/"
         inside = [it for key, it in self.history.steps.items() if key.startswith(prefix)]
         for name in swallowed_signals(self.history.steps[race], inside):
@@ -615,6 +660,7 @@ class Replay(Pass):
                 self._queue_turn(step.sequence, step.sequence, future)
 
     async def _poll(self, keys: list[str]) -> bool:
+        """Fetch the awaited entries that are over or due, queue their turns, and return whether there were any."""
         self._polls += 1
         stored = await self._record(awaited=keys, poll=self._polls, **self._news())
         self.history.head.is_behind = bool(stored and self.history.head.exposed)
@@ -626,7 +672,11 @@ class Replay(Pass):
         return bool(stored)
 
     def _news(self) -> dict[str, Any]:
-        """Return the new labels, exposed values and answers. A replay that has not caught up has none."""
+        """Return the changed labels, exposed values and update replies, and mark them as sent.
+
+        The result holds fields of `RecordSteps`. It is empty during the undos, and until the replay has caught up with
+        its history.
+        """
         head, shown = self.history.head, self.shown
         if not self._may_have_news() or self._is_undoing or self.history.ahead():
             return {}
@@ -645,6 +695,11 @@ class Replay(Pass):
             await self._record(**news)
 
     async def _record(self, **fields: Any) -> list[StepRow]:
+        """Send `RecordSteps` with these fields and the unsent timers, and return the entries of the reply.
+
+        Raises:
+            RunInterrupted: The grant is revoked.
+        """
         fields["limit_s"] = 0.0 if self._is_undoing else self._limit_s
         if self._body is not None:
             fields["timers"], self._scheduler.timers.unsent = self._scheduler.timers.unsent, {}
@@ -655,24 +710,27 @@ class Replay(Pass):
 
 
 async def _replaced_undo() -> None:
-    """Stand in the history for the second undo of one step."""
+    """Do nothing. This fills the history's entry for a step's second undo, which must not run."""
 
 
 _REPLACED: Final = Undo(define_step(_replaced_undo, "replaced"), None)
 
 
 def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:
-    if owner_var.get() is not None:  # a step's function has no owner
+    if owner_var.get() is not None:  # `owner_var` is None inside a step's function
         tickets[:] = [*(it for it in tickets if not it.is_released), ticket]
 
 
 def _orders(head: FlowRow) -> tuple[object, ...]:
-    """Return what a restart, a retry or a cancellation changes."""
+    """Return the fields of the head that a restart, a retry or a cancellation changes."""
     return head.round, head.rounds, head.accepted, head.kept, head.rewound, head.is_cancelling, head.undoing_from
 
 
 def _replaced(steps: dict[str, StepRow], registered: Container[str]) -> list[str]:
-    """Return the entries whose undo would be a step's second, after a change between `undo=` and `undo_before=`."""
+    """Return the keys of the entries whose undo must be skipped, because it would be a step's second undo.
+
+    That happens after a code change between `undo=` and `undo_before=`.
+    """
     done = {key for key, it in steps.items() if it.state == "succeeded"}
     found = []
     for before in (it for it in done if it.startswith(BEFORE) and it.removeprefix(BEFORE) in done):

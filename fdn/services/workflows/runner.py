@@ -1,4 +1,4 @@
-"""Runs the workflows of one name on this node: a run replays the history, or resumes a loaded workflow."""
+"""The task runner for one workflow name on this node. Each run resumes a cached pass, or starts a replay."""
 
 import contextlib
 import contextvars
@@ -31,7 +31,7 @@ _caches: "weakref.WeakKeyDictionary[Runner, FlowCache]" = weakref.WeakKeyDiction
 
 
 class WorkflowRunner(TaskRunner):
-    """A runner whose function gets `fdn.Flow`."""
+    """A `TaskRunner` that runs its function through a `Replay`, and supplies it with `fdn.Flow`."""
 
     def __init__(self, definition: TaskDefinition, host: RunnerHost) -> None:
         super().__init__(definition, host)
@@ -47,10 +47,12 @@ class WorkflowRunner(TaskRunner):
         await self._steps.close()
 
     def _on_progress(self, run: HeldRun, done: float, total: float | None, message: str) -> None:
-        contextvars.Context().run(super()._on_progress, run, done, total, message)  # its timer is not the workflow's
+        # Use an empty context, so that the progress timer does not count as one of the workflow's timers.
+        contextvars.Context().run(super()._on_progress, run, done, total, message)
 
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
-        return {}  # each pass reads its own arguments, because a misfit with a history may owe undos
+        # Each pass decodes its own arguments. Even if they are invalid, the workflow's history may owe undos.
+        return {}
 
     async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
         settings = self._host.settings
@@ -69,7 +71,7 @@ class WorkflowRunner(TaskRunner):
                 raise RunInterrupted(self._misfit(run.grant, error)) from None
             result = await self._call(run, arguments, supply)
             self._sample(result)
-            # Here, before another branch changes the result, and while a failure can still run the undos.
+            # Encode now, before another branch mutates the result, and while a failure can still run the undos.
             stored = pack_value(f"the result of task {self._name}", result)
             if len(stored) > settings.value_bytes_max:
                 raise too_large(self._name, len(stored), settings.value_bytes_max)
@@ -88,6 +90,7 @@ class WorkflowRunner(TaskRunner):
                 await replay.unload()
 
     async def _ask(self, message: ToTaskLeader) -> Any:
+        """Send a message to the leader, in a batch if possible. Otherwise send it alone, and retry until the reply."""
         batched = self._batcher.add(message) if isinstance(message, RecordSteps) and self.held > 1 else None
         return (batched and await batched) or await self._insist(message, Denied)
 
@@ -100,7 +103,7 @@ class WorkflowRunner(TaskRunner):
             self._background.spawn(send())
 
     async def _resumed(self, run: HeldRun) -> Replay | None:
-        """Return the loaded pass of a run's workflow, if that pass can go on."""
+        """Return the cached pass of a run's workflow, if that pass can continue. Unload a pass that cannot."""
         if (loaded := self._cache.take((self._name, run.grant.id))) is None:
             return None
         goes_on = False
@@ -111,7 +114,8 @@ class WorkflowRunner(TaskRunner):
                 await loaded.replay.unload()
         if not goes_on:
             return None
-        # The code holds these two objects of the former run.
+        # The workflow's code still references the previous run's slot holding and context, so the new run takes them
+        # over.
         run.holding.give_back(self._slots)
         run.holding = loaded.run.holding
         run.holding.take_now(self._slots)

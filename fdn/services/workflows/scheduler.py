@@ -1,7 +1,11 @@
-"""A workflow's own queue of ready callbacks. The workflow is at rest exactly when this queue is empty.
+"""A deterministic scheduler for one workflow: a private queue of ready callbacks inside the node's event loop.
 
-The tasks and futures of a workflow belong to the node's loop, so its code may await a call, a thread or a module's
-lock. While a workflow is loaded, the loop's `call_soon` sorts callbacks by their context.
+The workflow is *idle* exactly when this queue is empty. A pass delivers an outcome only then, which makes the order of
+its branches repeatable.
+
+The tasks and futures of a workflow still belong to the node's loop, so its code may await a call, a thread or a
+module-level lock. While a workflow is loaded, `_Router` patches the loop, and routes each callback by the `owner_var`
+in its context.
 """
 
 import asyncio
@@ -24,20 +28,21 @@ from fdn.services.workflows.timer_turns import TimerTurns
 __all__ = ("Scheduler", "owner_var")
 
 _T = TypeVar("_T")
-_SLICE: Final = 200  # callbacks in one turn of the node's loop
-# Code that spins until a step ends never comes to rest. Past either count, it gets its outcomes while it spins.
+_SLICE: Final = 200  # callbacks per iteration of the node's loop
+# Code that busy-waits for a step never becomes idle. Past either limit, it gets its outcomes while it spins.
 _YIELDS_MAX: Final = 100_000
 _CALLBACKS_MAX: Final = 2_000_000
-# The timers of `sleep`, `wait`, `wait_for`, `as_completed` and `timeout`. Any other timer may serve several callers.
+# The modules that set the timers of `sleep`, `wait`, `wait_for`, `as_completed` and `timeout`. Other timers are not
+# replayed, because they may serve several callers.
 _TIMER_MODULES: Final = frozenset({"asyncio.futures", "asyncio.tasks", "asyncio.timeouts"})
-_STARTING_MODULES: Final = ("asyncio.", "anyio.", __package__)  # they start a task for their caller
+_STARTING_MODULES: Final = ("asyncio.", "anyio.", __package__)  # these start tasks on behalf of their caller
 
-# The scheduler of the running code. A step's function has none.
+# The scheduler of the running workflow code. It is None inside a step's function.
 owner_var: "contextvars.ContextVar[Scheduler | None]" = contextvars.ContextVar("fdn_flow_owner", default=None)
 
 
 class _NumberedTask(asyncio.Task[_T]):
-    """A task whose place in a set, such as those of `asyncio.wait`, is equal in each replay."""
+    """A task with a deterministic hash, so that sets such as those of `asyncio.wait` keep their order in a replay."""
 
     starter: dict[str, Any]  # the globals of the code that has started the task
 
@@ -50,17 +55,19 @@ class _NumberedTask(asyncio.Task[_T]):
 
 
 class Scheduler:
-    """Runs the callbacks of one pass through a workflow's code, in the order of their arrival.
+    """Runs the callbacks of one pass through a workflow's code, in FIFO order.
 
     Args:
-        workflow_id: Keeps the hashes of different workflows' tasks apart.
-        on_rest: Called when no callback is ready. It hands the code one outcome, or returns False.
+        workflow_id: Seeds the tasks' hashes, so that they differ between workflows.
+        history: Holds the stored timers.
+        on_rest: Called when no callback is ready. It delivers one outcome to the code, or returns False.
 
     Attributes:
-        is_busy: Whether the code has not come to rest since the last `wake`.
-        is_in_turn: Whether an outcome of the history has set off the running code, and no timer or outside work.
+        is_busy: Whether the code has not become idle since the last `wake`.
+        is_in_turn: Whether the running code was woken by an outcome of the history, and not by a timer or external
+            work.
         tasks: The tasks that the workflow's code has started.
-        stepped: Unless it is None, it collects the tasks that run.
+        stepped: Collects the tasks that have run, unless it is None.
         on_frozen: While it is set, it is called in place of any callback of the workflow.
     """
 
@@ -70,7 +77,8 @@ class Scheduler:
         self._context = contextvars.Context()
         self._numbers = itertools.count(zlib.crc32(workflow_id.encode(errors="replace")))
         self._ready: collections.deque[asyncio.Handle] = collections.deque()
-        self._unordered: list[tuple[list[bytes], asyncio.Handle]] = []  # the first steps of `as_completed`
+        # The first callbacks of the tasks of `as_completed`, with their sort keys, until they are queued in order.
+        self._unordered: list[tuple[list[bytes], asyncio.Handle]] = []
         self._running: contextvars.Context | None = None
         self._planned: asyncio.Handle | None = None
         self._yields = 0
@@ -85,12 +93,12 @@ class Scheduler:
 
     @property
     def is_spinning(self) -> bool:
-        """Whether the code has run for so long that it counts as being at rest."""
+        """Whether the code has run for so long without a break that it is treated as idle."""
         return self._yields > _YIELDS_MAX or self._callbacks > _CALLBACKS_MAX
 
     @property
     def is_drained(self) -> bool:
-        """Whether the code comes to rest when the running callback ends."""
+        """Whether the code becomes idle when the running callback ends."""
         return not (self._ready or self._unordered or self.timers.has_work)
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
@@ -105,7 +113,7 @@ class Scheduler:
         self._plan()
 
     def run_now(self) -> None:
-        """Run the ready callbacks within the calling task, which saves two turns of the loop for each outcome."""
+        """Run the ready callbacks inside the calling task, which saves two loop iterations for each outcome."""
         if (self.is_busy or self._planned is not None) and (caller := asyncio.current_task(self._loop)) is not None:
             if self._planned is not None:
                 self._planned.cancel()
@@ -116,9 +124,10 @@ class Scheduler:
                 asyncio._enter_task(self._loop, caller)
 
     def close(self) -> None:
-        """Leave the remaining and all later callbacks to the node's loop."""
+        """Hand the remaining callbacks, and all later ones, to the node's loop."""
         self.timers.close()
-        if self.on_frozen is not None and self._ready:  # the cancellation must reach a woken task first
+        # A frozen task has been woken. Its cancellation must reach it before the queued callback does.
+        if self.on_frozen is not None and self._ready:
             held = [*self._ready]
             self._ready.clear()
 
@@ -201,7 +210,10 @@ class Scheduler:
 
 
 class _Router:
-    """Stands in for five methods of one loop, as long as that loop has a loaded workflow."""
+    """Patches five methods of an event loop, to route callbacks, tasks and timers to their workflow's scheduler.
+
+    All schedulers on one loop share one router. The last one to leave removes the patch.
+    """
 
     def __init__(self, loop: Any) -> None:
         self._loop = loop
@@ -229,7 +241,8 @@ class _Router:
     def leave(self) -> None:
         self._users -= 1
         attributes = vars(self._loop)
-        if not self._users and self._routes.items() <= attributes.items():  # otherwise a tracer has wrapped them
+        # Do not restore the methods if something else, such as a tracer, has wrapped them since.
+        if not self._users and self._routes.items() <= attributes.items():
             for name in self._routes:
                 del attributes[name]
             attributes.update(self._shadowed)
@@ -241,7 +254,7 @@ class _Router:
         return owner.call_soon(callback, args, context)
 
     def _route_threadsafe(self, callback: Any, *args: Any, context: contextvars.Context | None = None) -> Any:
-        """The loop closes an abandoned asynchronous generator this way."""
+        """Route a call from the loop's own thread too, because the loop closes abandoned async generators this way."""
         owner = owner_var.get()
         if owner is None or owner.router is not self or asyncio._get_running_loop() is not self._loop:
             return self._call_soon_threadsafe(callback, *args, context=context)
@@ -250,11 +263,13 @@ class _Router:
     def _route_timer(
         self, set_timer: Any, zero: Callable[[], float], time: float, callback: Any, *args: Any, context: Any = None
     ) -> Any:
+        """Route `call_at` or `call_later`. `zero` returns the value of `time` that means no delay."""
         owner = owner_var.get() if context is None else context.get(owner_var)
         if owner is None or owner.router is not self or (family := _family_of(callback)) is None:
             return set_timer(time, callback, *args, context=context)
         context = contextvars.copy_context() if context is None else context
-        # A scope of anyio reads the clock when its timer fires, and a replay fires that timer early.
+        # An anyio cancel scope checks the clock when its timer fires, and a replay fires early. So move its deadline to
+        # now.
         call = (setattr, callback.__self__, "deadline", self._loop.time()) if family == "anyio" else (callback, *args)
         return owner.timers.arm(functools.partial(set_timer, time), family, time - zero(), *call, context=context)
 
@@ -267,7 +282,7 @@ class _Router:
 
 
 def _family_of(callback: Any) -> str | None:
-    """Return the prefix of a timer's key, or None for a timer that is no outcome of the workflow."""
+    """Return a timer's family, which prefixes its key, or None for a timer that is not replayed."""
     module = getattr(callback, "__module__", None) or ""
     target = getattr(callback, "__self__", None)
     if module in _TIMER_MODULES:
@@ -278,7 +293,10 @@ def _family_of(callback: Any) -> str | None:
 
 
 def _starter() -> dict[str, Any]:
-    """Return the globals of the code that starts a task. A task such as that of `wait_for` passes its own on."""
+    """Return the globals of the code that is starting a task.
+
+    A helper task, such as that of `wait_for`, passes on the globals of its own starter.
+    """
     frame: types.FrameType | None = sys._getframe(3)
     while frame is not None and frame.f_code is not _run.__code__:
         if not frame.f_globals.get("__name__", "").startswith(_STARTING_MODULES):

@@ -1,4 +1,4 @@
-"""What a workflow shows to the outside: its labels, the answers to queries, and the arguments of its steps."""
+"""The state that a workflow makes visible: its labels, its exposed values for queries, and its steps' arguments."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -14,13 +14,13 @@ from fdn.values.units import format_size
 
 __all__ = ("ShownState", "shown_arguments")
 
-_NAMES_MAX: Final = 32  # of labels, and of exposed values
+_NAMES_MAX: Final = 32  # the limit for labels, and separately for exposed values
 _LABEL_CHARACTERS_MAX: Final = 250
-_ARGUMENTS_BYTES_MAX: Final = 512  # each replay loads them
+_ARGUMENTS_BYTES_MAX: Final = 512  # small, because each replay loads them
 
 
 class ShownState:
-    """The labels and exposed values of one pass. The leader stores them in the row that each step writes."""
+    """The labels and exposed values of one pass. The leader stores them in the head, which each step rewrites."""
 
     def __init__(self) -> None:
         self.labels: dict[str, str] = {}
@@ -37,11 +37,11 @@ class ShownState:
             _put(self.labels, "labels", name, text)
 
     def expose(self, name: str, value: Any) -> None:
-        """Note a value, or a function that returns it."""
+        """Register a value for queries, or a function that returns the value."""
         _put(self.exposed, "exposed values", name, value)
 
     def answers(self) -> dict[str, FlowAnswer]:
-        """Encode the exposed values as they are now. An error goes to the query, and does not fail the workflow."""
+        """Encode the current exposed values as query replies. An error fails only the query, and not the workflow."""
         answers, room = {}, INLINE_BYTES_MAX
         for name, value in self.exposed.items():
             try:
@@ -59,12 +59,12 @@ class ShownState:
 
 
 def shown_arguments(values: Mapping[str, Any]) -> bytes:
-    """Encode a step's arguments for display. A text with its size stands for each argument that has no room."""
+    """Encode a step's arguments for display. An argument beyond the size limit is replaced by `<N bytes>`."""
     shown, room = dict[str, Any](), _ARGUMENTS_BYTES_MAX
     for key, value in values.items():
         try:
             packed = pack_value(key, value)
-        except BadRequest:  # only an undo may get such a value
+        except BadRequest:  # only an undo can get a value that cannot be encoded
             continue
         if len(packed) > room:
             shown[key] = f"<{len(packed)} bytes>"

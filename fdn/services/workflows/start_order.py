@@ -1,4 +1,8 @@
-"""`asyncio.as_completed` starts coroutines in the order of their addresses. This order replaces it in a workflow."""
+"""A deterministic start order for the coroutines of `asyncio.as_completed` inside a workflow.
+
+asyncio starts them in an order that depends on their memory addresses, which differ between replays. The workflow's
+scheduler sorts them by the key from this module.
+"""
 
 import asyncio
 import inspect
@@ -14,7 +18,7 @@ _CODE: Final = (asyncio.as_completed if _ITERATOR is None else _ITERATOR.__init_
 
 
 def rank_in_as_completed(coroutine: Any) -> list[bytes] | None:
-    """Return a key that is equal in each replay, or None unless `as_completed` is making the coroutine's task."""
+    """Return a sort key that is stable across replays, or None unless `as_completed` is creating the task."""
     frame: Any = sys._getframe(3)  # the caller of `loop.create_task`
     while frame.f_code is not _CODE:
         if frame.f_globals is not vars(asyncio.tasks):
@@ -25,7 +29,7 @@ def rank_in_as_completed(coroutine: Any) -> list[bytes] | None:
         return [given.index(coroutine).to_bytes(8)]
     if not inspect.iscoroutine(coroutine):
         return []
-    # An iterator has been used up, so only the arguments tell its coroutines apart.
+    # The iterable has no usable order or is exhausted, so only the name and the arguments tell its coroutines apart.
     return [coroutine.__qualname__.encode(), *map(_content, inspect.getcoroutinelocals(coroutine).values())]
 
 

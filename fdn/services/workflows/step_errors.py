@@ -1,4 +1,8 @@
-"""Stores a step's error, and raises it again: as its own class if `raises=` names that, or else as from a call."""
+"""Serialization of a step's error for the history.
+
+The error is raised again as its own class if `raises=` names that class. Otherwise it arrives like the error of a
+remote call.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -18,7 +22,10 @@ _ATTRIBUTES_MAX: Final = 16
 
 
 def pop_classes(options: dict[str, Any], key: str) -> ErrorClasses:
-    """Take an option of exception classes. Any other value is an argument, because a class cannot be one."""
+    """Pop an option if its value is exception classes.
+
+    Any other value is an argument, since a class cannot be stored.
+    """
     given = options.get(key)
     kinds = tuple(given) if isinstance(given, list | tuple) else (given,)
     if not kinds or not all(isinstance(it, type) and issubclass(it, BaseException) for it in kinds):
@@ -43,17 +50,17 @@ def pack_error(error: BaseException, raises: ErrorClasses = (), replaced: bytes 
 
 
 def replaced_in(packed: bytes) -> bytes:
-    """Return the `replaced` of the error of a step that waits for a retry."""
+    """Return the arguments that `fdn.RetryAfter` has replaced, from the stored error of a step that awaits a retry."""
     return bytes(PLAIN.decode(packed).get("replaced", b"")) if packed else b""
 
 
 def unpack_error(packed: bytes, raises: ErrorClasses = ()) -> BaseException:
-    """Return a stored error. The constructor of its own class does not run, since its parameters are unknown."""
+    """Rebuild a stored error. The `__init__` of its class does not run, because its parameters are unknown."""
     error = from_wire(body := PLAIN.decode(packed))
     for kind in _family(raises) if isinstance(error, RemoteError) else ():
         if isinstance(error, RemoteError) and _name_of(kind) == error.remote_type:
             args = [error.message] if body.get("args") is None else body["args"]
-            with contextlib.suppress(Exception):  # the class has a `__new__` of its own
+            with contextlib.suppress(Exception):  # a custom `__new__` may reject these arguments
                 own = kind.__new__(kind, *args)
                 own.args = tuple(args)
                 vars(own).update(body.get("attributes", {}))

@@ -1,4 +1,4 @@
-"""Runs the functions of a workflow's steps: on the event loop, on shared threads, or in shared worker processes."""
+"""Definition and execution of a workflow's steps: on the event loop, on shared threads, or in worker processes."""
 
 import asyncio
 import functools
@@ -42,7 +42,7 @@ def define_step(function: Callable[..., Any], name: str, **options: Any) -> Task
 
 
 def name_of(work: object) -> str:
-    """Return the name of a function or a task. A partial and a mock have that of the function that they stand for."""
+    """Return the name of a function or a task. A partial or a mock has the name of the function that it stands for."""
     if isinstance(work, str):
         return work
     name = getattr(work, "__name__", "") or getattr(work, "_mock_name", "")
@@ -53,7 +53,7 @@ def name_of(work: object) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def _plain_step(function: Callable[..., Any], name: str) -> TaskDefinition:
-    """Return the definition of a function without options, which each step of each replay needs."""
+    """Return the definition of a step without options. It is cached, because each step of each replay needs one."""
     return _checked_step(function, name, {})
 
 
@@ -69,7 +69,7 @@ def _checked_step(function: Callable[..., Any], name: str, options: dict[str, An
 
 @functools.lru_cache(maxsize=1024)
 def _defaults(name: str) -> TaskDefinition:
-    """Return the default options, whose check would otherwise run at each step of each replay."""
+    """Return a definition with the default options. It is cached, so that a replay does not validate them each time."""
     return define_task(lambda: None, name=name)
 
 
@@ -81,7 +81,7 @@ def step_signature(name: str, function: Callable[..., Any], noun: str = "step") 
 
 
 def with_replaced(step: TaskDefinition, values: dict[str, Any], replaced: bytes) -> dict[str, Any]:
-    """Return a step's arguments, with the new values that `fdn.RetryAfter` has given in earlier attempts."""
+    """Return a step's arguments, overridden by the values that `fdn.RetryAfter` has given in earlier attempts."""
     if not replaced:
         return values
     signature = step_signature(step.name, step.function)
@@ -95,7 +95,8 @@ class StepWorkers:
         self._workflow = workflow
         self._host = host
         self._places: dict[int, tuple[Place, Slots]] = {}  # by number of processes
-        self._blocked: dict[str, asyncio.Future[Any]] = {}  # the ends of blocked threads, by their steps' keys
+        # by stable key: the end of a thread that outlives its attempt
+        self._blocked: dict[str, asyncio.Future[Any]] = {}
 
     async def call(
         self, step: TaskDefinition, args: tuple[Any, ...], kwargs: dict[str, Any], context: TaskContext
@@ -120,23 +121,23 @@ class StepWorkers:
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
-            raise from_wire(to_wire(error)) from error  # the step's own error, which must not cancel the workflow
+            # The step has raised `CancelledError` itself. Convert it, so that it does not cancel the workflow.
+            raise from_wire(to_wire(error)) from error
         finally:
             holding_var.set(of_workflow)
             holding.release()
             if (thread := holding.blocked) is not None and not thread.done():
                 self._blocked[context.id] = thread
                 thread.add_done_callback(lambda _: self._blocked.pop(context.id, None))
-                if of_workflow is not None:  # the workflow keeps its share of the limits too
+                if of_workflow is not None:  # the workflow also keeps its share of the limits until the thread ends
                     of_workflow.blocked = asyncio.gather(thread, of_workflow.blocked or thread)
 
     def plan_retry(
         self, row: StepRow, step: TaskDefinition, error: Exception, replaced: bytes, raises: ErrorClasses
     ) -> None:
-        """Let a failed entry wait for its next attempt, unless that attempt's arguments cannot be stored.
+        """Turn a failed entry into one that waits for a retry, unless the retry's arguments cannot be stored.
 
-        Args:
-            replaced: The arguments that earlier errors have replaced, by parameter.
+        `replaced` holds the encoded arguments that earlier errors have replaced, by parameter.
         """
         signature = step_signature(step.name, step.function)
         try:
@@ -154,10 +155,11 @@ class StepWorkers:
         row.state, row.due_at = "waiting", max(pause_s, 1e-6)
 
     async def close(self) -> None:
-        """End the workers."""
+        """Stop the threads and worker processes."""
         await asyncio.gather(*(place.close() for place, _ in self._places.values()))
 
     def _place_of(self, step: TaskDefinition) -> tuple[Place, Slots]:
+        """Return the executor for a step and the slots that limit it. Create them at first use."""
         processes, settings = step.pool.processes, self._host.settings
         if processes not in self._places:
             if processes:

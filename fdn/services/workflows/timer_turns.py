@@ -1,10 +1,10 @@
-"""Makes the end of a timer of `asyncio` an outcome of its workflow, so that a time limit ends alike in each replay.
+"""Recording and replay of the asyncio timers in a workflow's code, so that a timeout acts alike in each replay.
 
-A timer that ends beside an operation of the workflow is stored with its place among the other outcomes. A replay fires
-it at that place, without waiting. Every other timer waits its full time again.
+A timer that fires while an operation is in flight is stored with its position among the outcomes. A replay fires it at
+that position, without waiting. Every other timer waits its full time again.
 
-A step that anything but an outcome has cancelled is stored beside the timers. So it stays cancelled in a replay, also
-if its canceller is a thread, an unknown library's timer, or a timer that the replay does not recognise.
+The cancellation of a step is stored with the timers, unless an outcome caused it. So the step stays cancelled in a
+replay, even if a thread or an unrecognised timer cancelled it.
 """
 
 import asyncio
@@ -19,9 +19,9 @@ from fdn.services.workflows.cursor import FlowCursor
 
 __all__ = ("TimerTurns",)
 
-_CANCELLED: Final = "cancelled "  # before a step's key
-_VOID: Final = -1  # the place of a cancellation that changed code has overruled
-_SLACK: Final = 0.1  # in seconds and as a share, by which the delay of one timer may differ between two passes
+_CANCELLED: Final = "cancelled "  # the prefix that marks a step's key among the stored timers
+_VOID: Final = -1  # the position of a cancellation that changed code has overridden
+_SLACK: Final = 0.1  # the tolerance for one timer's delay between two passes, both in seconds and as a fraction
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -33,12 +33,14 @@ class _Timer:
 
 
 class TimerTurns:
-    """The timers of one pass. A timer's key is the last outcome before it, and its number since that outcome.
+    """The asyncio timers of one pass.
 
-    Each family of timers counts for itself, so that a further family changes no stored key.
+    A timer's key consists of its family, the sequence number of the last outcome before it was set, and its ordinal
+    since that outcome. Each family has its own counter, so that support for another family changes no stored key.
 
     Args:
-        wake: Asks the scheduler for a turn.
+        history: Holds the stored timers in its head.
+        wake: Wakes the scheduler.
 
     Attributes:
         cancelled: The last sequence number before the cancellation of each step, by the step's key.
@@ -71,7 +73,10 @@ class TimerTurns:
         *call: Any,
         context: contextvars.Context,
     ) -> asyncio.TimerHandle:
-        """Return the handle of a timer that makes a call in its turn. `set_timer` sets the loop's own timer."""
+        """Set a timer that runs `call`, a function and its arguments, in the timer's turn. Return the timer's handle.
+
+        `set_timer` sets the real timer on the event loop.
+        """
         reached = self._history.reached
         after, count = self._counted.get(family, (0, 0))
         count = count + 1 if after == reached else 1
@@ -84,7 +89,12 @@ class TimerTurns:
         return timer.handle
 
     def note_cancelled(self, key: str, last: int = _VOID) -> bool:
-        """Store that a step was cancelled after an outcome, or else that it runs. Return False without room."""
+        """Record that a step was cancelled after the outcome `last`.
+
+        Without `last`, record that the step runs after all.
+
+        Return False if the history cannot hold another cancellation.
+        """
         if key not in self.cancelled and len(self.cancelled) >= FIRED_TIMERS_MAX:
             return False
         self.cancelled[key] = last
@@ -96,12 +106,13 @@ class TimerTurns:
         return self.cancelled.get(key, _VOID) != _VOID
 
     def fire_next(self, last: int, upcoming: float, *, is_stored: bool) -> bool:
-        """Fire one timer whose turn it is, and return whether there was one.
+        """Fire one timer whose turn has come, and return whether there was one.
 
         Args:
             last: The highest sequence number that the code has received.
-            upcoming: The place of the next outcome that waits for its turn, or infinity.
-            is_stored: Whether an operation is under way, so that the place of a timer that ends now matters.
+            upcoming: The order of the next outcome that waits for its turn, or infinity.
+            is_stored: Whether to record a timer that fires now. Its position matters only while an operation is in
+                flight.
         """
         for timer, (_, after, _) in sorted(self._replayed.items(), key=lambda it: it[1]):
             if timer.handle.cancelled():
@@ -118,7 +129,10 @@ class TimerTurns:
         return False
 
     def close(self) -> None:
-        """Let the timers fire without turns. A library's task may have set one, and outlive the workflow."""
+        """Let the timers fire directly from here on.
+
+        A library's task may have set one, and may outlive the workflow.
+        """
         self._wake = None
         self._replayed.clear()
         while self._expired:

@@ -1,4 +1,4 @@
-"""Finds the timers of `asyncio` that a workflow's own code has set. They end when the workflow is unloaded."""
+"""Detection of the pending asyncio timers of a workflow's own code. They cannot fire once it is unloaded."""
 
 import asyncio
 import gc
@@ -13,14 +13,17 @@ __all__ = ("has_timer",)
 
 
 def has_timer(owner: object, tasks: "Iterable[asyncio.Task[Any]]") -> bool:
-    """Return whether a timer of a scheduler is pending. uvloop hides its timers, so the tasks must tell."""
+    """Return whether the scheduler `owner` has a pending timer.
+
+    uvloop hides its timers, so under uvloop the coroutines of `tasks` are inspected instead.
+    """
     if (timers := getattr(asyncio.get_running_loop(), "_scheduled", None)) is None:
         return any(_is_timed(it.get_coro()) for it in tasks)
     return any(it._context.get(owner_var) is owner and not it.cancelled() and not _is_of_node(it) for it in timers)
 
 
 def _is_of_node(timer: Any) -> bool:
-    """Whether fdn has set a timer for its own needs, during a call of the workflow's code."""
+    """Whether fdn has set a timer for its own needs, during a call from the workflow's code."""
     module = getattr(timer._callback, "__module__", None) or ""
     return module.startswith("fdn.") and not module.startswith(__package__)
 

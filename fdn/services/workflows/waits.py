@@ -1,4 +1,4 @@
-"""The entries that a workflow's branches wait for."""
+"""An index of the open history entries that a workflow's branches wait for."""
 
 import asyncio
 import heapq
@@ -8,18 +8,22 @@ from fdn.services.tasks.records import StepRow
 
 __all__ = ("OpenWaits",)
 
-_Wait = tuple[float, int, str, "asyncio.Future[None]"]  # the due time, the sequence number and the key of an entry
+_Wait = tuple[float, int, str, "asyncio.Future[None]"]  # due time, sequence number, key, future
 
 
 class OpenWaits:
-    """Of many timers with one name, only the earliest can end next. So a poll does not grow with their number."""
+    """The awaited entries, grouped so that a poll of the leader stays small.
+
+    Of many sleeps or retrying steps with one name, only the earliest can end next, so a poll names only that one. Each
+    signal and each child is a group of its own.
+    """
 
     def __init__(self) -> None:
         self._futures: dict[str, asyncio.Future[None]] = {}
         self._heaps: dict[tuple[str, str], list[_Wait]] = {}
 
     def add(self, step: StepRow, future: "asyncio.Future[None]") -> None:
-        """Note the future that the end of an entry resolves."""
+        """Register the future to resolve when an entry ends."""
         self._futures[step.key] = future
         group = (step.kind, step.key if step.kind in ("signal", "child") else step.name)
         heapq.heappush(self._heaps.setdefault(group, []), (step.due_at, step.sequence, step.key, future))

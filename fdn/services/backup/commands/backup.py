@@ -35,7 +35,7 @@ __all__ = ("command",)
 
 
 class _BackupGroup(click.Group):
-    """Takes `fdn backup FILE` for `fdn backup create FILE`."""
+    """A command group that treats `fdn backup FILE` as `fdn backup create FILE`."""
 
     default_command = "create"
 
@@ -105,13 +105,14 @@ def create(invocation: Invocation, /, file: str, passphrase_file: str | None, fo
 
 @contextlib.contextmanager
 def _target(file: str, force: bool) -> Iterator[BinaryIO]:
+    """Open the backup's destination: standard output, a pipe or device, or a file that is replaced atomically."""
     if file == "-":
         if sys.stdout.isatty():
             raise click.UsageError("standard output is a terminal; redirect it, or name a file")
         yield sys.stdout.buffer
         return
     path = Path(file).expanduser()
-    if path.exists() and not path.is_file():  # a pipe or a device; a directory fails here
+    if path.exists() and not path.is_file():  # a pipe or a device; opening a directory fails here
         with path.open("wb") as stream:
             yield stream
         return
@@ -127,6 +128,7 @@ def _target(file: str, force: bool) -> Iterator[BinaryIO]:
 
 
 def _is_null(stream: BinaryIO) -> bool:
+    """Return whether a stream is the null device. Such a backup must not count as the cluster's last one."""
     try:
         return os.path.samestat(os.fstat(stream.fileno()), os.stat(os.devnull))
     except OSError:  # a stream in memory
@@ -134,6 +136,7 @@ def _is_null(stream: BinaryIO) -> bool:
 
 
 def _transfer(client: "Client", id: str, writer: BackupWriter) -> BackupManifest:
+    """Copy a backup from the node to `writer` block by block, check its records, and return its manifest."""
     parser, offset = RecordParser(), 0
     with reading.TransferProgress("backing up") as progress:
         while True:

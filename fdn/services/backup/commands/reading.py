@@ -1,4 +1,4 @@
-"""The passphrase, the progress line and the check of a file, for `fdn backup` and `fdn restore`."""
+"""Code that `fdn backup` and `fdn restore` share: the passphrase, the progress line, verification and the report."""
 
 import contextlib
 import datetime
@@ -30,7 +30,7 @@ __all__ = (
     "verified",
 )
 
-STEP_S: Final = 300.0  # for one request; the node has shorter limits, and names the cause
+STEP_S: Final = 300.0  # the timeout of one request; the node's own timeouts are shorter, and name the cause
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _COLUMNS: Final = (Column("name"), Column("count"), Column("size", show=format_size))
 
@@ -53,10 +53,10 @@ def passphrase_of(invocation: Invocation, file: str | None) -> bytes:
 
 
 def passphrase_for(invocation: Invocation, file: str | None, reader: BackupReader) -> bytes:
-    """Return the passphrase that opens a backup. Warn an operator who has one, and reads a plain file."""
+    """Return the passphrase for an encrypted backup. For a plain one, warn if the operator has set a passphrase."""
     if reader.is_encrypted:
         return passphrase_of(invocation, file)
-    with contextlib.suppress(ConfigError):  # a plain file needs no settings
+    with contextlib.suppress(ConfigError):  # reading a plain file must not fail on invalid settings
         if (
             file
             or os.environ.get("FDN_BACKUP_PASSPHRASE")
@@ -67,12 +67,15 @@ def passphrase_for(invocation: Invocation, file: str | None, reader: BackupReade
 
 
 def utc(at: float) -> str:
-    """Return a time for people."""
+    """Format seconds since 1970 as a UTC date and time."""
     return f"{datetime.datetime.fromtimestamp(at, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 class TransferProgress:
-    """A line on standard error. A terminal gets it five times a second, and a log every ten seconds."""
+    """A progress line on standard error.
+
+    It is updated five times a second on a terminal, and else every ten seconds.
+    """
 
     def __init__(self, verb: str, total: int = 0) -> None:
         self._verb, self._total = verb, total
@@ -117,7 +120,9 @@ def opened(file: str) -> Iterator[BinaryIO]:
 
 
 def verified(reader: BackupReader, passphrase: bytes, only: Collection[str] = ()) -> BackupManifest:
-    """Read a whole backup, and return its manifest. If `only` selects some keys, their item counts only those.
+    """Verify a whole backup, and return its manifest.
+
+    If the patterns in `only` select single keys, the item `kv` counts only those keys.
 
     Raises:
         Corrupt: The file is damaged or cut short.

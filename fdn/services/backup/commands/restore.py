@@ -81,7 +81,10 @@ def command(
 
 @contextlib.contextmanager
 def _seekable(file: str) -> Iterator[BinaryIO]:
-    """Open a backup for two readings. A pipe goes to a temporary file without a name."""
+    """Open a backup so that it can be read twice: to verify it, and to restore it.
+
+    A pipe is spooled to an anonymous temporary file.
+    """
     with reading.opened(file) as stream:
         if stream.seekable() and not stream.tell():
             yield stream
@@ -91,7 +94,10 @@ def _seekable(file: str) -> Iterator[BinaryIO]:
 
 
 class _RecordedPipe:
-    """Keeps what the first reading takes. That reading verifies each block, so other input never fills the disk."""
+    """A pipe that can be rewound, because it copies to `spool` whatever is read from it.
+
+    The first pass verifies each block as it arrives, so input that is no backup never fills the disk.
+    """
 
     def __init__(self, pipe: BinaryIO, spool: BinaryIO) -> None:
         self._source = pipe
@@ -114,6 +120,7 @@ class _RecordedPipe:
 
 
 def _transfer(client: "Client", request: BeginRestore, reader: BackupReader, passphrase: bytes, size: int) -> list[str]:
+    """Send a backup's blocks to the node, and return the node's notes. Abort the restore on any error."""
     id, offset = ask(client, request, timeout=reading.STEP_S), 0
     try:
         with reading.TransferProgress("restoring", size) as progress:
