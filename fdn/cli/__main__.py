@@ -1,4 +1,4 @@
-"""`python -m fdn.cli` is the `fdn` command: how it starts further processes of itself, wherever it is installed."""
+"""Entry point of `python -m fdn.cli`, with which fdn starts child processes wherever it is installed."""
 
 from fdn.cli.root import main
 

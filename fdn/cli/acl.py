@@ -108,7 +108,7 @@ def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], fo
     if not rows or any(
         rule.effect == "deny" and fault(rule) for rule in authorized.rules.about(authorized.of(who)[0].role, who)
     ):
-        refuse_bad_lines(keys)  # the answer depends on a refused line
+        refuse_bad_lines(keys)  # the result depends on an invalid line of the file
     for message in authorized.refused:
         note(f"{keys.path / AUTHORIZED}: {message}")
     if not rows:

@@ -1,4 +1,4 @@
-"""`fdn agent`: another name of `fdn node run`."""
+"""`fdn agent`: an alias of `fdn node run`."""
 
 import click
 

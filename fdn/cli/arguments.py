@@ -1,4 +1,4 @@
-"""Values on the command line: those that start with a dash, raw bytes, and NAME=VALUE fields."""
+"""Parsing of command-line values: values that start with a dash, raw bytes, and NAME=VALUE fields."""
 
 import base64
 import decimal
@@ -19,7 +19,7 @@ _OPTION: Final = re.compile(r"-[A-Za-z].*|--[A-Za-z][\w-]*(=.*)?", re.DOTALL)
 _FIELD: Final = re.compile(r"(\w[\w.-]*)(:?=)(.*)", re.DOTALL)
 _BASE64: Final = re.compile(r"(?:[A-Za-z0-9]{4})+(?:[A-Za-z0-9]{2}==|[A-Za-z0-9]{3}=)")
 _HASH: Final = re.compile(r"[0-9]{3,}[eE][0-9]+|[0-9]+[eE][0-9]{3,}")
-# The last word of a name whose digits are a label, not a quantity.
+# Matches field names, such as `version` or `build_id`, whose digits are a label and not a quantity.
 _LABEL: Final = re.compile(
     r"(^|[_.-])(v|ver|version|release|revision|rev|build|tag|firmware|python|api|sdk|schema|sha|hash|commit|id|ref|"
     r"code|sku|name|label|section|chapter)s?$"
@@ -90,6 +90,11 @@ def fields_of(words: Sequence[str]) -> dict[str, Any]:
 
 
 def _number_or_text(name: str, text: str, number: float) -> float | str:
+    """Choose between text and number for a field whose value parses as a float.
+
+    A value that the float would spell differently stays text if it looks like a hash, or if `name` suggests a label.
+    Otherwise it becomes the number, with a note if digits are lost.
+    """
     if repr(number) == text:
         return number
     if _HASH.fullmatch(text) or _LABEL.search(re.sub("(?<=[a-z])(?=[A-Z])", "_", name).lower()):

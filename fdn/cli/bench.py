@@ -1,4 +1,7 @@
-"""`fdn bench`: measures messaging on this machine, beside bare pyzmq in the same run."""
+"""`fdn bench`: the group of all benchmark commands, and the commands for casts, calls, events and stalls.
+
+The benchmarks themselves are in `fdn.bench`. They run on this machine, some with bare pyzmq as the baseline.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -98,8 +101,8 @@ def command() -> None:
 
 @command.result_callback()
 def _name_ignored(status: int | None) -> int | None:
-    """Add the note below the figures, so that an error stays the first text on standard error."""
-    if click.get_current_context().invoked_subcommand != "switch":  # which measures the user's cluster
+    """Print the note on ignored settings last, so that an error stays the first text on standard error."""
+    if click.get_current_context().invoked_subcommand != "switch":  # `switch` gets no such note
         name_ignored_settings()
     return status
 
@@ -291,6 +294,7 @@ def _figure(value: object) -> str:
 
 
 def _plan(invocation: Invocation, kind: Any = None, *, duration: float, handler: str = "both", **options: Any) -> Any:
+    """Validate the shared options, and build the benchmark's plan: an instance of `kind`, by default `Plan`."""
     from fdn.bench.plan import ANSWER_S, Plan
 
     own_processes_only(invocation)
@@ -302,6 +306,7 @@ def _plan(invocation: Invocation, kind: Any = None, *, duration: float, handler:
 
 
 def _report(invocation: Invocation, result: dict[str, Any], keys: tuple[str, ...]) -> None:
+    """Print the result of `cast` or `call` as a table, with one row for each measured variant."""
     rows = [{"what": f"fdn, {result['handler']} handler", **result}]
     rows += [{"what": "fdn, async handler", **result["async"]}] if "async" in result else []
     rows += [{"what": f"the same, with keys ({result['handler']})", **result["keys"]}] if "keys" in result else []

@@ -1,4 +1,4 @@
-"""`fdn bench config`: how fast a release spreads, what a read costs, and whether trials end correctly."""
+"""`fdn bench config`: benchmarks the live configuration: propagation time, read cost and trial outcomes."""
 
 from pathlib import Path
 

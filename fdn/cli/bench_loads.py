@@ -254,7 +254,7 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
     help="Number of times that all connections are cut during each fetch.",
 )
 def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
-    """Fetch a large object from another process, in frames and by shared memory, every piece checked.
+    """Fetch a large object from another process, in frames and by shared memory, verifying each chunk.
 
     The rate comes from the fastest fetch. extra is each process's memory growth, including mapped shared memory. With
     --cuts, whole shows whether the copy has the original's digest.
@@ -320,6 +320,7 @@ def _load(invocation: Invocation, /, duration: float, save: Path | None, **load:
 
 
 def _seconds(invocation: Invocation, seconds: float) -> float:
+    """Return the `--duration` after validating it, and refuse options that name a running cluster."""
     own_processes_only(invocation)
     check_duration(seconds)
     return seconds

@@ -62,6 +62,7 @@ def _show(invocation: Invocation, result: Mapping[str, Any]) -> None:
 
 
 def _locks(whose: str, result: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the table rows for the uncontended and the contended lock of one system."""
     contended = result["contended"]
     return [
         {"what": f"{whose}a lock, alone", **{key: result[key] for key in ("locks_per_s", "p50_ms", "p99_ms")}},

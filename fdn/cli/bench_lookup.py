@@ -44,8 +44,8 @@ _KINDS: Final = {
 def command(invocation: Invocation, /, save: Path | None, changes: float, duration: float, **sizes: int) -> int:
     """Look up services among many instances in one node's memory, while some of them change.
 
-    Every node of a made-up cluster has one instance of each service. Changes come as from the node's control plane,
-    on a thread of its own.
+    Every node of a simulated cluster has one instance of each service. A separate thread applies the changes, as a
+    node's control plane does.
     """
     from fdn.bench.lookup import LookupPlan, measure_lookups
 

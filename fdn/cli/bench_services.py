@@ -1,4 +1,4 @@
-"""`fdn bench balance` and `storm`: what a policy does for callers when instances are slow."""
+"""`fdn bench balance` and `storm`: benchmarks of load balancing and resilience policies with slow instances."""
 
 from pathlib import Path
 from typing import Any, Final
@@ -33,8 +33,9 @@ __all__ = ("COMMANDS",)
 def _balance(invocation: Invocation, /, duration: float, save: Path | None, **load: Any) -> int:
     """Compare the load balancing algorithms on a service with one slow instance.
 
-    slow share is the part of the calls that the slow instance gets. Then 100,000 picks among ten equal instances: the
-    largest share beside the mean, and what a pick costs. hash is for calls with a key, and only picked.
+    `slow share` is the share of calls that the slow instance gets. A second run makes 100,000 picks among ten equal
+    instances. It reports the largest share relative to the mean, and the cost of a pick. The algorithm hash is for
+    calls with a key, and takes part only in the second run.
     """
     from fdn.bench.balance import BalancePlan, measure_balance
 

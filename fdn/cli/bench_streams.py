@@ -1,4 +1,4 @@
-"""`fdn bench streams`: durable streams beside NATS JetStream."""
+"""`fdn bench streams`: benchmarks durable streams against NATS JetStream."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""`fdn bench switch`: a cluster changes its topology under traffic."""
+"""`fdn bench switch`: benchmarks topology switches under traffic."""
 
 from pathlib import Path
 from typing import Any

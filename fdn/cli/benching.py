@@ -1,4 +1,7 @@
-"""The shared code of the bench commands, which measure processes of their own and save the result."""
+"""Options and result reporting that the `fdn bench` commands share.
+
+A benchmark starts its own processes, and never measures a running cluster.
+"""
 
 import functools
 import json
@@ -41,7 +44,7 @@ disk_option = click.option(
 
 
 def size(text: str) -> int:
-    """An option's type: bytes, with a unit or without."""
+    """Parse a size in bytes, with an optional unit. Serves as the `type` of a click option."""
     try:
         return parse_size(text)
     except ValueError as error:
@@ -78,10 +81,10 @@ def check_duration(seconds: float) -> None:
 
 
 def own_processes_only(invocation: Invocation) -> None:
-    """Refuse to be pointed at a running cluster.
+    """Refuse options that point a benchmark at a running cluster.
 
     Raises:
-        UsageError: It was.
+        UsageError: `--join` or `--context` was given.
     """
     if invocation.join or invocation.context:
         raise click.UsageError(
@@ -90,7 +93,7 @@ def own_processes_only(invocation: Invocation) -> None:
 
 
 def name_ignored_settings() -> None:
-    """Tell the user which of their settings do not reach the nodes of a benchmark or of a development soak."""
+    """Print a note that lists the user's settings that a benchmark or a development soak ignores."""
     from fdn.config_file import DEFAULT_FILES
 
     variables = sorted(name for name, value in os.environ.items() if name.startswith("FDN_") and value)
@@ -102,7 +105,13 @@ def name_ignored_settings() -> None:
 
 
 class Keep:
-    """What becomes of a result besides being printed."""
+    """Prints a benchmark's result, saves it (`--save`) and compares it with a baseline (`--baseline`).
+
+    Args:
+        save: The file to write the result to as JSON, or None.
+        baseline: A saved result to compare the rates with, or None.
+        floor: The lowest acceptable ratio of a rate to its baseline.
+    """
 
     def __init__(self, save: Path | None, baseline: dict[str, Any] | None, floor: float) -> None:
         self._save = save
@@ -111,7 +120,7 @@ class Keep:
 
     @classmethod
     def out_of(cls, options: dict[str, Any]) -> "Keep":
-        """Take the options of `_options` that are not the plan's out of all of them."""
+        """Build a reporter from the options `save`, `baseline` and `floor`, and remove them from `options`."""
         from fdn.bench.baseline import load
 
         save, baseline, floor = (options.pop(name) for name in ("save", "baseline", "floor"))
@@ -120,7 +129,7 @@ class Keep:
         return cls(save, None if baseline is None else load(baseline), floor)
 
     def emit(self, invocation: Invocation, result: dict[str, Any], show: Callable[[], None]) -> int:
-        """Print, save and compare; returns the exit status."""
+        """Save, print and compare the result, and return the exit status. `show` prints the form for people."""
         from fdn.bench.baseline import compare, rates
 
         if self._save is not None:
@@ -141,10 +150,10 @@ class Keep:
 
 
 def number(value: Any) -> str:
-    """A figure in a table."""
+    """Format a number for a table cell."""
     return f"{value:,.2f}" if isinstance(value, float) and value < 1000 else f"{value:,.0f}"
 
 
 def progress() -> Callable[[str], None]:
-    """Tells what begins, on a terminal."""
+    """Return a callback that prints progress messages if standard error is a terminal."""
     return note if sys.stderr.isatty() else lambda text: None

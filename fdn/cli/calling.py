@@ -1,7 +1,7 @@
-"""The shared code of the commands that call services and publish: JSON arguments, headers, item streams and results.
+"""Payloads and results of the commands that call services or publish: bodies, headers and item streams.
 
-A result is printed as one line of JSON, so that a streamed reply is NDJSON, item by item as they come. Only a person
-at a terminal gets it spread over lines.
+A result is printed as one line of JSON, so a streamed reply is NDJSON, printed item by item as it arrives. Without
+`--json`, a terminal gets indented JSON instead.
 """
 
 import json
@@ -69,7 +69,7 @@ items_option = click.option(
 
 
 def call_options(command: _Command) -> _Command:
-    """Add TARGET, BODY and what says how they are sent, and the result printed."""
+    """Add the arguments TARGET and BODY, and the options for sending the call and printing its result."""
     return stacked(
         command,
         click.option("--raw", is_flag=True, help="Print text without quotes, and bytes as they are."),
@@ -101,7 +101,7 @@ def call(
     priority: int = 0,
     match: str | None = None,
 ) -> None:
-    """Make the call, or several, and print each item that comes back."""
+    """Call `target` `count` times, and print each item of each reply."""
     if items == body == _STDIN:
         raise click.UsageError("standard input is either BODY or the items, not both")
     if items is not None and count > 1:
@@ -132,7 +132,7 @@ def call(
 
 
 def _advise_quotes(error: Error, words: Sequence[str]) -> None:
-    """Explain how to send a field such as zip=12345 as text, if the handler has asked for text."""
+    """Add a hint on quoting to the error if a field such as zip=12345 has the wrong type for the handler."""
     for name, _, value in (word.partition("=") for word in words if is_field(word)):
         if "Expected `str" in error.message and error.message.endswith(f"`$.{name}`"):
             error.hint = f"to send text, write {name}={shlex.quote(json.dumps(value))}"
@@ -141,7 +141,10 @@ def _advise_quotes(error: Error, words: Sequence[str]) -> None:
 
 
 class _Kept:
-    """Items, and the error that ended them: for the client it is one of many reasons why a call may fail."""
+    """An iterator that records the usage error that ended its input.
+
+    The client treats that error like any other cause of a failed call. With the record, `call` can raise the original.
+    """
 
     def __init__(self, items: Iterator[Any]) -> None:
         self._items = items
@@ -159,24 +162,24 @@ class _Kept:
 
 
 def write_value(invocation: Invocation, value: Any, raw: bool = False) -> None:
-    """Print one value, whatever it is, on standard output.
+    """Print one value of any type on standard output.
 
     Args:
-        invocation: The form of the output: spread over lines only for a person at a terminal.
-        value: Plain values.
-        raw: Bytes as they are, and text without quotes; with a line's end behind the text.
+        invocation: Selects the format. JSON is indented only at a terminal, and without `--json`.
+        value: The decoded value.
+        raw: Print bytes as they are, and text without quotes but with a final newline.
     """
     if raw and isinstance(value, bytes | str):
         write_raw(value if isinstance(value, bytes) else value + "\n")
     else:
-        # In a list of its own: a list that is the result is one line like any other.
+        # NDJSON prints one line for each element of a list. Wrapping the value keeps a list result on one line.
         value = jsonable(value)
         spread = not invocation.is_json and sys.stdout.isatty()
         Printer(Output.JSON if spread else Output.NDJSON).emit(value if spread else [value])
 
 
 def items_of(source: str) -> Iterator[Any]:
-    """The values of NDJSON in a file, or on standard input, each as soon as it is read. Empty lines do not count.
+    """Yield each value of an NDJSON file (`-` is standard input) as soon as it is read. Skip empty lines.
 
     Raises:
         click.UsageError: The file cannot be read, or a line is not JSON.
@@ -203,14 +206,14 @@ def read_payload(body: str | None, fields: Sequence[str], raw: bool) -> Any:
 
 
 def read_body(body: str | None, raw: bool = False) -> Any:
-    """The argument of the call.
+    """Read the BODY argument of a command.
 
     Args:
-        body: JSON; `@FILE` to read it from a file, `-` from standard input; None for no argument.
-        raw: Take the bytes as they are.
+        body: JSON, `@FILE` to read a file, `-` to read standard input, or None for no argument.
+        raw: Return the bytes without parsing them.
 
     Raises:
-        click.UsageError: It cannot be read, or is not JSON.
+        click.UsageError: The body cannot be read, or is not JSON.
     """
     if body is None:
         return None

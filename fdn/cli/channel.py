@@ -1,4 +1,4 @@
-"""`fdn channel`: the channels of a node, and what goes over them."""
+"""`fdn channel`: shows the channels of a node, with their links and traffic counters."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -126,6 +126,7 @@ def _channels(client: Any) -> list[dict[str, Any]]:
 def _print(
     invocation: Invocation, node: str | None, columns: Sequence[Column], go_on: bool, fetch: Any, key: Sequence[str]
 ) -> None:
+    """Print the rows that `fetch` returns: once, or with `go_on` each change until Ctrl-C."""
     if go_on:
         watch_rows(invocation, columns, lambda: node_client(invocation, node), fetch, key)
     with node_client(invocation, node) as client:

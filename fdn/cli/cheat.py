@@ -15,7 +15,7 @@ __all__ = ("TOPICS", "Recipe", "command")
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """One example: what it is for, and the line to type."""
+    """One example: a description and a command line. An empty `about` continues the previous example."""
 
     about: str
     line: str

@@ -1,4 +1,8 @@
-"""The shared code of the commands for locks, semaphores, elections, barriers and queues."""
+"""The shared code of the commands for locks, semaphores, elections, barriers and queues.
+
+All of these are claims in a replicated wait queue. `run_held` runs a child command while it holds a claim. If the lease
+cannot be renewed, it stops the child's whole process tree, so that two holders do not work at once.
+"""
 
 import contextlib
 import math
@@ -27,11 +31,11 @@ if TYPE_CHECKING:
 
 __all__ = ("add_ls", "ask_line", "break_line", "claim_options", "run_held", "runs")
 
-_SHARE: Final = 0.9  # of --timeout for the cluster, so that its answer says more than that there was none
+_SHARE: Final = 0.9  # the node's share of --timeout, so that its specific error arrives before the client times out
 _LOOK_S: Final = 0.05
-_AGAIN_S: Final = 1.0  # after an outage
-_GRACE_S: Final = 2.0  # for a command whose lock was taken away, between SIGTERM and SIGKILL
-_CLEAN_UP_S: Final = 5.0  # for the processes of a stopped command, between two signals, while the lock is held
+_AGAIN_S: Final = 1.0  # before the next attempt of --follow, after an error
+_GRACE_S: Final = 2.0  # between SIGTERM and SIGKILL, for a command whose lease has already ended
+_CLEAN_UP_S: Final = 5.0  # for a stopped command's processes to exit before the next signal, while the lock is held
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 _HOLDERS: Final = (
@@ -51,7 +55,7 @@ def ask_line(client: "Client", verb: str, **fields: Any) -> Any:
 
 
 def claim_options(command: _Command) -> _Command:
-    """How to hold something while a command runs."""
+    """Add the options `--ttl` and `--wait`, which control how a claim is acquired and held."""
     ttl = click.option(
         "--ttl",
         type=duration,
@@ -72,7 +76,7 @@ def claim_options(command: _Command) -> _Command:
 
 
 def runs(group: click.Group) -> Callable[[Callable[..., int]], click.Command]:
-    """Make a function the command `run` of a group: it takes NAME and COMMAND, and how to hold something meanwhile."""
+    """Return a decorator that makes a function the group's command `run`, with NAME, COMMAND and claim options."""
 
     def make(function: Callable[..., int]) -> click.Command:
         named = click.argument("name")(
@@ -108,15 +112,17 @@ def run_held(
     follow: bool = False,
     **fields: Any,
 ) -> int:
-    """Run a command while something is held, and end it when that is lost. Returns its exit status.
+    """Acquire a claim, run a command while holding it, and return the exit status.
+
+    The command is stopped if the claim is lost, or is about to be.
 
     Args:
         variables: Returns further environment variables for the command.
-        follow: Run the command again and again, until a signal. The first SIGTERM lets the command finish.
+        follow: Acquire and run repeatedly, until a signal arrives. The first SIGTERM lets the command finish.
 
     Raises:
-        Conflict: Another holder has it, and the command must not wait; or it was lost.
-        DeadlineExceeded: It was not to be had in time.
+        Conflict: The claim is taken and `wait` is 0, or the claim was lost while the command ran.
+        DeadlineExceeded: The claim was not granted within `wait`.
     """
     signals = _StopSignals(follow)
 
@@ -177,10 +183,10 @@ def _list_lines(invocation: Invocation, kind: str, name: str | None) -> None:
 
 
 def break_line(invocation: Invocation, kind: str, name: str, yes: bool) -> None:
-    """Revoke it from its holders.
+    """Revoke the claims of all current holders of `name`, after the user has confirmed.
 
     Raises:
-        NotFound: It has no holder.
+        NotFound: `name` has no holder.
     """
     with connected(invocation) as client:
         holders = [claim for line in ask_line(client, "look", kind=kind, name=name) for claim in line["holders"]]
@@ -201,6 +207,7 @@ def _run(
     variables: dict[str, str],
     signals: "_StopSignals",
 ) -> int:
+    """Run the command and watch the lease. Return the exit status, or 128 plus the number of a fatal signal."""
     environment = {
         **os.environ,
         "FDN_LOCK_KIND": kind,
@@ -226,7 +233,11 @@ def _run(
 
 
 def _end(claim: "ClientClaim", tree: CommandTree) -> None:
-    """Ask all processes to end while no other holder can have the lock yet. After that, kill them."""
+    """Stop the command's process tree with SIGTERM, then SIGKILL, and return when no process is left.
+
+    While the lease is valid, no other holder can have the lock, so the processes get time to clean up. After the lease
+    has ended, they get only `_GRACE_S`.
+    """
     send_signal(tree.living(), signal.SIGTERM)
     if claim.state is LeaseState.EXPIRED:
         _wait(tree, _GRACE_S)
@@ -241,14 +252,16 @@ def _end(claim: "ClientClaim", tree: CommandTree) -> None:
 
 
 def _wait(tree: CommandTree, seconds: float, may_wait: Callable[[], bool] = lambda: True) -> None:
-    """Wait up to `seconds` for the end of all processes."""
+    """Wait up to `seconds` until all processes have exited. Stop early when `may_wait` returns False."""
     ends_at = time.monotonic() + seconds
     while may_wait() and time.monotonic() < ends_at and tree.living():
         time.sleep(_LOOK_S)
 
 
 class _StopSignals:
-    """Handles SIGTERM and Ctrl-C so that the claim is always given back. The terminal sends Ctrl-C to the command too.
+    """Handles SIGTERM and Ctrl-C so that the claim is always released.
+
+    SIGINT is not forwarded, because the terminal sends Ctrl-C to the command too.
 
     Args:
         drains: Whether the first SIGTERM lets the command finish.
@@ -274,7 +287,7 @@ class _StopSignals:
 
     @contextlib.contextmanager
     def ending_the_wait(self) -> Iterator[None]:
-        """Let a signal end the process inside the block."""
+        """Inside the block, let a signal end this process at once. An earlier signal ends it on entry."""
         self._is_waiting = True
         try:
             if self.received:
@@ -285,7 +298,7 @@ class _StopSignals:
 
     @contextlib.contextmanager
     def passed_on(self, child: "subprocess.Popen[bytes]") -> Iterator[None]:
-        """Pass SIGTERM on to the command inside the block. The command may stop its children in its own order."""
+        """Inside the block, forward SIGTERM to the command, which may stop its children in its own order."""
         self._child = child
         self._tell_child()
         try:

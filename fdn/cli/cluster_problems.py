@@ -18,10 +18,10 @@ _WAIT_MAX_S: Final = 10.0
 
 
 def cluster_problems(client: "Client", wait_s: float = _WAIT_MAX_S) -> ProblemList:
-    """Ask the node for the list.
+    """Fetch the cluster's problems from the connected node.
 
     Raises:
-        Error: The node has an earlier release, or the key lacks `admin alerts.problems`.
+        Error: The node's release is too old to list problems, or the key lacks `admin alerts.problems`.
     """
     try:
         answer = ask(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
@@ -32,9 +32,10 @@ def cluster_problems(client: "Client", wait_s: float = _WAIT_MAX_S) -> ProblemLi
 
 
 def problems_of(member: Mapping[str, Any], found: Iterable[Problem] = ()) -> list[str]:
-    """Return the problems of one row of `fdn.node.members`; none if the member has left.
+    """Return the problems of one member, given as a row of `fdn.node.members`. A member that left has none.
 
-    The gossiped problems of consensus need no list, so they also show with an earlier release or a narrow key.
+    Consensus problems come from the member's gossiped Raft status, not from `found`. They therefore also show when the
+    list is unavailable, because the node is too old or the key lacks the permission.
     """
     if member["status"] == "left":
         return []

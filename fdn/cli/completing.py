@@ -1,7 +1,7 @@
-"""Shell completion of arguments: the names in the running cluster, contexts and settings.
+"""Shell completers for arguments: members, services, call targets, channels, contexts and settings.
 
-It runs while the user waits at a prompt. A source that does not answer promptly is left out, and only the candidate
-words are printed.
+A completer runs while the user waits at a prompt. It offers nothing if the cluster does not reply promptly, and it
+prints nothing but the candidates.
 """
 
 import contextlib
@@ -26,19 +26,20 @@ __all__ = (
     "node_option",
 )
 
-COMPLETE_VARIABLE: Final = "_FDN_COMPLETE"  # set by a shell that asks for words
+COMPLETE_VARIABLE: Final = "_FDN_COMPLETE"  # set by a shell that requests completions
 _PATIENCE_S: Final = 0.4
 Complete = Callable[[click.Context, click.Parameter, str], list[str]]
 
 
 def _completion(words: Callable[[Invocation], Iterable[str]]) -> Complete:
+    """Wrap a source of candidates as a click `shell_complete` callback with a short timeout and no error output."""
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
         invocation = ctx.find_object(Invocation) or Invocation()
         invocation.timeout_s = _PATIENCE_S
         with contextlib.redirect_stderr(io.StringIO()):
             try:
                 found = sorted(set(words(invocation)))
-            except (Error, OSError, KeyError, TypeError):  # or a node that says what no node of ours would
+            except (Error, OSError, KeyError, TypeError):  # the last two: a malformed reply
                 return []
         # Any peer may have chosen a name, so the shell gets only names without special characters.
         return [word for word in found if word.startswith(incomplete) and word.isprintable() and " " not in word]

@@ -33,7 +33,7 @@ def command(invocation: Invocation, /, shell: str) -> None:
     found = get_completion_class(shell)
     assert found is not None
     script = found(click.Command("fdn"), {}, "fdn", COMPLETE_VARIABLE)
-    # Not `script.source()`, which starts a bash to see how old it is, and complains on standard error.
+    # Not `script.source()`, which starts bash to check its version, and may complain on standard error.
     source = script.source_template % script.source_vars()
     if invocation.is_json:
         invocation.emit({"shell": shell, "script": source})
@@ -42,5 +42,5 @@ def command(invocation: Invocation, /, shell: str) -> None:
 
 
 def complete(root: click.Command, environment: Mapping[str, str]) -> int:
-    """Answer a shell that asks for words; returns the exit status."""
+    """Serve a shell's completion request, and return the exit status."""
     return shell_complete(root, {}, "fdn", COMPLETE_VARIABLE, environment.get(COMPLETE_VARIABLE, ""))

@@ -9,11 +9,11 @@ __all__ = ("confirm",)
 
 
 def confirm(question: str, yes: bool) -> None:
-    """Return if the person agrees, or has said --yes.
+    """Return if the user confirms at the prompt, or has passed --yes.
 
     Raises:
-        click.UsageError: There is no terminal to ask at.
-        click.Abort: The answer is no.
+        click.UsageError: Standard input is not a terminal.
+        click.Abort: The user declined.
     """
     if yes:
         return

@@ -1,4 +1,8 @@
-"""Connects a command to the cluster: to the first of its targets that answers, and from there to any member."""
+"""Client connections for commands: to the first reachable target, and through its member list to any member.
+
+A target is a node's address from `--join`, the context or the settings. Help texts call the connected node "the node
+that answers".
+"""
 
 import contextlib
 import difflib
@@ -27,7 +31,7 @@ __all__ = (
     "versioned_members",
 )
 
-_ASKED_MAX: Final = 16  # members that are dialled when the answering node lists no versions
+_ASKED_MAX: Final = 16  # members to query for versions when the connected node lists none
 _OBSTACLE_S: Final = 2.0
 _OBSTACLES: Final = ("restore_unfinished", "store_full", "store_hanging", "partition_majority", "consensus")
 
@@ -36,15 +40,15 @@ _NOBODY_HINT = "start a cluster (fdn up), or name a node that runs: --join HOST:
 
 @contextlib.contextmanager
 def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["Client"]:
-    """A client of the first target that answers; `--timeout` bounds all attempts together.
+    """Yield a client connected to the first reachable target. `--timeout` bounds all attempts together.
 
     Args:
-        invocation: What the options say.
-        reconnect: Go on with another member when that one is lost: for what runs until Ctrl-C.
+        invocation: The command's global options.
+        reconnect: Fail over to another member when the connection is lost. Long-running commands need this.
 
     Raises:
-        Unreachable: None does. Names every target, and why.
-        ConfigError: Those that do belong to another cluster.
+        Unreachable: No target is reachable. The message names each target and its failure.
+        ConfigError: The targets belong to another cluster.
     """
     from fdn.client.connection import ATTEMPT_S_MAX
     from fdn.sync import Client
@@ -55,7 +59,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
     give_up_at = time.monotonic() + invocation.timeout_s
     failures: list[Error] = []
     for index, target in enumerate(targets):
-        # One that is silent must leave time for those behind it.
+        # Split the remaining time, so that an unresponsive target leaves some for the later targets.
         share_s = (give_up_at - time.monotonic()) / (len(targets) - index)
         if index < len(targets) - 1:
             share_s = min(share_s, ATTEMPT_S_MAX)
@@ -106,7 +110,11 @@ def ask(client: "Client", target: "str | Request", payload: Any = None, *, timeo
 
 
 def ask_each(client: "Client", target: str) -> tuple[list[tuple[str, Any]], list[str]]:
-    """Ask each living member directly. Return each answer with its member's name, and a line for each silent member."""
+    """Send a system request directly to each alive or suspect member.
+
+    Returns:
+        The replies, each with its member's name, and an error message for each member that failed.
+    """
     answers, silent = [], []
     for member in (it for it in members_of(client) if it["status"] in ("alive", "suspect")):
         try:
@@ -118,7 +126,7 @@ def ask_each(client: "Client", target: str) -> tuple[list[tuple[str, Any]], list
 
 
 def members_of(client: "Client") -> list[dict[str, Any]]:
-    """The view of the node, by name."""
+    """Return the members in the connected node's view, sorted by name."""
     rows: list[dict[str, Any]] = ask(client, "fdn.node.members")
     return sorted(rows, key=lambda row: (row["name"], row["node"]))
 
@@ -128,7 +136,7 @@ def versioned_members(client: "Client") -> list[dict[str, Any]]:
     rows = members_of(client)
     if "version" in rows[0]:
         return rows
-    versions: dict[str, dict[str, Any]] = {}  # the answering node is too old to list them
+    versions: dict[str, dict[str, Any]] = {}  # the connected node is too old to list versions
     for row in [it for it in rows if it["status"] == "alive"][:_ASKED_MAX]:
         with contextlib.suppress(Error), member_client(client, row) as own:
             theirs = members_of(own)
@@ -140,10 +148,10 @@ def versioned_members(client: "Client") -> list[dict[str, Any]]:
 
 
 def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:
-    """The member of this node id or name, the living before the dead.
+    """Return the member with this node id or name. An alive or suspect member takes precedence over others.
 
     Raises:
-        NotFound: There is none.
+        NotFound: No member matches.
     """
     matches = [member for member in members if name in (member["node"], member["name"])]
     if not matches:
@@ -165,6 +173,7 @@ def member_client(client: "Client", member: dict[str, Any]) -> contextlib.Abstra
 
 @contextlib.contextmanager
 def _dialled(via: "Client", endpoint: str, member: dict[str, Any]) -> Iterator["Client"]:
+    """Yield a client connected to `endpoint`, after checking that the node there has the member's name."""
     from fdn.sync import Client
 
     client = Client(endpoint, cluster=via.cluster, timeout=via.timeout, reconnect=False, key_file=via.key_file)
@@ -184,11 +193,11 @@ def _dialled(via: "Client", endpoint: str, member: dict[str, Any]) -> Iterator["
 
 @contextlib.contextmanager
 def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
-    """A client of the member of this name or id; None takes the node that answers.
+    """Yield a client connected to the member with this name or id, or for None to the first reachable target.
 
     Raises:
         NotFound: There is no such member.
-        Unreachable: No node answers, or that member does not.
+        Unreachable: No target is reachable, or the named member is not.
     """
     with connected(invocation) as client:
         if name is None:
@@ -199,6 +208,7 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
 
 
 def _none_answers(targets: Sequence[str], failures: Sequence[Error]) -> Error:
+    """Combine the connection failures of all targets into one error."""
     for error in failures:
         if isinstance(error, Unreachable) and not any(it in error.hint for it in ("key", "name server", "event loop")):
             error.hint = _NOBODY_HINT

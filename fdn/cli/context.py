@@ -71,7 +71,7 @@ def add(
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="HOST:PORT") from None
     store = invocation.contexts
-    store.path(name)  # refuses what could not be a name
+    store.path(name)  # raises for an invalid name
     if name in store.names() and not replace:
         raise Conflict(f'there is a context "{name}" already', hint="pass --replace, or choose another name")
     made = ClusterContext(join=join, cluster=cluster, key_file=os.path.abspath(key_file) if key_file else "")

@@ -1,9 +1,11 @@
-"""Contexts: which cluster commands talk to when no flag says so, one small file each.
+"""The store of command-line contexts: named cluster addresses, as in kubectl, with one file each.
+
+A command uses the current context unless a flag or variable names a cluster.
 
     $XDG_CONFIG_HOME/fdn/contexts/NAME.toml      join = [...], and any other setting
-    $XDG_CONFIG_HOME/fdn/current                 the name of the one in use
+    $XDG_CONFIG_HOME/fdn/current                 the name of the current context
 
-`fdn up` writes one with its `pid`, so that a context whose cluster has ended is recognised, and is not waited for.
+`fdn up` records its `pid` in its context. Commands can then see that the cluster has ended, and do not wait for it.
 """
 
 import contextlib
@@ -25,13 +27,13 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,63}")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterContext:
-    """What a context says.
+    """The content of one context file.
 
     Attributes:
-        join: Base addresses of nodes to talk to.
-        cluster: The cluster's name; empty leaves it to the other settings.
-        key_file: The secret key to talk to it with; likewise.
-        pid: The process that the cluster lives and dies with, or 0.
+        join: Base addresses of the nodes to connect to.
+        cluster: The cluster's name. If empty, the other settings decide.
+        key_file: The secret key for this cluster. If empty, the other settings decide.
+        pid: The process that runs the cluster, as `fdn up` does, or 0.
     """
 
     join: tuple[str, ...] = ()
@@ -41,7 +43,7 @@ class ClusterContext:
 
     @property
     def ended(self) -> bool:
-        """Whether the process it lives with is gone."""
+        """Whether the context names a process, and that process has exited."""
         if self.pid <= 0:
             return False
         try:
@@ -57,16 +59,16 @@ class ContextStore:
     """The contexts of one user."""
 
     def __init__(self, root: Path) -> None:
-        """Keep contexts under `root`, which is made when the first is written."""
+        """Store contexts under `root`, which is created on the first write."""
         self._root = root
 
     @classmethod
     def of_user(cls, env: Mapping[str, str]) -> "ContextStore":
-        """The store of the user whose environment this is."""
+        """Return the store in the configuration folder that the environment `env` selects."""
         return cls(user_folder(env, "XDG_CONFIG_HOME", ".config"))
 
     def path(self, name: str) -> Path:
-        """The file of a context, whether it exists or not."""
+        """Return the path of a context's file, which need not exist. Raise `ConfigError` for an invalid name."""
         if not _NAME.fullmatch(name):
             raise ConfigError(
                 f'context "{name}": expected 1 to 64 characters of A-Z a-z 0-9 . _ -, the first no . or -'
@@ -74,18 +76,18 @@ class ContextStore:
         return self._root / "contexts" / f"{name}.toml"
 
     def names(self) -> list[str]:
-        """The contexts there are, sorted."""
+        """Return the names of all contexts, sorted."""
         try:
             return sorted(path.stem for path in (self._root / "contexts").glob("*.toml") if _NAME.fullmatch(path.stem))
         except PermissionError:  # HOME belongs to another user
             return []
 
     def read(self, name: str) -> ClusterContext:
-        """One context.
+        """Read a context from its file.
 
         Raises:
-            NotFound: There is none of that name.
-            ConfigError: Its file is damaged.
+            NotFound: There is no context of that name.
+            ConfigError: The file is damaged.
         """
         path = self.path(name)
         if not os.path.exists(path):
@@ -113,7 +115,7 @@ class ContextStore:
 
     def write(self, name: str, context: ClusterContext) -> None:
         """Make or replace a context."""
-        # JSON's strings and lists of strings are TOML's too.
+        # JSON strings and lists of strings are valid TOML.
         lines = [f"join = {json.dumps(list(context.join), ensure_ascii=False)}"]
         if context.cluster:
             lines.append(f"cluster = {json.dumps(context.cluster, ensure_ascii=False)}")
@@ -130,7 +132,7 @@ class ContextStore:
             self.use("")
 
     def current(self) -> str:
-        """The name of the context in use, or empty. It may be of a context that is gone."""
+        """Return the current context's name, or an empty string. That context may have been deleted."""
         try:
             name = (self._root / "current").read_text().strip()
         except (OSError, UnicodeDecodeError):
@@ -138,21 +140,21 @@ class ContextStore:
         return name if _NAME.fullmatch(name) else ""
 
     def use(self, name: str) -> None:
-        """Use this context from now on; empty uses none."""
+        """Make `name` the current context. An empty name selects no context."""
         if name:
-            self.path(name)  # refuses what could not be a name
+            self.path(name)  # raises for an invalid name
             _replace(self._root / "current", name + "\n")
         else:
             (self._root / "current").unlink(missing_ok=True)
 
     def check_free(self, name: str, pid: int) -> None:
-        """Whether process `pid` may make a context of that name.
+        """Check that process `pid` may create a context of this name.
 
         Raises:
-            Conflict: It belongs to another process that still runs.
+            Conflict: The context belongs to another process that still runs.
         """
         if name not in self.names():
-            self.path(name)  # refuses what could not be a name
+            self.path(name)  # raises for an invalid name
             return
         held = self.read(name)
         if held.pid and held.pid != pid and not held.ended:
@@ -163,7 +165,7 @@ class ContextStore:
 
     @contextlib.contextmanager
     def temporary(self, name: str, context: ClusterContext) -> Iterator[None]:
-        """Use a context for as long as the block runs, then the former one again.
+        """Create a context and make it current inside the block. Then delete it, and restore the previous one.
 
         Raises:
             Conflict: A context of that name belongs to another process that still runs.
@@ -175,7 +177,7 @@ class ContextStore:
         try:
             yield
         finally:
-            # Another process may have taken over either file by now; then it is not ours to undo.
+            # Another process may have rewritten either file meanwhile. Undo only what is unchanged.
             if self.current() == name:
                 self.use(former if former != name and former in self.names() else "")
             if name in self.names() and self.read(name) == context:
@@ -192,10 +194,10 @@ def user_folder(env: Mapping[str, str], variable: str, below_home: str) -> Path:
 
 
 def _replace(path: Path, content: str) -> None:
-    """Write a file so that a reader sees the old content or the new, never half of it."""
+    """Replace a file atomically, so that a reader sees either the old content or the new."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        import tempfile  # here, because it loads the compression libraries
+        import tempfile  # imported late, because it loads the compression libraries
 
         descriptor, fresh = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
         try:

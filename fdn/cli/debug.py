@@ -22,7 +22,7 @@ from fdn.values.text import decode
 __all__ = ("command",)
 
 _node_argument = click.argument("node", required=False, shell_complete=complete_members)
-_SHOWN_MAX: Final = 400  # characters of a value, for people
+_SHOWN_MAX: Final = 400  # characters of a value in the text output
 
 
 @examples("fdn debug stacks n2", "fdn debug loop n2", "fdn debug frames 01919605a00000c0c0")
@@ -130,6 +130,7 @@ def frames(invocation: Invocation, /, frames: str, raw: bool, name: str | None) 
 
 
 def _frames(text: str, name: str | None) -> Iterator[bytes]:
+    """Yield the frames in `text`: one for each line of hex digits, or the golden vector called `name`."""
     if name is not None:
         yield from _vector(text, name)
         return
@@ -174,7 +175,7 @@ def _problem_lines(problems: Sequence[Mapping[str, Any]], indent: str) -> Iterat
 
 
 def _plain(value: Any) -> Any:
-    """Bytes as hex, and keys as text: what JSON can hold."""
+    """Convert a decoded value for JSON: bytes become hex, and map keys become text."""
     match value:
         case bytes():
             return {"hex": value.hex()}
@@ -183,7 +184,7 @@ def _plain(value: Any) -> Any:
         case list() | tuple():
             return [_plain(item) for item in value]
         case str():
-            return value.encode("utf-8", "replace").decode()  # without the marks of what is not UTF-8
+            return value.encode("utf-8", "replace").decode()  # replaces the surrogates of invalid UTF-8
         case None | bool() | int() | float():
             return value
     return repr(value)

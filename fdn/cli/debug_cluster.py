@@ -1,4 +1,7 @@
-"""Looking into the whole cluster: `fdn debug stacks --all`, `debug profile`, `debug trace`, and black boxes."""
+"""The cluster-wide debug commands `stacks --all`, `profile` and `trace`, and the printing of black boxes.
+
+A black box is a snapshot of a node's stacks, memory use and recent spans, which other members hold.
+"""
 
 import collections
 import contextlib
@@ -56,7 +59,7 @@ def print_all_stacks(invocation: Invocation) -> None:
 
 
 def print_black_box(box: Mapping[str, Any]) -> None:
-    """Print one box of an answer to `fdn.blackbox.get`."""
+    """Print one black box from a reply to `fdn.blackbox.get`."""
     echo("", f"black box of {box['name']} at {clock(box['at'])}, held by {', '.join(box['held_by'])}")
     if curve := box["memory"]:
         sizes = " ".join(f"{size / 2**20:.0f}" for _, size in curve)

@@ -18,7 +18,11 @@ def read_float(text: str) -> float:
 
 
 def with_digits(client: Any, target: str, payload: Any) -> Any:
-    """Return a call's payload with such numbers as text, where its signature has a `Decimal`. Name the other ones."""
+    """Return the payload with high-precision numbers as text, wherever the handler's signature has a `Decimal`.
+
+    The signature is fetched only if the payload has a number that a float would round. A note warns if such a number
+    remains.
+    """
     if not _rounded(payload):
         return payload
     from fdn.cli.gathered import ask_members
@@ -28,7 +32,7 @@ def with_digits(client: Any, target: str, payload: Any) -> Any:
     try:
         document = ask_members(client, DescribeCluster()).document
     except Error:
-        pass  # the note below tells the consequence
+        pass  # without a signature, the note below warns of the rounding
     else:
         signature = (document["streams"] | document["services"]).get(target.partition("@")[0], {})
         payload = with_decimals(payload, input_of(signature, payload), document["$defs"])
@@ -37,12 +41,13 @@ def with_digits(client: Any, target: str, payload: Any) -> Any:
 
 
 def note_rounded(payload: Any) -> None:
-    """Name the first number of a payload that loses digits."""
+    """Print a note about the first number in a payload that a float will round."""
     for number in _rounded(payload)[:1]:
         note(f"note: {number} is sent as the number {float(number)!r}; write it in quotes to send text")
 
 
 def _rounded(value: Any) -> list[WrittenNumber]:
+    """Return all numbers in a nested value that a float would round."""
     if isinstance(value, dict | list):
         return [it for each in (value.values() if isinstance(value, dict) else value) for it in _rounded(each)]
     return [value] if isinstance(value, WrittenNumber) else []

@@ -67,6 +67,7 @@ def deps(invocation: Invocation, /, name: str | None, impact: str | None, dot: b
 
 
 def _learn(client: Any) -> tuple[Dependencies, Sequence[str]]:
+    """Build the call graph from each member's observed calls. Also return the errors of members that failed."""
     offered = collections.Counter(row["service"] for row in ask(client, "fdn.node.services"))
     edges: list[tuple[str, str]] = []
     answers, silent = ask_each(client, CALLED)
@@ -77,6 +78,7 @@ def _learn(client: Any) -> tuple[Dependencies, Sequence[str]]:
 
 
 def _by_weight(graph: Dependencies) -> list[str]:
+    """Return all service names, those with the most dependants first."""
     heavy = [name for name, _ in graph.critical()]
     return heavy + [name for name in graph.names() if name not in set(heavy)]
 
@@ -92,6 +94,7 @@ def _row(graph: Dependencies, name: str) -> dict[str, Any]:
 
 
 def _warn(graph: Dependencies) -> None:
+    """Warn of call cycles, and of services that run on one node and have several dependants."""
     for circle in graph.cycles():
         note(f"warning: {', '.join(circle)} call each other in a cycle: none of them can do without the others")
     for name, count in graph.critical():
@@ -100,6 +103,7 @@ def _warn(graph: Dependencies) -> None:
 
 
 def _known(graph: Dependencies, name: str) -> str:
+    """Return `name` if the graph has that service, and raise `NotFound` otherwise."""
     if name not in graph:
         near = difflib.get_close_matches(name, graph.names(), n=1, cutoff=0.6)
         hint = f'did you mean "{near[0]}"?' if near else "`fdn service deps` lists them"

@@ -1,4 +1,4 @@
-"""`fdn deploy`: files that run the nodes of an app elsewhere, and files that monitor them."""
+"""`fdn deploy`: generates deployment files for an app's nodes, and configuration for Grafana and Prometheus."""
 
 import os
 import re
@@ -24,7 +24,7 @@ _Option = Callable[[Any], Any]
 def _size(written: str) -> int:
     text = written.strip()
     try:
-        if found := re.fullmatch(r"([\d.,]+)\s*([kmgt])i?b?", text.lower()):  # as each platform's users write it
+        if found := re.fullmatch(r"([\d.,]+)\s*([kmgt])i?b?", text.lower()):  # 1G, 1Gi, 1GB and 1GiB are all binary
             return round(parse_number(found[1]) * (1024 << 10 * "kmgt".index(found[2])))
         return parse_size(text)
     except ValueError as error:
@@ -175,6 +175,7 @@ def prometheus(invocation: Invocation, /) -> None:
 
 
 def _shipped(name: str) -> str:
+    """Return the text of a static file that ships with `fdn.deployment`."""
     return (resources.files("fdn.deployment") / "static" / name).read_text(encoding="utf-8")
 
 

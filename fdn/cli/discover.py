@@ -63,6 +63,7 @@ def command(invocation: Invocation, /, sources: tuple[str, ...], explain: bool, 
 
 
 def _chosen(named: Sequence[str], known: Sequence[Source]) -> list[Source]:
+    """Resolve the SOURCE arguments. A bare kind selects from the configured sources, and no argument selects all."""
     chosen: list[Source] = []
     for name in named or ("",):
         if "://" in name or ":" in name:

@@ -1,4 +1,4 @@
-"""`fdn election`: run a command on the machine that leads."""
+"""`fdn election`: runs a command on the machine that wins a leader election."""
 
 import click
 

@@ -12,10 +12,10 @@ _HEAD: Final = "Examples:"
 
 
 def examples(*lines: str) -> Callable[[_Command], _Command]:
-    """Add examples to a command's help: whole command lines, each with a comment behind # if it needs one."""
+    """Add examples to a command's help. Each is a whole command line, with an optional `#` comment."""
 
     def add(command: _Command) -> _Command:
-        # \b keeps click from filling the lines.
+        # \b keeps click from rewrapping the lines.
         command.epilog = "\n".join(("\b", _HEAD, *(f"  {line}" for line in lines)))
         return command
 

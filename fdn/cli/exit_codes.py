@@ -13,9 +13,9 @@ __all__ = ("ExitCode", "report")
 
 
 class ExitCode(enum.IntEnum):
-    """Every exit status of every command. Those of `fdn.Error` are its `.code`; a test holds the two together."""
+    """The exit statuses of all commands. An `fdn.Error` exits with its `.code`; a test checks that the two agree."""
 
-    OK = 0  # what was asked for was done
+    OK = 0  # the command succeeded
     FAILED = 1
     USAGE = 2
     UNREACHABLE = 3
@@ -24,13 +24,13 @@ class ExitCode(enum.IntEnum):
     NO_QUORUM = 6
     DENIED = 7
     CONFLICT = 8
-    DEGRADED = 9  # `doctor`, `rtt`, `reachability` and the like: what was asked worked, and what it found is not well
-    TARGET_MISSED = 10  # `bench`, `up --demo`: it ran, and a promised number was missed
-    INTERRUPTED = 130  # by Ctrl-C, before it was done
+    DEGRADED = 9  # a check such as `doctor`, `rtt` or `reachability` ran, and found a problem
+    TARGET_MISSED = 10  # `bench` or `up --demo` ran, and missed a target figure
+    INTERRUPTED = 130  # Ctrl-C ended the command before it was done
 
 
 def report(error: Error | click.ClickException, as_json: bool) -> int:
-    """Say on standard error what went wrong, for a reader or as one JSON object, and return the exit status."""
+    """Print an error on standard error, as text or as one JSON object, and return the exit status."""
     if isinstance(error, Error):
         kind, message, hint, retryable, status = error.wire_code, error.message, error.hint, error.retryable, error.code
         if isinstance(error, RemoteError) and error.remote_type:
@@ -41,7 +41,7 @@ def report(error: Error | click.ClickException, as_json: bool) -> int:
         notes = []
         context = error.ctx if isinstance(error, click.UsageError) else None
         if context is not None and not as_json and message == context.get_help():
-            # A group without a subcommand is no mistake: its help is the answer.
+            # For a group without a subcommand, print its help as it is, not as an error.
             sys.stderr.write(f"{message}\n")
             return status
         if context is not None:
@@ -50,7 +50,7 @@ def report(error: Error | click.ClickException, as_json: bool) -> int:
         body = {"code": kind, "exit": status, "message": message, "hint": hint, "retryable": retryable, "notes": notes}
         sys.stderr.write(json.dumps({"error": body}) + "\n")
         return status
-    # Messages may quote what a peer has sent; no byte of it may drive the terminal.
+    # A message may quote a peer's data, which must not reach the terminal as control characters.
     lines = [f"error: {message}"] + ([f"hint: {hint}"] if hint else []) + list(notes)
     sys.stderr.write("".join(f"{indented(line)}\n" for line in lines))
     return status

@@ -1,7 +1,7 @@
-"""Wire bytes made readable: each envelope with its offset, its fields by name, and what is wrong where.
+"""The frame decoder of `fdn debug frames`: lists each envelope with its offset, fields and format errors.
 
-It reads with the `msgpack` package, not with the codec of the nodes: a second opinion, and one that goes on where the
-codec would drop. Wire format: `docs/spec/0001-wire.md`, section 4.
+It decodes with the `msgpack` package, not with the nodes' codec. It is therefore an independent check, and it continues
+where the codec would drop the input. Wire format: `docs/spec/0001-wire.md`, section 4.
 """
 
 import enum
@@ -22,8 +22,12 @@ _UNREADABLE: Final = (ValueError, TypeError, msgpack.UnpackException)
 
 
 def explain_frame(frame: bytes) -> dict[str, Any]:
-    """What a batch frame says: `bytes`, `envelopes` (maps with `at`, `bytes`, the six fields and `problems`), and
-    `problems` of the frame as a whole. A problem is a map of `at`, an offset in the frame, and `what`.
+    """Decode a batch frame, and list its format errors.
+
+    Returns:
+        A map of `bytes` (the size), `envelopes`, and the `problems` of the frame as a whole. An envelope is a map of
+        `at`, `bytes`, its six fields and its own `problems`. A problem is a map of `at`, an offset in the frame, and
+        `what`.
     """
     told: dict[str, Any] = {"bytes": len(frame), "envelopes": [], "problems": []}
     problems = told["problems"]
@@ -32,7 +36,7 @@ def explain_frame(frame: bytes) -> dict[str, Any]:
         return told
     if frame[0] != WIRE_VERSION:
         problems.append(_problem(0, f"version octet {frame[0]}: expected {WIRE_VERSION}"))
-        return told  # how the rest is laid out is not known
+        return told  # the layout of another version is unknown
     if frame[1] == _ARRAY32:
         problems.append(_problem(1, "the array of envelopes has a long header: expected at most array16"))
     reader = _Reader(frame)
@@ -48,7 +52,7 @@ def explain_frame(frame: bytes) -> dict[str, Any]:
         try:
             told["envelopes"].append(_envelope(reader))
         except _UNREADABLE as error:
-            # Where the next one begins is not known any more.
+            # The start of the next envelope is unknown, so decoding ends here.
             what = f"envelope {index + 1} of {count}: {reader.field} cannot be read, nor what follows: {_reason(error)}"
             problems.append(_problem(reader.field_at, what))
             return told
@@ -58,7 +62,7 @@ def explain_frame(frame: bytes) -> dict[str, Any]:
 
 
 class _Reader:
-    """A MessagePack reader that knows where in the frame it is, and what it is about to read there."""
+    """A MessagePack reader that tracks its offset in the frame and the current field, for error messages."""
 
     def __init__(self, frame: bytes) -> None:
         self.field_at, self.field = 1, ""
@@ -87,7 +91,7 @@ def _envelope(reader: _Reader) -> dict[str, Any]:
         reader.field_at, reader.field = field_at, _ = reader.at, name
         value = reader.unpacker.unpack()
         if index >= len(_FIELDS):
-            continue  # of a later version: ignored, as the specification says
+            continue  # a field of a later version, which the specification says to ignore
         told[name] = value
         if problem := _CHECKS[name](value, reader.at - field_at):
             told["problems"].append(_problem(field_at, f"{name}: {problem}"))
@@ -129,7 +133,7 @@ def _check_meta(value: Any, size: int) -> str:
 
 
 def _check_body(value: Any, size: int) -> str:
-    return ""  # any one value
+    return ""  # any value is valid
 
 
 _CHECKS: Final = {

@@ -1,4 +1,8 @@
-"""Asking one node for an answer about the whole cluster, and printing the parts that such answers share."""
+"""Cluster-wide queries for commands, and formatting that their replies share.
+
+The command sends one request to the connected node, which gathers the replies of all members (scatter-gather). The
+combined reply lists the members that did not reply under `missing`.
+"""
 
 import datetime
 from collections.abc import Iterable, Mapping
@@ -16,19 +20,26 @@ __all__ = ("ask_cluster", "ask_members", "clock", "echo", "milliseconds", "note_
 
 
 def ask_cluster(client: "Client", request: str, *, extra_s: float = 0.0, **fields: Any) -> Any:
-    """Send a request that the node passes on. Members get less than half of the timeout, so a silent one is named."""
+    """Send a cluster-wide query to the connected node, and return the combined reply.
+
+    The members get 40% of the client's timeout, so that the node can still report which of them did not reply.
+    `extra_s` extends the client's own wait.
+    """
     timeout_s = min(float(client.timeout), 3600.0)
     payload = {"timeout_s": timeout_s * 0.4, **fields}
     return client.call(request, payload, channel="coordination", timeout=timeout_s + extra_s)
 
 
 def ask_members(client: "Client", request: "Request[A]") -> "A":
-    """Send a typed request that the node passes on, as `ask_cluster` does."""
+    """Send a typed request as a cluster-wide query, as `ask_cluster` does, and decode the reply."""
     return request.read_answer(ask_cluster(client, request.NAME, **request.to_payload()))
 
 
 def note_missing(answer: Mapping[str, Any], told: set[str] | None = None) -> None:
-    """Name the members that did not answer. A command that asks repeatedly passes one `told` set."""
+    """Print a note for each member that did not reply, unless it has left.
+
+    A command that polls passes the same `told` set each time, so that a member is reported once per outage.
+    """
     for name, why in answer["missing"].items():
         if why["reason"] != "left" and name not in (told or ()):
             note(printable(f"note: no answer from {name} ({why['reason']}): {why['detail']}"))
@@ -38,13 +49,13 @@ def note_missing(answer: Mapping[str, Any], told: set[str] | None = None) -> Non
 
 
 def echo(*lines: str) -> None:
-    """Print lines that hold text from the network."""
+    """Print lines from the network, with their control characters made harmless."""
     for line in lines:
         click.echo(printable(line))
 
 
 def print_frames(frames: Iterable[Mapping[str, Any]]) -> None:
-    """Print each frame, and its line of source."""
+    """Print each stack frame with its line of source."""
     for frame in frames:
         echo(f"  {frame['function']}  {frame['file']}:{frame['line']}")
         if frame["code"]:

@@ -1,6 +1,7 @@
-"""The words that people bring from other tools: each runs the matching command, or names it.
+"""Command aliases and suggestions, for users who type the commands of other tools, such as nats or kubectl.
 
-A real command always wins. A word with several meanings, or one that would stop a node, only gets advice.
+An entry of `ALIASES` runs the matching fdn command. An entry of `ADVICE` only says what to type: it is for words that
+are ambiguous or would stop a node. A real command always takes precedence over both.
 """
 
 import difflib
@@ -13,6 +14,7 @@ __all__ = ("ADVICE", "ALIASES", "advice_for", "find_command")
 
 
 def _each(table: Mapping[str, str]) -> dict[str, str]:
+    """Expand a table whose keys are comma-separated spellings into one entry for each spelling."""
     return {typed: meant for spellings, meant in table.items() for typed in spellings.split(", ")}
 
 
@@ -160,10 +162,12 @@ def advice_for(path: Sequence[str], arguments: Sequence[str]) -> str:
 
 
 def _longest(words: Sequence[str], known: Collection[str]) -> str:
+    """Return the longest prefix of up to three words that is in `known`, or an empty string."""
     return next((key for count in (3, 2, 1) if (key := " ".join(words[:count])) in known), "")
 
 
 def _expanded(ctx: click.Context, alias: str, typed: Sequence[str]) -> list[str]:
+    """Replace the alias at the start of `typed` with the command that it stands for."""
     meant, rest = ALIASES[alias].split(), typed[len(alias.split()) :]
     if rest and meant[1:] == ["ls"]:  # `services` alone lists them, but `services info` is `service info`
         group = find_command(ctx, meant[:1])[1]
@@ -173,6 +177,7 @@ def _expanded(ctx: click.Context, alias: str, typed: Sequence[str]) -> list[str]
 
 
 def _nearest(word: str, names: Sequence[str], path: Sequence[str]) -> str:
+    """Return advice for an unknown word: the closest command name, or else where to find the commands."""
     near = difflib.get_close_matches(word, names if path else [*names, *ALIASES], n=1, cutoff=0.7)
     if near:
         return f'did you mean "{near[0] if near[0] in names else ALIASES[near[0]]}"?'

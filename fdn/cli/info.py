@@ -1,4 +1,4 @@
-"""`fdn info`: one node, as it describes itself."""
+"""`fdn info`: prints a node's description of itself."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""Reads the files and the standard input of commands: within a limit, and as Windows and spreadsheets save text."""
+"""Input from files and standard input, with size limits and the text encodings of Windows and spreadsheets."""
 
 import contextlib
 import io
@@ -21,7 +21,7 @@ _MEMORY_BYTES_MAX: Final = 64 * 1024**2  # more than any key, queue item, regist
 _PIECE_BYTES: Final = 1024**2
 _APPENDED_ASCII: Final = re.compile(
     rb"[\t\r\n -~]*[ -~]{2}\r?\n"
-)  # lines of `>>`, which UTF-16 reads as one Chinese line
+)  # ASCII lines that `>>` appended to a UTF-16 file
 _UNDECODED: Final = re.compile("[\ud800-\udfff]")
 
 
@@ -35,7 +35,7 @@ def opened(source: str, hint: str) -> contextlib.AbstractContextManager[IO[bytes
 
 @contextlib.contextmanager
 def spooled(stream: IO[bytes], name: str, bytes_max: int) -> Iterator[IO[bytes]]:
-    """Yield a copy of a stream that can be read again. A long copy lies on disk, so endless input fills no memory.
+    """Yield a seekable copy of a stream. A large copy spills to disk, so that endless input cannot fill memory.
 
     Raises:
         click.UsageError: The stream cannot be read, or has more than `bytes_max` bytes.
@@ -75,18 +75,19 @@ def text_of(content: bytes, name: str) -> str:
 def lines_of(
     stream: IO[bytes], name: str, length_max: int = _MEMORY_BYTES_MAX, tell: Callable[[str], None] = note
 ) -> Iterator[tuple[int, str]]:
-    """Yield the number and the text of each line as soon as it is read, without marks and line ends.
+    """Yield the number and text of each line as soon as it is read, without byte order marks and line ends.
 
-    The text is UTF-8, UTF-16 or UTF-32. Otherwise it is read as Windows-1252, and `tell` gets a note with an example.
+    The text may be UTF-8, UTF-16 or UTF-32. Other text is read as Windows-1252, and `tell` is called with a note that
+    quotes one line.
 
     Raises:
-        click.UsageError: A line is no text, has another encoding than an earlier line, or exceeds `length_max`.
+        click.UsageError: A line is not text, has another encoding than an earlier line, or exceeds `length_max`.
     """
     buffered: Any = stream if hasattr(stream, "peek") else io.BufferedReader(stream)
     encoding = json.detect_encoding(buffered.peek(4)[:4])
     errors = "surrogateescape" if encoding.startswith("utf-8") else "surrogatepass"
     reader = io.TextIOWrapper(buffered, encoding, errors)
-    meant: str = "" if encoding == "utf-8" else encoding  # a mark decides, or else the first line beyond ASCII
+    meant: str = "" if encoding == "utf-8" else encoding  # without a BOM, the first non-ASCII line decides
     try:
         for number in itertools.count(1):
             place = f"line {number} of {name}"
@@ -105,18 +106,18 @@ def lines_of(
                 line = _from_windows(line, place)
             if "\0" in line or _UNDECODED.search(line):
                 raise UnicodeError
-            yield number, line.lstrip("\ufeff").removesuffix("\x1a")  # `cat` leaves marks in mid-file; DOS adds Ctrl-Z
+            yield number, line.lstrip("\ufeff").removesuffix("\x1a")  # `cat` leaves BOMs in mid-file; DOS adds Ctrl-Z
     except UnicodeError:
         raise click.UsageError(f"{place} is not UTF-8 text; save the file as UTF-8") from None
     finally:
-        if not reader.closed:  # the caller owns the stream, which a collected wrapper would close
+        if not reader.closed:  # the caller owns the stream, and a garbage-collected wrapper would close it
             reader.detach()
             if buffered is not stream:
                 buffered.detach()
 
 
 def _from_windows(line: str, place: str) -> str:
-    """Decode a line of `surrogateescape` again. Raises `UnicodeError` if it is not Windows-1252 either."""
+    """Re-decode as Windows-1252 a line that was read with `surrogateescape`. Raise `UnicodeError` on failure."""
     if not _UNDECODED.search(line):
         raise click.UsageError(f"{place} is UTF-8, and an earlier line is not; save the whole file as UTF-8")
     return line.encode(errors="surrogateescape").decode("cp1252")

@@ -1,4 +1,4 @@
-"""`fdn join`: make a running node find further ones."""
+"""`fdn join`: makes a running node join the cluster of the given seed nodes."""
 
 import click
 

@@ -31,6 +31,7 @@ folder_option = click.option(
 
 
 def _read_days(text: str) -> float | None:
+    """Parse `--days`: a plain number of days, or a duration with a unit. Return None for no expiry."""
     days = parse_long_duration(text) / (_DAY_S if text.strip()[-1:].isalpha() else 1)
     if 36_500 < days < math.inf:
         raise ValueError("expected at most 36500 days")
@@ -151,7 +152,7 @@ def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) 
     Running nodes reject the key's holder as soon as they have read the changed file.
     """
     keys = key_folder(invocation, folder)
-    keys.authorized()  # a mistake in the folder's name comes before the question
+    keys.authorized()  # report a wrong folder before asking for confirmation
     confirm(f"{who} will no longer be able to connect.", yes)
     invocation.emit([_row(entry) for entry in keys.revoke(who.lower())], *_COLUMNS)
 
@@ -198,7 +199,7 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
 def pull(invocation: Invocation, /, folder: Path | None) -> None:
     """Copy the cluster's authorised keys and rules into this folder."""
     keys = key_folder(invocation, folder)
-    keys.authorized()  # a folder of keys, and readable
+    keys.authorized()  # raises unless this is a readable key folder
     with connected(invocation) as client:
         held = Authorized.parse(ask(client, "fdn.keys.get"))
     write_authorized(keys.path, held)
@@ -208,8 +209,12 @@ def pull(invocation: Invocation, /, folder: Path | None) -> None:
 def _issue(
     invocation: Invocation, folder: Path | None, name: str, days: float | None, *, client: bool, anew: bool
 ) -> AuthorizedKey:
-    """Returns the entry that the name had before, or else its new one."""
-    from fdn.transports.zmq.keypair import new_keypair  # here, because it loads ZeroMQ
+    """Create and authorise a key pair for `name`, and print its entry. `anew` rotates an existing name's key.
+
+    Returns:
+        The name's last entry from before this call, or the new entry if it had none.
+    """
+    from fdn.transports.zmq.keypair import new_keypair  # imported late, because it loads ZeroMQ
 
     keys = key_folder(invocation, folder)
     public, secret = new_keypair()
@@ -231,7 +236,7 @@ def _entry(role: str, name: str, key: str, days: float | None) -> AuthorizedKey:
 
 
 def key_folder(invocation: Invocation, folder: Path | None) -> KeyFolder:
-    """The folder that `--dir` names, or else that of the node's own key."""
+    """Return the key folder: `--dir`, or else the folder of the configured `key_file`, or else ./keys."""
     if folder is None:
         key_file = invocation.load().settings.key_file
         folder = Path(key_file).parent if key_file else Path("keys")
@@ -239,7 +244,7 @@ def key_folder(invocation: Invocation, folder: Path | None) -> KeyFolder:
 
 
 def refuse_bad_lines(keys: KeyFolder) -> None:
-    """Raise a `ConfigError` that names each refused line of the authorised set, if there is any."""
+    """Raise a `ConfigError` that names each invalid line of the file `authorized`, if there is any."""
     if refused := keys.authorized().refused:
         message = "; ".join(refused)
         raise ConfigError(f"{keys.path / AUTHORIZED}: {message}", hint="correct or remove each line", key="key")

@@ -1,4 +1,4 @@
-"""`fdn kv`: the cluster's key-value store from a shell."""
+"""`fdn kv`: reads, writes and watches the cluster's key-value store from a shell."""
 
 import json
 import re
@@ -23,7 +23,7 @@ __all__ = ("command", "shown_value", "write_value")
 
 _ROWS: Final = (Column("key"), Column("value"), Column("modified", "REVISION"), Column("version"))
 
-_SHARE: Final = 0.9  # of --timeout for the cluster, so that its answer says more than that there was none
+_SHARE: Final = 0.9  # the node's share of --timeout, so that its specific error arrives before the client times out
 _WAIT_S: Final = 2.0
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
@@ -119,7 +119,7 @@ def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
         if reason_of(error) != "too_large" or "count" not in error.facts:
             raise
         done = dict(error.facts)
-    deleted = done["count"] if "count" in done else len(done["rows"][0])  # older nodes do not count
+    deleted = done["count"] if "count" in done else len(done["rows"][0])  # older nodes send no count
     if not deleted and not prefix:
         raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists the keys", key=key)
     invocation.emit({"key": key, "deleted": deleted, "revision": done["revision"]})
@@ -161,19 +161,20 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
 def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
     """Print each change of keys that begin with PREFIX, until Ctrl-C."""
     with connected(invocation, reconnect=True) as client:
-        wanted = {"key": prefix, "since": since, "wait_s": 0.0}  # the first answer fixes the start for every node
+        # no wait at first: the first reply pins the start revision for a failover
+        wanted = {"key": prefix, "since": since, "wait_s": 0.0}
         while True:
             try:
                 changes = continued(since, ask(client, "fdn.kv.watch", wanted))
             except Unreachable as lost:
                 if not lost.facts.get("maybe_carried_out"):
-                    raise  # no other node is left to ask
+                    raise  # no node is left to fail over to
                 note(f"note: {lost.message}; looking for another node")
                 continue
             except BadRequest as error:
                 if "skip" in wanted or reason_of(error) != "too_large":
                     raise
-                wanted["skip"] = 0  # one revision exceeds a message, and comes in pages
+                wanted["skip"] = 0  # one revision's changes exceed a message: request them in pages
                 continue
             if changes["compacted"]:
                 raise NotFound(
@@ -241,7 +242,7 @@ def _shown(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def shown_value(value: bytes | None) -> dict[str, Any]:
-    """As text, or in hexadecimal digits where it is none."""
+    """Return a stored value's output fields: its text, or hex digits and `encoding` if it is not UTF-8."""
     if value is None:
         return {"value": None}
     try:

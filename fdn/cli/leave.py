@@ -1,4 +1,4 @@
-"""`fdn leave`: a node finishes its work, says goodbye, and ends."""
+"""`fdn leave`: drains a node, makes it leave the cluster gracefully, and waits until it has left."""
 
 import contextlib
 from time import monotonic, sleep
@@ -61,7 +61,7 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
 
 
 def _risks(client: "Client", leaver: dict[str, Any]) -> list[str]:
-    """Return what the other members lose with the node. An old or blocked node does not tell."""
+    """Return descriptions of what the cluster loses with this node. An old or blocked node reports none."""
     with contextlib.suppress(Error), member_client(client, leaver) as asked:
         risks: list[str] = asked.call("fdn.node.retire", {"action": "risks"}, channel="coordination", timeout=_RISKS_S)
         return risks
@@ -73,12 +73,15 @@ def _ask_to_leave(client: "Client", leaver: dict[str, Any]) -> None:
         try:
             ask(asked, "fdn.node.leave")
         except Unreachable:
-            # A node with nothing to finish may be gone before its answer is; whether it is, is looked at next.
+            # An idle node may exit before its reply is sent. `_await_end` checks whether it has left.
             pass
 
 
 def _await_end(client: "Client", members: list[dict[str, Any]], leaver: dict[str, Any], give_up_at: float) -> str:
-    """Return `left` when a remaining member has seen it leave, or when it is gone and none remains; else `draining`."""
+    """Wait until the node has left, and return "left", or "draining" at the deadline.
+
+    A remaining member is polled for the node's status. If no member remains, the node has left once it stops replying.
+    """
     if not leaver["me"]:
         return _await_left(client, leaver["node"], give_up_at)
     staying = [member for member in members if member["reachable"] and not member["me"]]

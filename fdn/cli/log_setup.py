@@ -1,6 +1,7 @@
-"""Logging of `fdn node run`: lines for people or JSON for collectors, on standard error.
+"""Logging setup for commands that run a node or bridge: console lines or JSON, on standard error.
 
-The library logs through the standard `logging` alone; only a process that is ours decides what becomes of the lines.
+The library only emits records through the standard `logging`. Handlers are installed only in processes that fdn itself
+runs, so an application keeps its own logging configuration.
 """
 
 import datetime
@@ -22,12 +23,12 @@ _NEEDS_QUOTES: Final = frozenset(" =\"'")
 
 
 def configure(settings: LogSettings, stream: TextIO | None = None, color: bool | None = None) -> None:
-    """Send every log line of this process to one stream. May be called again; the last call counts.
+    """Send every log record of this process to one stream. A later call replaces the configuration.
 
     Args:
-        settings: Level and format. The level is for our own packages; others stay at warning, or above it.
-        stream: Standard error unless given.
-        color: Whether console lines have colour; None goes by the stream.
+        settings: Level and format. The level applies to fdn's packages; other loggers stay at warning or above.
+        stream: The destination; standard error by default.
+        color: Whether console lines have colour. With None, they do if the stream is a terminal.
     """
     target = stream or sys.stderr
     handler = logging.StreamHandler(target)

@@ -72,7 +72,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
             chosen = [row for row in rows if row.get("gone_s", 0) <= _SHOWN_FOR_S.get(row["status"], 0)]
             hidden = len(rows) - len(chosen)
         found: Iterable[Problem] = ()
-        with contextlib.suppress(Error):  # the members matter more than their problems
+        with contextlib.suppress(Error):  # list the members even if the problems are unavailable
             found = cluster_problems(client, _PROBLEMS_S)
         return [
             row
@@ -84,7 +84,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
         ]
 
     if watch:
-        # A round trip changes with every probe.
+        # These figures change with every probe, so they do not count as a change of the member.
         watch_rows(
             invocation,
             _COLUMNS,
@@ -105,6 +105,7 @@ def _is_retiring(row: dict[str, Any]) -> bool:
 
 
 def _reason_of(row: dict[str, Any], found: Iterable[Problem]) -> str:
+    """Return the REASON cell: the evidence for the member's status, and its problems."""
     problems = problems_of(row, found)
     evidence = [row["reason"]] if row["status"] != "alive" or not problems else []
     return "; ".join(filter(None, [*evidence, *problems]))

@@ -1,4 +1,4 @@
-"""`fdn migrate`: settings of other systems, as settings of fdn."""
+"""`fdn migrate`: converts the settings of other systems to fdn settings."""
 
 import json
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ def libcluster(invocation: Invocation, /, file: Path) -> int:
 
 
 def _lines(migration: "Migration") -> Iterator[str]:
-    """A file for people and for `fdn node run --config`; the steps are comments."""
+    """Yield the lines of a TOML file for `fdn node run --config`. Comments explain how each option was converted."""
     topology = None
     for step in migration.steps:
         if step.topology != topology:

@@ -1,4 +1,4 @@
-"""The options `--since` and `--until`, which have the grammar of `fdn.values.moments` in every command."""
+"""The time options `--since` and `--until`, which use the grammar of `fdn.values.moments` in every command."""
 
 import time
 from collections.abc import Callable
@@ -19,13 +19,13 @@ _FORMS: Final = "a time ago (2h), a date, a time of day (14:30), or journal:ID"
 
 
 def moment_option(name: str, default: str | None = None) -> Callable[[_Command], _Command]:
-    """Add `--since` or `--until`. The command gets the checked text."""
+    """Add `--since` or `--until`. The command receives the validated text, and resolves it with `wall_time`."""
     line = f"{'Start' if name == '--since' else 'End'} at {_FORMS}."
     return click.option(name, metavar="WHEN", default=default, callback=_checked, help=line)
 
 
 def wall_time(client: "Client", name: str, text: str | None) -> float | None:
-    """Return the seconds since 1970 of an option, or None if it was not given.
+    """Resolve a time option to a Unix time, or None if it was not given. `journal:ID` queries the cluster.
 
     Raises:
         NotFound: No member has the journal entry.

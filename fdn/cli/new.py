@@ -1,4 +1,4 @@
-"""`fdn new`: a scaffold that runs, with tests that pass."""
+"""`fdn new`: generates the scaffold of an app or service, with passing tests."""
 
 import importlib.util
 from pathlib import Path
@@ -32,7 +32,7 @@ def app(invocation: Invocation, name: str) -> None:
 
     files = new_app(name, Path())
     _tell(invocation, files)
-    # Not `pytest` alone: that of another environment knows no fdn.
+    # Suggest `python -m pytest`: a bare `pytest` may belong to another environment, without fdn.
     missing = "" if importlib.util.find_spec("pytest") else "pip install pytest; "
     note(f"next: cd {name}; {missing}python -m pytest; fdn run {name.replace('-', '_')}.app:app")
 

@@ -1,4 +1,4 @@
-"""`fdn node run`: one node, in this process, until it is told to end."""
+"""`fdn node run`: runs one node in this process until it is stopped."""
 
 from typing import Any
 

@@ -1,7 +1,7 @@
-"""Options that commands share, and what they add up to: an `Invocation`.
+"""The options that all commands share, and the `Invocation` that collects their values.
 
-They may stand before or after the command's name (`fdn --json members`, `fdn members --json`); the later one wins.
-A command takes the invocation with `@click.pass_obj`.
+These options may come before or after the command's name (`fdn --json members`, `fdn members --json`), and the later
+one wins. A command receives the invocation through `@click.pass_obj`.
 """
 
 import contextlib
@@ -42,16 +42,16 @@ __all__ = (
 )
 
 DEFAULT_TARGET: Final = "tcp://127.0.0.1:7400"
-_PORTS: Final = range(7400, 7432, 4)  # where nodes with `bind = "tcp://127.0.0.1:7400+"` listen, one after another
+_PORTS: Final = range(7400, 7432, 4)  # the base ports that successive nodes with `bind = "tcp://127.0.0.1:7400+"` take
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 class UserPath(click.Path):
-    """The type of an option that takes a path. A shell leaves the `~` of `--dir=~/keys` alone."""
+    """A path option type that expands `~`, which a shell does not do in `--dir=~/keys`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """The path that was meant, checked as `click.Path` checks it."""
+        """Expand the path, then validate it as `click.Path` does."""
         try:
             return super().convert(user_path(value), param, ctx)
         except ValueError as error:
@@ -59,7 +59,7 @@ class UserPath(click.Path):
 
 
 def duration(text: str) -> float:
-    """The type of an option that takes a duration, in seconds or with a unit; `inf` sets no limit."""
+    """Parse a duration option, given in seconds or with a unit. `inf` sets no limit."""
     try:
         return min(parse_duration(text), NO_LIMIT_S)
     except ValueError as error:
@@ -67,7 +67,7 @@ def duration(text: str) -> float:
 
 
 def long_duration(text: str) -> float:
-    """The type of an option that takes a duration of up to months, so that "6M" has two readings."""
+    """Parse a duration option that may span months. "6M" is then ambiguous between minutes and months."""
     try:
         return min(parse_long_duration(text), NO_LIMIT_S)
     except ValueError as error:
@@ -76,15 +76,15 @@ def long_duration(text: str) -> float:
 
 @dataclass(slots=True)
 class Invocation:
-    """One run of the command: what the shared options say, and what follows from them.
+    """The state of one run of the `fdn` command: the shared options, and the settings and context they select.
 
     Attributes:
-        output: The form of the result.
+        output: The output format.
         color: Whether colour is allowed at all.
-        context: The context named by a flag, or empty.
-        join: Addresses named by flags.
+        context: The context that `--context` names, or empty.
+        join: The addresses that `--join` names.
         timeout_s: How long a command may wait for the cluster.
-        env: The environment.
+        env: The environment variables.
     """
 
     output: Output = Output.TABLE
@@ -97,12 +97,12 @@ class Invocation:
 
     @property
     def is_json(self) -> bool:
-        """Whether a program reads the result."""
+        """Whether the output format is JSON or NDJSON."""
         return self.output in (Output.JSON, Output.NDJSON)
 
     @property
     def printer(self) -> Printer:
-        """Where the result goes."""
+        """A printer for standard output, with the selected format and colour."""
         colored = self.color and not self.env.get("NO_COLOR") and sys.stdout.isatty()
         return Printer(self.output, colored)
 
@@ -111,7 +111,7 @@ class Invocation:
         self.printer.emit(data, columns)
 
     def report(self, text: str, /, **facts: object) -> None:
-        """Print the result of an action: `facts` for a program, or else `text`, which may come from the network."""
+        """Print the result of an action: `facts` as JSON, or else `text`, which may contain untrusted data."""
         if self.is_json:
             self.emit(facts)
         else:
@@ -125,11 +125,13 @@ class Invocation:
         return ContextStore.of_user(self.env)
 
     def context_file(self) -> Path | None:
-        """The file of the context in use: named by flag or `FDN_CONTEXT`, or the current one; None without any.
+        """Return the file of the context that `--context` or `FDN_CONTEXT` names, or else of the current context.
+
+        Return None if there is no context, or if the current context's cluster has ended.
 
         Raises:
-            NotFound: The one that was named is not there.
-            Unreachable: The one that was named belongs to a cluster that has ended.
+            NotFound: The named context does not exist.
+            Unreachable: The named context belongs to a cluster that has ended.
         """
         store = self.contexts
         named = self.context or unquote(self.env.get("FDN_CONTEXT", ""))
@@ -151,13 +153,13 @@ class Invocation:
     def load(
         self, flags: Mapping[str, object] | None = None, config: Path | None = None, *, serves: bool = False
     ) -> "Loaded":
-        """The settings in force for this run.
+        """Load the effective settings from the flags, the environment, the context and the settings files.
 
         Args:
             flags: The command's own flags, by the settings' full keys; None counts as not given.
             config: The one file to read in place of the usual ones.
-            serves: Whether the command runs a node. The current context cannot move a node to another cluster than
-                its file names. A context that `--context` or `FDN_CONTEXT` names can.
+            serves: Whether the command runs a node. The current context is then ignored if the settings files name
+                another cluster. A context that `--context` or `FDN_CONTEXT` names always applies.
         """
         from fdn.config_file import load
 
@@ -176,12 +178,12 @@ class Invocation:
         return load(given, self.env, context, files)
 
     def targets(self) -> tuple[str, ...]:
-        """Base addresses of nodes to talk to, in the order to try."""
+        """Return the base addresses of the nodes to connect to, in the order to try."""
         return self.load().settings.join or (default_target(),)
 
 
 def _leads_elsewhere(context: Path, own: "Loaded") -> bool:
-    """Whether a context names another cluster than the settings files do, by its name or else by its addresses."""
+    """Return whether a context names another cluster than the settings files do, by name or else by addresses."""
     from fdn.config_file import load
 
     files, theirs = load(files=own.files), load(context=context, files=())
@@ -192,8 +194,11 @@ def _leads_elsewhere(context: Path, own: "Loaded") -> bool:
 
 
 def default_target() -> str:
-    """The node to talk to when nothing names one: the first of this machine that listens, so that none has to live."""
-    import socket  # not for `fdn --help`
+    """Return the address to use when none is configured: the first default port on loopback that is open.
+
+    Several ports are probed, so that commands still work after the first local node has stopped.
+    """
+    import socket  # imported late, to keep `fdn --help` fast
 
     for port in _PORTS:
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=0.1):
@@ -251,7 +256,7 @@ def output_options(command: _Command) -> _Command:
 
 
 def split_addresses(typed: tuple[str, ...]) -> tuple[str, ...]:
-    """Split each `--join` at its commas, as `FDN_JOIN` is split. A value without an address stays, to be refused."""
+    """Split each `--join` at its commas, like `FDN_JOIN`. A value without an address is kept, and refused later."""
     return tuple(address for text in typed for address in text.replace(",", " ").split() or [text])
 
 
@@ -289,7 +294,7 @@ def target_options(command: _Command, kind: type[click.Option] = click.Option) -
 
 
 def cluster_options(command: _Command) -> _Command:
-    """Add the options of every command that asks a cluster and prints the result."""
+    """Add the output and target options, for every command that queries a cluster and prints the result."""
     return stacked(command, output_options, target_options)
 
 
@@ -300,7 +305,10 @@ def _set_timeout(invocation: Invocation, value: float) -> None:
 
 
 def _store(apply: Callable[[Invocation, Any], None]) -> Callable[[click.Context, click.Parameter, Any], None]:
-    """A callback that notes an option which was given, and leaves alone what an earlier one said when it was not."""
+    """Return an option callback that stores a given value in the `Invocation`.
+
+    An absent option changes nothing, so a value from before the command's name is kept.
+    """
 
     def callback(ctx: click.Context, param: click.Parameter, value: Any) -> None:
         if value is not None and value is not False and value != ():

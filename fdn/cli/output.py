@@ -22,7 +22,7 @@ __all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "not
 
 
 class Output(enum.StrEnum):
-    """The form of what is printed."""
+    """The output format."""
 
     TABLE = "table"
     WIDE = "wide"  # a table with every column
@@ -36,9 +36,9 @@ class Column:
 
     Attributes:
         key: The key in each row.
-        title: The heading; empty takes the key in capitals.
-        wide: Whether only `-o wide` shows it.
-        show: Turns a value into text; None takes the plain rule of `Printer`.
+        title: The heading; by default the key in capitals.
+        wide: Whether only `-o wide` shows the column.
+        show: Formats a value as text; None selects the default formatting.
     """
 
     key: str
@@ -52,7 +52,7 @@ _ESCAPE: Final = "fdn.escape"
 # JSON allows these raw, but they control a terminal, break a line or reverse its direction.
 _CONTROLS: Final = re.compile(r"[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 
-# Words for a state have the same colour in every table.
+# A status has the same colour in every table.
 _COLOURS: Final = {
     "ok": "green",
     "alive": "green",
@@ -65,7 +65,7 @@ _COLOURS: Final = {
 
 
 class Printer:
-    """Prints data in the form that was asked for."""
+    """Prints results in one output format."""
 
     def __init__(self, output: Output = Output.TABLE, color: bool = False, stream: TextIO | None = None) -> None:
         """Print to `stream`, which is standard output unless given."""
@@ -75,7 +75,7 @@ class Printer:
 
     @property
     def is_json(self) -> bool:
-        """Whether a program reads this, so that nothing but data may be printed."""
+        """Whether the format is JSON or NDJSON, so that nothing but data may be printed."""
         return self._output in (Output.JSON, Output.NDJSON)
 
     def emit(self, data: object, columns: Sequence[Column] = ()) -> None:
@@ -102,13 +102,13 @@ class Printer:
 
 
 def note(text: str) -> None:
-    """Tell the person, on standard error, what is no part of the result."""
+    """Print a message for the user on standard error, apart from the result."""
     sys.stderr.write(indented(text) + "\n")
     sys.stderr.flush()
 
 
 def printable(text: str) -> str:
-    """A line that comes from the network: no byte of it may drive the terminal, or break the line."""
+    """Replace unprintable characters, so that untrusted text cannot control the terminal or break the line."""
     return "".join(c if c.isprintable() else "\ufffd" for c in text)
 
 
@@ -159,8 +159,8 @@ def _key(key: Any) -> str:
 
 
 def _plain(data: object) -> Any:
-    """Mappings, lists, strings and numbers only, as in JSON."""
-    # Imported when something is printed, not when `fdn --help` is.
+    """Convert data to the built-in types of JSON: mappings, lists, strings and numbers."""
+    # Imported late, to keep `fdn --help` fast.
     import msgspec
 
     return msgspec.to_builtins(data, enc_hook=str, str_keys=True)

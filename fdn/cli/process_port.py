@@ -1,6 +1,7 @@
-"""The blocking port of `task.delay()`: the process's node, a worker's parent node, or else the process's client.
+"""Finds the blocking `Port` through which `task.delay()` sends its requests.
 
-The module belongs to the command line, because that client finds its cluster as the commands do.
+The port belongs to the process's node, to a worker process's parent node, or else to a client that the process shares.
+The module is in `fdn.cli` because that client finds its cluster as the commands do.
 """
 
 import os
@@ -31,7 +32,7 @@ def process_port(node_id: str = "") -> Port:
         return cast("fdn.sync.Node", parent)._port
     if os.getpid() not in _clients:
         client = _connect()
-        if _clients.setdefault(os.getpid(), client) is not client:  # another thread was first
+        if _clients.setdefault(os.getpid(), client) is not client:  # another thread won the race
             client.close()
     return _clients[os.getpid()]._port
 

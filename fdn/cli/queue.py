@@ -1,4 +1,4 @@
-"""`fdn queue`: jobs that are not lost, from a shell."""
+"""`fdn queue`: produces and consumes the items of durable job queues from a shell."""
 
 import contextlib
 import os
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ("command",)
 
-_IDLE_S: Final = 3600.0  # after which an idle worker stands in line anew
+_IDLE_S: Final = 3600.0  # with --follow, an idle consumer re-enters the wait queue after this time
 _VARIABLE_BYTES_MAX: Final = 128 * 1024 - len("FDN_ITEM=\0")  # MAX_ARG_STRLEN in execve(2)
 
 
@@ -87,13 +87,14 @@ def run(
             found = {"FDN_ITEM_ATTEMPT": str(item.attempt)}
             if not as_file:
                 return found | {"FDN_ITEM": os.fsdecode(item.value)}
-            files.close()  # of the last item
+            files.close()  # deletes the previous item's file
             path = os.path.join(files.enter_context(tempfile.TemporaryDirectory(prefix="fdn-")), "item")
             with open(path, "wb") as file:
                 file.write(item.value)
             return found | {"FDN_ITEM_FILE": path}
 
         def objection(value: bytes) -> str:
+            """Return why an item cannot be passed to the command, or an empty string if it can."""
             if as_file or (len(value) <= _VARIABLE_BYTES_MAX and 0 not in value):
                 return ""
             return f"{'has a zero byte' if 0 in value else 'is too large'}, so FDN_ITEM cannot hold it (use --file)"
@@ -134,7 +135,7 @@ def ls(invocation: Invocation, /, name: str | None) -> None:
     with connected(invocation) as client:
         lines = ask_line(client, "look", kind="queue", name=name or "")
         if name:
-            with contextlib.suppress(Denied):  # a permission may cover the queue alone
+            with contextlib.suppress(Denied):  # the permission may not cover the dead-letter queue
                 lines += ask_line(client, "look", kind="queue", name=failed_queue(name))
     columns = (Column("name"), Column("items"), Column("held", "UNDER WAY"), Column("waits", "TAKERS WAITING"))
     invocation.emit([{key: line[key] for key in ("name", "items", "held", "waits")} for line in lines], *columns)

@@ -1,4 +1,4 @@
-"""`fdn quorum`: leaderless registers from a shell."""
+"""`fdn quorum`: reads and writes leaderless registers from a shell."""
 
 from collections.abc import Callable
 from typing import Any

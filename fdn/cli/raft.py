@@ -43,7 +43,7 @@ _SURVEY: Final = (
     Column("chosen"),
     Column("written_at", "DATA UP TO"),
 )
-_TRIES: Final = 40  # to find all members at the same index while the cluster is written to
+_TRIES: Final = 40  # attempts of `verify` to find all members at one index despite concurrent writes
 _PAUSE_S: Final = 0.05
 _node = click.argument("node", shell_complete=complete_members)
 
@@ -110,7 +110,7 @@ def transfer(invocation: Invocation, /, node: str | None) -> None:
 @click.argument("node", required=False, shell_complete=complete_members)
 @click.pass_obj
 def snapshot(invocation: Invocation, /, node: str | None) -> None:
-    """Have a member take a snapshot of its state now, and drop the log before it."""
+    """Make a member take a snapshot now, and drop the log entries before it."""
     with node_client(invocation, node) as client:
         invocation.emit({"name": client.node["name"], **ask(client, "fdn.raft.snapshot")})
 
@@ -120,7 +120,7 @@ def snapshot(invocation: Invocation, /, node: str | None) -> None:
 @cluster_options
 @click.pass_obj
 def verify(invocation: Invocation, /) -> int:
-    """Compare the state of all members that hold the log, by digest. Ends with 9 if they differ."""
+    """Compare the state of all members that hold the log, by digest. Exit status 9 if they differ."""
     with connected(invocation) as client:
         members = members_of(client)
         holders = [find_member(members, peer["node"]) for peer in ask(client, "fdn.raft.peers")]
@@ -216,6 +216,7 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
 
 
 def _follow(folder: Path, cluster_id: str, dry_run: bool, yes: bool) -> dict[str, str]:
+    """Prepare one data directory to join the recovered cluster `cluster_id`, and return its identity."""
     from fdn.coordination.raft_group.recovery import follow_recovery
     from fdn.runtime.membership.identity import visit
 
@@ -235,6 +236,7 @@ def _digest(client: Any, holder: dict[str, Any]) -> dict[str, Any]:
 
 
 def _change(client: Any, **what: str) -> dict[str, Any]:
+    """Commit a change of the Raft membership, and return the names of the resulting voters and learners."""
     names = {member["node"]: member["name"] for member in members_of(client)}
     after = ask(client, "fdn.raft.change", what)
     return {key: [names.get(node, node) for node in after[key]] for key in ("voters", "learners")}

@@ -1,4 +1,4 @@
-"""`fdn reachability`: does every member reach every other?"""
+"""`fdn reachability`: checks whether every live member reaches every other, from each member's own view."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -48,6 +48,7 @@ def command(invocation: Invocation) -> int:
 
 
 def _ask_one(client: Any, member: dict[str, Any], asked: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Fetch one member's view, and return its row: which of the `asked` members it reaches, misses or relays to."""
     row: dict[str, Any] = {"node": member["node"], "name": member["name"], "of": len(asked)}
     try:
         if member["me"]:

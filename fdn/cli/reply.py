@@ -24,8 +24,8 @@ __all__ = ("Command", "command")
 
 _Answer = Callable[[Any, ClientContext], Any]
 _INTERVAL_S: Final = 0.01
-_RUN_S_MAX: Final = 24 * 3600.0  # a caller that awaits a stream may give a year, which is more than poll() takes
-_ERROR_SHOWN_MAX: Final = 1000  # characters of a command's standard error that its caller is told
+_RUN_S_MAX: Final = 24 * 3600.0  # a streaming caller's deadline may be a year away, which overflows poll()
+_ERROR_SHOWN_MAX: Final = 1000  # characters of a command's standard error that are sent to the caller
 
 
 @examples(
@@ -88,7 +88,7 @@ def _echo(payload: Any, context: ClientContext) -> Any:
 
 
 class Command:
-    """A program that answers.
+    """An external program that is run once for each request, and whose output is the reply.
 
     Args:
         line: The program and its arguments, with quotes as in a shell.
@@ -103,11 +103,11 @@ class Command:
             raise click.BadParameter("it names no program", param_hint="--command")
 
     def answer(self, payload: Any, context: ClientContext) -> Any:
-        """What the program prints: as JSON if it is, else as text without the last line's end.
+        """Run the program, and return its output: parsed if it is JSON, or else as text without the final newline.
 
         Raises:
-            Error: It cannot be started, or ended with a status other than 0; with what it said on standard error.
-            DeadlineExceeded: It had not ended when the caller's time was up; it is killed.
+            Error: The program cannot be started, or exited with a status other than 0. The message quotes its stderr.
+            DeadlineExceeded: The program was still running at the caller's deadline, and was killed.
         """
         program = self._words[0]
         left_s = _RUN_S_MAX
@@ -136,7 +136,7 @@ class Command:
 
 
 def _environment(context: ClientContext) -> dict[str, str]:
-    # A header's value reaches the program as text only: no shell ever reads it. NUL would end it.
+    # Headers reach the program only as environment variables, never through a shell. A variable cannot hold NUL.
     headers = {
         f"FDN_HEADER_{name.upper().replace('-', '_')}": value.replace("\0", "")
         for name, value in context.headers.items()
@@ -146,7 +146,7 @@ def _environment(context: ClientContext) -> dict[str, str]:
 
 
 class _Replier:
-    """Takes requests, tells of them, and knows when it has been enough."""
+    """The service handler of `fdn reply`: prints each request, replies, and stops after `count` requests."""
 
     def __init__(self, invocation: Invocation, answer: _Answer, count: int | None) -> None:
         self._invocation = invocation
@@ -158,11 +158,11 @@ class _Replier:
         self._error: Error | OSError | None = None
 
     def handle(self, payload: Any, context: ClientContext) -> Any:
-        """One request; on any thread."""
+        """Print one request and return its reply. May be called from any thread."""
         with self._lock:
             try:
                 self._tell(payload, context)
-            except OSError as unwritten:  # the output is closed (`| head`): answer this request, then stop
+            except OSError as unwritten:  # the output is closed (`| head`): reply to this request, then stop
                 self._error = self._error or unwritten
                 self._ended.set()
         try:
@@ -174,17 +174,17 @@ class _Replier:
                     self._ended.set()
 
     def wait(self, service: Any) -> None:
-        """Return when it has been enough, and all is answered.
+        """Block until `count` requests are handled. Then wait, up to `--timeout`, for the requests in flight.
 
         Raises:
             Error: The node has ended the service.
-            OSError: Requests cannot be told of any more.
+            OSError: Standard output cannot be written.
         """
         threading.Thread(target=self._watch, args=(service,), daemon=True).start()
         self._ended.wait()
         if isinstance(self._error, Error):
             raise self._error
-        # What is under way when a name is withdrawn fails.
+        # Withdrawing the service would fail the requests in flight, so let them finish first.
         give_up_at = time.monotonic() + self._invocation.timeout_s
         while service.running and time.monotonic() < give_up_at:
             time.sleep(_INTERVAL_S)

@@ -1,7 +1,7 @@
-"""The root of the `fdn` command: finds commands, and turns whatever ends them into an exit status.
+"""The root of the `fdn` command: dispatches to a command, and turns its result or error into an exit status.
 
-A command is a module with a click command named `command`; it is imported when it is called, so that `fdn --help`
-costs the same however many there are.
+A command is a module with a click command named `command`. The module is imported only when it is called, so the cost
+of `fdn --help` does not grow with the number of commands.
 """
 
 import errno
@@ -27,7 +27,7 @@ from fdn.parts import PARTS
 
 __all__ = ("COMMANDS", "HEADINGS", "main", "root", "run")
 
-# Name -> (module, one line of help). A test holds the lines and the commands' own help together.
+# Name -> (module, one line of help). A test checks that each line matches the command's own help.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "up": ("fdn.cli.up", "Run a cluster of N nodes on this machine, until Ctrl-C."),
     "run": ("fdn.cli.run", "Serve an app. The first Ctrl-C drains it; the second stops it immediately."),
@@ -92,6 +92,8 @@ _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class _LazyGroup(click.Group):
+    """The root group. It imports commands on demand, resolves aliases, and adds advice to usage errors."""
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
 
@@ -140,7 +142,7 @@ class _LazyGroup(click.Group):
         rows = [
             (f"{heading}:", " ".join(present))
             for heading, names in groups.items()
-            if (present := [name for name in names if name in COMMANDS])  # a removed part takes its commands along
+            if (present := [name for name in names if name in COMMANDS])  # a removed part has no commands
         ]
         with formatter.section("More commands (see `fdn COMMAND --help`)"):
             formatter.write_dl(rows)
@@ -164,9 +166,9 @@ def root(ctx: click.Context) -> None:
 
 
 def run(args: Sequence[str]) -> int:
-    """Run one command and return its exit status. What goes wrong is said on standard error.
+    """Run one command and return its exit status. Errors are reported on standard error.
 
-    A command that returns a whole number chooses its status; one that returns nothing has succeeded.
+    A command may return an integer as its status. A command that returns None has succeeded.
     """
     invocation = Invocation()
     try:
@@ -191,7 +193,7 @@ def run(args: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
-        _drop_output()  # the reader (`| head`) has seen enough
+        _drop_output()  # the reader, such as `| head`, has closed the pipe
         return ExitCode.FAILED
     except OSError as error:
         if error.errno not in _NO_ROOM:
@@ -203,14 +205,14 @@ def run(args: Sequence[str]) -> int:
 
 
 def _drop_output() -> None:
-    """What is still buffered must not fail once more at exit."""
+    """Redirect standard output to /dev/null, so that flushing its buffer at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def main() -> None:
-    """The `fdn` command."""
-    # The parent may have closed them (`>&-`). The next file or socket would then get their numbers.
-    sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115  # until the process ends, as the others
+    """Run the `fdn` command with the process's arguments, and exit."""
+    # The parent may have closed the standard streams (`>&-`). The next file or socket would then get their descriptors.
+    sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115  # all three stay open until exit
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
     escape_unencodable(sys.stdout)

@@ -1,4 +1,4 @@
-"""`fdn rtt`: how long a message takes from one node to the others and back, on each channel."""
+"""`fdn rtt`: measures the round-trip time from one node to the other members, on each channel."""
 
 import statistics
 from collections.abc import Mapping, Sequence
@@ -16,7 +16,7 @@ from fdn.transports.channel import Channel
 
 __all__ = ("command", "summary")
 
-_PINGS_SILENT_MAX: Final = 8  # how many silent ones the timeout has room for, one after the other
+_PINGS_SILENT_MAX: Final = 8  # consecutive unanswered pings that fit into --timeout
 
 
 def _milliseconds(us: float) -> str:
@@ -85,12 +85,12 @@ def command(
 
 
 def summary(row: Mapping[str, Any]) -> dict[str, Any]:
-    """One series as its numbers of interest, in microseconds; those are None without any sample."""
+    """Summarise the sorted samples of one node and channel in microseconds. Without samples, the figures are None."""
     samples: Sequence[float] = row["samples_us"]
     if not samples:
         figures = dict.fromkeys(("min_us", "p50_us", "p99_us", "max_us"))
     else:
-        # The smallest sample with 99 % of all at or below it: of a hundred the second largest, of few the largest.
+        # Nearest-rank p99: the second largest of 100 samples, and the largest of fewer.
         p99 = samples[-(-len(samples) * 99 // 100) - 1]
         figures = {"min_us": samples[0], "p50_us": statistics.median(samples), "p99_us": p99, "max_us": samples[-1]}
     return {

@@ -1,4 +1,8 @@
-"""`fdn run`: serve apps, in this process, or in several that are kept alive, or replaced when their source changes."""
+"""`fdn run`: serves apps in this process, or in supervised worker processes.
+
+With `--workers`, `--supervise` or `--reload`, each node is a child process that runs `fdn node run`. The supervisor
+restarts a child that dies, and with `--reload` replaces the children when the source changes.
+"""
 
 import asyncio
 import contextlib
@@ -24,7 +28,7 @@ from fdn.values.addresses import Bind, parse_listen
 __all__ = ("command",)
 
 _WORKERS_MAX: Final = 64
-_KILL_AFTER_S: Final = 5.0  # beyond what a node itself takes to drain and stop
+_KILL_AFTER_S: Final = 5.0  # added to a node's own drain and stop timeouts before it is killed
 
 
 @examples(
@@ -64,11 +68,11 @@ def command(
         raise click.UsageError("--workers: a map of ports in --advertise is for one node; give it a host")
     if workers > 1 and loaded.settings.key_file:
         raise click.UsageError("--workers: a key is for one node; start each with a key_file of its own")
-    # Everything heavy is imported only now that the settings are known to be in order.
+    # The slow imports come after the settings have been validated.
     from fdn.hosting.loading import source_folders
     from fdn.hosting.processes import node_supervisor as processes
 
-    folders = source_folders(apps)  # which also says what is wrong with a name, before anything is started
+    folders = source_folders(apps)  # also rejects a bad app name before any process starts
     order = processes.WorkerOptions(
         plans=_plans(options, loaded, apps, workers),
         seeds=loaded.settings.join,
@@ -85,6 +89,7 @@ def command(
 
 
 def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int) -> "list[Any]":
+    """Return the name and command line of each worker. Each has its own ports and data folder."""
     from fdn.hosting.processes.node_supervisor import WorkerPlan
     from fdn.keys.files import read_key
     from fdn.runtime.membership.identity import default_name, kept_name
@@ -95,7 +100,7 @@ def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int
         base = read_key(settings.key_file).entry.name if settings.key_file else kept_name(settings.data_dir)
     idle = _idle_workers(settings.data_dir) if count > 1 else []
     base = base or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
-    base = base or default_name()  # made here, so that a worker keeps its name when it is started again
+    base = base or default_name()  # chosen here, so that a worker keeps its name across restarts
     plans = []
     for number in range(count):
         name = f"{base}-{number + 1}" if count > 1 else base
@@ -134,7 +139,11 @@ def _next(written: str, bind: Bind, further: int) -> str:
 
 
 def _watched(folders: Sequence[Path]) -> list[Path]:
-    """Where to look for changes: here, where the source is here or below, for `fdn.toml` lies here too; else there."""
+    """Return the folders that `--reload` watches.
+
+    If any source folder is inside the current directory, that is the current directory alone, because it also holds
+    `fdn.toml`. Otherwise it is the source folders.
+    """
     here = Path.cwd().resolve()
     if any(folder == here or here in folder.parents for folder in folders):
         return [here]
@@ -142,13 +151,14 @@ def _watched(folders: Sequence[Path]) -> list[Path]:
 
 
 def _ready(invocation: Invocation, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Announce on standard output that the workers are ready."""
     if invocation.is_json:
         line = {
             "event": "ready",
             "pid": os.getpid(),
             "workers": [{key: row[key] for key in row if key != "event"} for row in rows],
         }
-        sys.stdout.write(json.dumps(line) + "\n")  # always one line: the parent reads exactly that
+        sys.stdout.write(json.dumps(line) + "\n")  # always one line, which a parent process reads
     else:
         for row in rows:
             sys.stdout.write(f"worker {row['name']} is ready at {row['endpoint']} (pid {row['pid']})\n")

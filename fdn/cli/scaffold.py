@@ -1,6 +1,7 @@
-"""Generates a new app (a package, settings and passing tests), and adds services to it.
+"""The templates of `fdn new`: generates an app (a package, settings and passing tests), and adds services.
 
-Everything is worked out, and checked for being free, before the first file is written.
+All contents are computed, and all target paths are checked, before the first file is written. A refused command
+therefore leaves nothing behind.
 """
 
 import ast
@@ -19,7 +20,7 @@ __all__ = ("new_app", "new_service")
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*([_-][a-z0-9]+)*")
 _NAME_CHARACTERS_MAX: Final = 40
-# Above 7400, which nodes without an app like to take; room for five nodes each.
+# Each app gets a group of ports, enough for five nodes. The groups lie above the default port 7400.
 _PORT_MIN: Final = 7500
 _PORT_GROUPS: Final = 400
 _PORTS_EACH: Final = 20
@@ -254,15 +255,15 @@ async def test_echo() -> None:
 
 
 def new_app(name: str, parent: Path) -> list[Path]:
-    """Make a folder `name` with an app that runs and whose tests pass.
+    """Create the folder `name` with an app that runs and whose tests pass.
 
     Returns:
-        The files, below `parent`.
+        The paths of the written files, relative to `parent`.
 
     Raises:
-        BadRequest: The name will not do as one of a package.
-        Conflict: The folder is there already.
-        ConfigError: It cannot be written.
+        BadRequest: The name is not usable as a package name.
+        Conflict: The folder exists and is not empty.
+        ConfigError: A file cannot be written.
     """
     package = _module(name, _OURS)
     folder = parent / name
@@ -272,20 +273,20 @@ def new_app(name: str, parent: Path) -> list[Path]:
 
 
 def new_service(name: str, folder: Path, package: str = "") -> list[Path]:
-    """Add a service to the app in `folder`: a module and a test, and two lines in the app.
+    """Add a service to the app in `folder`: a module, a test, and two lines in `app.py`.
 
     Args:
-        name: The service's.
-        folder: Holds the package.
-        package: The package; empty takes the only one that has an `app.py`.
+        name: The service's name.
+        folder: The folder that contains the app's package.
+        package: The package's name. If empty, the only package with an `app.py` is used.
 
     Returns:
-        The files, below `folder`; the app is among them.
+        The paths of the written files, including `app.py`, relative to `folder`.
 
     Raises:
-        BadRequest: The name will not do as one of a module.
-        ConfigError: There is no app, or more than one, or it cannot be read or written.
-        Conflict: There is such a module or test already.
+        BadRequest: The name is not usable as a module name.
+        ConfigError: There is no app, or more than one, or a file cannot be read or written.
+        Conflict: The module or its test exists already.
     """
     module = _module(name, _OURS | _MODULES_OF_AN_APP)
     package = package or _only_package(folder)
@@ -306,7 +307,7 @@ def new_service(name: str, folder: Path, package: str = "") -> list[Path]:
 
 
 def _module(name: str, taken: frozenset[str]) -> str:
-    """What a package or module of that name is called in Python."""
+    """Return the Python module name for `name`. Raise `BadRequest` if it is invalid or reserved."""
     module = name.replace("-", "_")
     if not _NAME.fullmatch(name) or len(name) > _NAME_CHARACTERS_MAX:
         raise BadRequest(
@@ -321,7 +322,7 @@ def _module(name: str, taken: frozenset[str]) -> str:
 
 
 def _port(name: str) -> int:
-    """Where the nodes of an app of that name begin to count: each app keeps its own, and two seldom meet."""
+    """Return an app's base port. It is a hash of the name, so it is stable, and two apps seldom collide."""
     return _PORT_MIN + zlib.crc32(name.encode()) % _PORT_GROUPS * _PORTS_EACH
 
 
@@ -336,10 +337,10 @@ def _only_package(folder: Path) -> str:
 
 
 def _with_service(source: str, module: str, class_name: str, name: str) -> str:
-    """An app's source with one more import and one more service.
+    """Return the source of an `app.py` with an import and a registration for the service added.
 
     Raises:
-        ValueError: There is no `app = ...` in it.
+        ValueError: The source has no statement `app = ...`.
     """
     body = ast.parse(source).body
     assigned = [
@@ -356,14 +357,14 @@ def _with_service(source: str, module: str, class_name: str, name: str) -> str:
         if isinstance(statement, ast.Expr) and ast.unparse(statement).startswith("app.service(")
     ]
     lines = source.splitlines()
-    # From below, so that the upper place stays where it is.
+    # Insert the later line first, so that the line number for the import stays valid.
     lines.insert((services or assigned)[-1].end_lineno or 0, f'app.service("{name}")({class_name})')
     lines.insert(_place_of_import(body, module), f"from {module} import {class_name}")
     return "\n".join(lines) + "\n"
 
 
 def _place_of_import(body: list[ast.stmt], module: str) -> int:
-    """The line before which to import a module: in order among those of its package, else behind all imports."""
+    """Return the line index for a new import: sorted among its package's imports, or else after all imports."""
     package = module.partition(".")[0]
     imports = [statement for statement in body if isinstance(statement, ast.Import | ast.ImportFrom)]
     siblings = [

@@ -27,7 +27,7 @@ _OFFERS: Final = (
     Column("service"),
     Column("node"),
     Column("state"),
-    Column("ready", show=lambda ready: "no" if ready is False else "yes"),  # older nodes do not tell
+    Column("ready", show=lambda ready: "no" if ready is False else "yes"),  # older nodes omit it
     Column("health", show=lambda health: health or "-"),
     Column("version", show=lambda version: version or "-"),
     Column("methods"),
@@ -226,9 +226,10 @@ def service_call(invocation: Invocation, /, **options: Any) -> None:
 
 
 def _fits(match: str | None) -> Callable[[dict[str, Any]], bool]:
+    """Return a predicate that tests a row of `fdn.node.services` against a `--match` expression."""
     if match is None:
         return lambda row: True
-    from fdn.registry.answers import instance_from  # here, because only this option needs the library
+    from fdn.registry.answers import instance_from  # imported late: only --match needs the registry
     from fdn.registry.matching import match_of
 
     test = match_of(match).test
@@ -243,6 +244,7 @@ def _living(client: Any) -> list[dict[str, Any]]:
 
 
 def _offers(client: Any, name: str) -> list[dict[str, Any]]:
+    """Return the instances of service `name`, sorted by node. Raise `NotFound` if there is none."""
     rows = ask(client, "fdn.node.services")
     found = sorted((row for row in rows if row["service"] == name), key=lambda row: str(row["node"]))
     if not found:

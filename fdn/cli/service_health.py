@@ -109,6 +109,7 @@ tending: Final = (health, register, deregister, drain)
 
 
 def _at_its_node(invocation: Invocation, name: str, request: str) -> None:
+    """Send `request` to the node of one instance, named as SERVICE@NODE, or as SERVICE if it is on one node only."""
     service, _, node = name.partition("@")
     with connected(invocation) as client:
         nodes = {row["node"] for row in ask(client, "fdn.node.services") if row["service"] == service}

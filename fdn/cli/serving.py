@@ -1,4 +1,4 @@
-"""The shared code of `fdn node run` and `fdn run`: a node's options, and serving apps in this process."""
+"""The shared code of `fdn node run` and `fdn run`: a node's command-line options, and running it in this process."""
 
 import dataclasses
 import json
@@ -29,10 +29,10 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
-    """The options of a node as they were given.
+    """A node's command-line options, before they are merged with the other sources of settings.
 
     Attributes:
-        config: The only file of settings to read.
+        config: The only settings file to read.
         context: The context whose cluster to join.
         flags: Settings by their full keys; None counts as not given.
     """
@@ -55,14 +55,14 @@ class NodeOptions:
         concurrency: int | None = None,
         **flags: str | None,
     ) -> "NodeOptions":
-        """From what click hands over.
+        """Build the options from the keyword arguments that click passes to the command.
 
         Raises:
-            click.UsageError: They contradict one another.
+            click.UsageError: The options conflict.
         """
         if alone and join:
             raise click.UsageError("--alone conflicts with --join: leave one of them out")
-        sources = tuple(filter(None, discover))  # an empty one says that there are none, whatever a file says
+        sources = tuple(filter(None, discover))  # `--discover=` clears the sources of the settings files
         if alone and sources:
             raise click.UsageError("--alone conflicts with --discover: leave one of them out")
         given: dict[str, object] = {**flags, "insecure": insecure or None}
@@ -79,7 +79,7 @@ class NodeOptions:
         return cls(config, context, given)
 
     def load(self, invocation: Invocation) -> Loaded:
-        """The settings in force; reads the files anew. Where nothing says `bind`, the node is where commands look."""
+        """Load the effective settings, rereading the files. `bind` defaults to the ports that commands probe."""
         invocation.context = self.context or invocation.context
         loaded = invocation.load(self.flags, self.config, serves=True)
         if loaded.origins["bind"] != "default":
@@ -87,7 +87,10 @@ class NodeOptions:
         return dataclasses.replace(loaded, settings=dataclasses.replace(loaded.settings, bind=f"{DEFAULT_TARGET}+"))
 
     def arguments(self, **instead: str) -> list[str]:
-        """The same options on a command line, without the seeds; `instead` replaces some, and drops empty ones."""
+        """Return these options as command-line arguments for a child process, without `--join`.
+
+        A value in `instead` overrides its option, and an empty value drops the option.
+        """
         lists = ("join", "discovery.sources", "insecure", "stateless")
         given = {key: value for key, value in self.flags.items() if key not in lists and value} | instead
         words = [f"--{key.removeprefix('tasks.').replace('_', '-')}={value}" for key, value in given.items() if value]
@@ -100,7 +103,7 @@ class NodeOptions:
 
 
 def node_options(command: _Command) -> _Command:
-    """Add the options of a node; the command hands what it gets by keyword to `NodeOptions.of`."""
+    """Add a node's options to a command. The command passes their values to `NodeOptions.of`."""
     return stacked(
         command,
         click.option("--config", type=click.Path(path_type=Path), help="The only file of settings to read."),
@@ -152,13 +155,13 @@ def node_options(command: _Command) -> _Command:
 
 
 def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loaded: Loaded) -> int:
-    """Run one node with these apps until it is told to end.
+    """Run one node with these apps until it is stopped, and return the exit status.
 
     Raises:
-        BadRequest: One of them is no app.
+        BadRequest: A name in `apps` does not refer to an app.
         Error: The node could not start.
     """
-    # Everything heavy is imported only now that the settings are known to be in order.
+    # The slow imports come after the settings have been validated.
     from fdn.cli import log_setup
     from fdn.hosting.init_process import leave_pid_1
     from fdn.hosting.loading import load_app
@@ -170,7 +173,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     leave_pid_1()
     restarter = ProcessRestarter(may_exec=True)
     log_setup.configure(loaded.settings.log)
-    for name in apps:  # what they log is wanted as much as what fdn does
+    for name in apps:  # the apps' packages log at the same level as fdn
         logging.getLogger(name.partition(":")[0].partition(".")[0]).setLevel(loaded.settings.log.level.upper())
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
@@ -194,6 +197,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
 
 
 def _ready(invocation: Invocation, node: "Node") -> None:
+    """Announce on standard output that the node is ready."""
     if invocation.is_json:
         line = {
             "event": "ready",
@@ -203,7 +207,7 @@ def _ready(invocation: Invocation, node: "Node") -> None:
             "endpoints": dict(node.endpoints),
             "pid": os.getpid(),
         }
-        sys.stdout.write(json.dumps(line) + "\n")  # always one line: the parent reads exactly that
+        sys.stdout.write(json.dumps(line) + "\n")  # always one line, which a parent process reads
     else:
         others = sum(member.reachable for member in node.members()) - 1
         sys.stdout.write(
@@ -214,7 +218,10 @@ def _ready(invocation: Invocation, node: "Node") -> None:
 
 
 def _hangup(load: Callable[[], Loaded], running: "Settings") -> str:
-    """Read the configuration again, and say honestly what that changes: a running node takes no new settings."""
+    """Reload the configuration after SIGHUP, and return a message that lists the changed settings.
+
+    A running node applies none of them, so the message says that they need a restart.
+    """
     from fdn.settings import setting_fields, value_of
 
     try:

@@ -1,4 +1,7 @@
-"""`fdn soak`: checked traffic through the user's cluster, or through local nodes with the user's settings."""
+"""`fdn soak`: sends checked traffic through the user's cluster, or through local nodes with the user's settings.
+
+The soak test itself is in `fdn.soak`. This module selects its target, shows progress and prints the report.
+"""
 
 import asyncio
 import contextlib
@@ -25,7 +28,7 @@ __all__ = ("command",)
 
 _DURATION_MAX_S: Final = 7 * 86_400
 _RATE_MAX: Final = 1000
-_LINE_EVERY_S: Final = 10.0  # without a terminal
+_LINE_EVERY_S: Final = 10.0  # interval of progress lines without a terminal
 _CELLS: Final = 20
 
 
@@ -37,12 +40,12 @@ def _number(text: str, unit: str, low: float, high: float) -> float:
 
 
 def rate(text: str) -> float:
-    """The type of an option that takes operations a second."""
+    """Parse an option in operations per second."""
     return _number(text, "/s", 0.1, _RATE_MAX)
 
 
 def percent(text: str) -> float:
-    """The type of an option that takes a percentage. A share such as 0.99 has two readings, and is refused."""
+    """Parse a percentage option. A value such as 0.99 could be meant as a fraction, and is refused."""
     return _number(text, "%", 2, 100)
 
 
@@ -123,7 +126,7 @@ def _kinds(skip: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _scratch(stack: contextlib.ExitStack, folder: Path | None) -> Path:
-    """Make the run's folder, and send this process's log there, because faults fill it."""
+    """Create the run's folder, and send this process's log to a file there, because faults flood the log."""
     folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-soak-")))
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -139,6 +142,7 @@ def _scratch(stack: contextlib.ExitStack, folder: Path | None) -> Path:
 
 
 def _running(invocation: Invocation, bind: str) -> "SoakTarget":
+    """Return the user's running cluster as the soak's target, after checking that it is reachable."""
     from fdn.config_file import checked_value
     from fdn.soak.running_cluster import RunningCluster
 
@@ -156,7 +160,7 @@ def _local(
     count: int,
     display: "_SoakDisplay",
 ) -> tuple["SoakTarget", dict[str, str]]:
-    """Start the local nodes. Return them, and the origin of each ignored setting."""
+    """Start local nodes with the settings of `file`. Return the target, and the origin of each ignored setting."""
     from fdn.config_file import live_sections, load
     from fdn.soak.local_cluster import local_cluster
     from fdn.soak.settings import split_settings
@@ -172,12 +176,13 @@ def _local(
 
 async def _run(run: "SoakRun") -> dict[str, Any]:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # as under `nohup`
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect `nohup`
             asyncio.get_running_loop().add_signal_handler(number, run.interrupt)
     return await run.run()
 
 
 def _remove(invocation: Invocation, prefix: str, kinds: tuple[str, ...]) -> int:
+    """Remove from the cluster the names that a killed run with this prefix has left behind."""
     from fdn.soak.run import PREFIX_PATTERN, remove_names
     from fdn.soak.running_cluster import close_alerts
 

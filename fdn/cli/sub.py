@@ -1,4 +1,4 @@
-"""`fdn sub`: print events as they come."""
+"""`fdn sub`: subscribes to a subject, and prints events as they arrive."""
 
 import contextlib
 import itertools
@@ -59,12 +59,12 @@ def command(
         note(f"subscribed to {subject} at {client.node['name']}")
         if subscription.unaware:
             note(f"these members have not confirmed the subscription yet: {', '.join(subscription.unaware)}")
-        # Not closed at the end: leaving the client ends it too, and a lost node must not be asked once more.
+        # The subscription ends with the client. Closing it explicitly would send a request to a node that may be lost.
         for event in itertools.islice(subscription, count):
             told = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}
             _show(invocation, told, headers_only, raw)
             if event._number:
-                subscription.mark_handled()  # the last event of --count has no successor
+                subscription.mark_handled()  # fetching the next event would do this, but the last of --count has none
 
 
 def _show(invocation: Invocation, event: dict[str, Any], headers_only: bool, raw: bool) -> None:

@@ -14,7 +14,7 @@ from fdn.cli.output import Column, note
 
 __all__ = ("command",)
 
-_SWITCH_S: Final = 60.0  # a switch gives up by itself long before
+_SWITCH_S: Final = 60.0  # a switch aborts by itself long before this timeout
 _NAMES: Final = ("full-mesh", "hyparview", "client-server", "static")
 _LINKS: Final = (
     Column("name", "TO"),
@@ -118,6 +118,7 @@ def plan(invocation: Invocation, /, explain: bool) -> None:
 
 
 def _explained(found: dict[str, Any]) -> list[str]:
+    """Return the lines of `plan --explain`: the measurements, the cost formula and the rule for switching."""
     saw, prices = found["saw"], found["prices"]
     changes = (
         "the topology changes automatically"

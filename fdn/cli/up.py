@@ -1,4 +1,4 @@
-"""`fdn up`: a cluster of processes on this machine, for as long as the command runs."""
+"""`fdn up`: runs a local cluster, one process per node, until the command ends."""
 
 import asyncio
 import contextlib
@@ -73,7 +73,7 @@ def command(
     store = invocation.contexts
     store.check_free(name, os.getpid())
     loaded = load({}, invocation.env)
-    # Everything heavy is imported only now that the settings are known to be in order.
+    # The slow imports come after the settings have been validated.
     from fdn.demo.up import ClusterReporter, UpOptions, up
     from fdn.hosting.processes.cluster import ClusterPlan
 
@@ -94,10 +94,10 @@ def command(
 
 
 def state_folder(env: Mapping[str, str], name: str) -> Path:
-    """Where the nodes of a cluster of that name keep their identities and logs.
+    """Create and return the folder in which the cluster `name` keeps its nodes' identities and logs.
 
     Raises:
-        ConfigError: It cannot be made.
+        ConfigError: The folder cannot be created.
     """
     folder = user_folder(env, "XDG_STATE_HOME", ".local/state") / name
     try:
@@ -131,7 +131,7 @@ def _keys(path: Path, count: int) -> Path:
 
 
 class _Face:
-    """What of it reaches the terminal, and the context that other commands go by."""
+    """Prints the progress of `fdn up`, and writes the context through which other commands find the cluster."""
 
     def __init__(
         self,
@@ -154,12 +154,13 @@ class _Face:
         self._link = link
 
     def ready(self, rows: Sequence[dict[str, Any]], form_s: float) -> None:
+        """Make the cluster's context current until the command ends, and print the nodes."""
         addresses = tuple(row["endpoint"] for row in rows)
         key_file = self._plan.key_file()
         context = ClusterContext(join=addresses, cluster=self._plan.cluster, key_file=key_file, pid=os.getpid())
         self._held.enter_context(self._store.temporary(self._name, context))
         if self._invocation.is_json:
-            if not self._demo:  # whose one object is its result
+            if not self._demo:  # the demo prints only one JSON object, its result
                 self._line(
                     {
                         "event": "ready",
@@ -189,5 +190,5 @@ class _Face:
             self._line(result)
 
     def _line(self, data: dict[str, Any]) -> None:
-        # Always one line of JSON: the parent reads one line and goes on, while this process stays.
+        # Always one line of JSON, so that a parent process can read it while this process keeps running.
         Printer(Output.NDJSON).emit(data)

@@ -15,7 +15,7 @@ __all__ = ("command", "versions")
 
 
 def versions() -> dict[str, object]:
-    """The versions that matter when two nodes do not understand each other."""
+    """Return the versions that help to diagnose an incompatibility between two nodes."""
     return {
         "fdn": fdn.__version__,
         "protocol": list(PROTOCOL_VERSIONS),
@@ -36,7 +36,7 @@ def _installed(distribution: str) -> str | None:
 
 
 def _libzmq() -> str | None:
-    # By name: a libzmq that cannot be loaded is something to report here, not a reason to fail.
+    # Imported by name: a libzmq that cannot be loaded is reported as None, and does not fail the command.
     try:
         return str(importlib.import_module("zmq").zmq_version())
     except ImportError:

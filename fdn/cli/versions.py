@@ -1,4 +1,7 @@
-"""Tells which members run an older fdn: for tables, for `fdn doctor`, and for commands that those members ignore."""
+"""The members' fdn versions: the state of a rolling upgrade, and warnings about members that are too old.
+
+Tables and `fdn doctor` show the versions. A command that an old member would ignore prints a warning.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping
@@ -21,13 +24,13 @@ __all__ = (
 
 _LIVING: Final = ("alive", "suspect")
 _WARNED: Final = "fdn.old_members"
-# The behaviour of a member of 30fc6cd that ignores a command, by command.
+# By command: what a member does if it runs commit 30fc6cd, the first build of 0.1.0.
 _IGNORED_BY_30FC6CD: Final = {
     "stream": "acknowledges published events and stores none",
     "config": "applies no live configuration, and shows its stored secrets to every reader of `fdn kv`",
     "alerts": "reports no symptoms to the alerts",
 }
-# The behaviour of any member of 0.1.0 that ignores a command, by command.
+# By command: what a member does if it runs any build of 0.1.0.
 _IGNORED_BY_0_1: Final = {
     "stream purge": "keeps the purged events' ids and retries while it leads the stream",
     "retire": "takes no eventual data over, and does not move the streams that it leads",
@@ -44,14 +47,17 @@ def names_by_version(members: Iterable[Mapping[str, Any]]) -> dict[str, list[str
 
 
 def confirmed_version(members: Iterable[Mapping[str, Any]]) -> str:
-    """Return the version that must be able to read the cluster's stores."""
+    """Return the confirmed version: the oldest fdn that must be able to read the cluster's stores.
+
+    It is the highest confirmed version that a live member gossips, or else the oldest version that is running.
+    """
     living = [it for it in members if it["status"] in _LIVING]
     stated = max((str((it.get("standing") or {}).get("confirmed", "")) for it in living), key=rank, default="")
     return stated or min((it["version"] for it in living if it["version"]), key=rank, default="")
 
 
 def warn_of_old_members(members: Callable[[], Iterable[Mapping[str, Any]]]) -> None:
-    """Name the members that will not obey the running command, once."""
+    """Warn about each member whose release ignores the running command. Warn at most once per run."""
     context = click.get_current_context(silent=True)
     words, parent = list[str](), context
     while parent is not None and parent.parent is not None:
@@ -61,7 +67,7 @@ def warn_of_old_members(members: Callable[[], Iterable[Mapping[str, Any]]]) -> N
     if context is None or _WARNED in context.meta or not (ignored or first in _IGNORED_BY_30FC6CD):
         return
     context.meta[_WARNED] = []
-    with contextlib.suppress(Error):  # the command itself reports a node that does not answer
+    with contextlib.suppress(Error):  # the command itself reports an unresponsive node
         for it in members():
             is_30fc6cd = it.get("pid") is None  # only that release gossips no process id
             consequence = (is_30fc6cd and _IGNORED_BY_30FC6CD.get(first)) or ignored

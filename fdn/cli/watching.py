@@ -1,4 +1,4 @@
-"""`--watch`: show a list again whenever it has changed, and go on with another node when the one that told is gone."""
+"""Polling loops for commands that run until Ctrl-C: `--watch` tables with failover, and retried reads."""
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -26,6 +26,8 @@ watch_option = click.option(
 
 
 class _ThreadClock(Clock):
+    """A clock whose `sleep` blocks the thread, so that the async retry loop runs without an event loop."""
+
     def steady(self) -> float:
         return monotonic()
 
@@ -34,7 +36,10 @@ class _ThreadClock(Clock):
 
 
 def persist(read: Callable[[], _T], *also: type[Error]) -> _T:
-    """Repeat a read of a command that runs until Ctrl-C, through outages and the errors `also`. Note each failure."""
+    """Call `read` until it succeeds, and print a note for each failure.
+
+    Errors for a missing reply are retried, and so are the error types in `also`. Other errors propagate.
+    """
     from fdn.sync.blocking import at_once
 
     async def attempt() -> _T:
@@ -57,18 +62,20 @@ def watch_rows(
     key: Sequence[str],
     passing: Sequence[str] = (),
 ) -> NoReturn:
-    """Until Ctrl-C, or until no target answers any more.
+    """Poll a list of rows, and print it whenever it changes, until Ctrl-C. Reconnect if the node is lost.
+
+    A table is printed whole each time. JSON output has only the changed rows, and removed rows with `gone`.
 
     Args:
-        invocation: The form of the output.
-        columns: Of the table.
-        connect: A client, anew after each loss.
-        fetch: The rows, by that client.
-        key: The fields that tell one row from another.
-        passing: Fields whose change alone is not worth showing.
+        invocation: Selects the output format.
+        columns: The table's columns.
+        connect: Returns a context manager for a client. It is called again after each lost connection.
+        fetch: Returns the current rows, given the client.
+        key: The fields that identify a row.
+        passing: Volatile fields, whose change alone does not count as a change of the row.
 
     Raises:
-        Unreachable: No node answers at the first attempt, or when looking for another node.
+        Unreachable: No node is reachable, at the start or after a lost connection.
     """
     shown: dict[tuple[Any, ...], _Row] = {}
     first = True
@@ -88,7 +95,7 @@ def watch_rows(
             if first:
                 raise
             note(f"note: {error.message}; looking for another node")
-            shown, first = {}, True  # the next view is another node's, or a later one
+            shown, first = {}, True  # print the next view in full: it is another node's, or a later one
 
 
 def _without(row: _Row, keys: Sequence[str]) -> _Row:

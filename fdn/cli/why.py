@@ -1,4 +1,4 @@
-"""`fdn why`: the evidence behind what a node believes of another, and why an instance of a service gets no calls."""
+"""`fdn why`: shows the failure detector's evidence about a member, or why a service instance gets no calls."""
 
 from typing import TYPE_CHECKING, Any, Final
 
@@ -71,7 +71,7 @@ def command(invocation: Invocation, /, name: str, origin: str | None, black_box:
                 raise NotFound(f'no member holds a black box of "{name}"', hint="`fdn members` lists the names")
         else:
             boxes = [] if invocation.is_json else _box_of_last_death(client, name)
-        if black_box or (boxes and not is_member):  # a box outlasts the memory of a dead member
+        if black_box or (boxes and not is_member):  # a black box may outlive the membership entry of a dead node
             (invocation.emit if invocation.is_json else _print_boxes)(boxes)
             return
         member = find_member(members_of(client) if boxes else members, name)  # it may have been declared dead meanwhile
@@ -85,6 +85,7 @@ def command(invocation: Invocation, /, name: str, origin: str | None, black_box:
 
 
 def _box_of_last_death(client: "Client", name: str) -> list[dict[str, Any]]:
+    """Return a list with at most one black box: that of the last death of the node `name`."""
     try:
         boxes = ask_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
     except NotFound:  # the node runs an older version
@@ -101,7 +102,8 @@ def _print_boxes(boxes: list[dict[str, Any]]) -> None:
 
 
 def _explain_service(invocation: Invocation, rows: list[dict[str, Any]]) -> None:
-    from fdn.registry.answers import instance_from  # here, because only this needs the library
+    """Print for each instance of a service whether it gets calls, and the reason if not."""
+    from fdn.registry.answers import instance_from  # imported late: only this needs the registry
     from fdn.registry.instance import why_not
 
     found = [(row, instance_from(row)) for row in sorted(rows, key=lambda row: str(row["node"]))]

@@ -1,7 +1,7 @@
-"""Tokens and roles of the dashboard.
+"""Authentication for the dashboard: tokens, the roles `reader` and `operator`, and cross-site checks.
 
-The cookie and the CSRF token are two different HMACs of the token. So the server stores no sessions, a sign-in survives
-its restart, and removing a token ends all sessions of that token.
+The cookie and the CSRF token are two different HMACs of the token. The server therefore stores no sessions, a sign-in
+survives its restart, and removing a token ends all sessions of that token.
 """
 
 import hmac
@@ -39,7 +39,7 @@ class DashboardUser(NamedTuple):
         return self.token if purpose == "token" else hmac.digest(self.token.encode(), purpose.encode(), "sha256").hex()
 
     def owns(self, purpose: _Purpose, presented: str) -> bool:
-        """Compare a secret in constant time."""
+        """Return whether `presented` is this user's token, cookie or CSRF token, comparing in constant time."""
         return presented.isascii() and hmac.compare_digest(presented, self.secret(purpose))
 
 
@@ -60,7 +60,10 @@ class DashboardAdmission:
 
     @classmethod
     def of(cls, settings: DashboardSettings, *, has_keys: bool, may_generate: bool) -> "DashboardAdmission":
-        """Require tokens beyond loopback, and where other users of this machine would gain the rights of a key.
+        """Build the users from the settings. `may_generate` allows tokens for this run when there is no tokens file.
+
+        Tokens are required beyond loopback. They are also required if the dashboard acts with a key, whose rights other
+        users of this machine would otherwise gain.
 
         Raises:
             ConfigError: The tokens are missing or invalid.
@@ -89,9 +92,10 @@ def is_cross_site(headers: Mapping[str, str]) -> bool:
 
 
 def foreign_origin(headers: Mapping[str, str]) -> str:
-    """Return the `Origin` of a request that only a difference from `Host` marks as cross-site, or an empty string.
+    """Return the request's `Origin` if only its mismatch with `Host` suggests a cross-site request, or else "".
 
-    Over plain HTTP, a browser sends no `Sec-Fetch-Site`. A reverse proxy that replaces `Host` then looks the same.
+    Over plain HTTP, a browser sends no `Sec-Fetch-Site`. A request through a reverse proxy that rewrites `Host` then
+    looks like a cross-site request.
     """
     origin = "" if "Sec-Fetch-Site" in headers else headers.get("Origin", "")
     return origin if origin.partition("://")[2] != headers.get("Host") else ""
@@ -102,6 +106,7 @@ def _new_user(role: str, name: str) -> DashboardUser:
 
 
 def _stamp(path: str) -> object:
+    """Return a value that changes whenever the file is modified or replaced, or None if it cannot be read."""
     try:
         found = os.stat(path)
     except OSError:

@@ -1,7 +1,12 @@
-"""Builds the overview from the current membership and from the members' latest samples.
+"""Builds the dashboard's overview from the current membership and from the members' latest samples.
 
-A request starts a round of collection if the last round is old. So all viewers share one collection, and nothing runs
-without a viewer. No request waits long for a round: a silent member does not delay the news of a death.
+A round is one collection of samples from all live members. A request starts a round only if the last one is old. All
+viewers therefore share one collection, and nothing runs without a viewer.
+
+A request waits only briefly for a round, and otherwise uses the cached result. An unresponsive member thus cannot delay
+the report of a death.
+
+There are three kinds of round: the recent figures, each time axis, and each time range that a viewer has selected.
 """
 
 import asyncio
@@ -38,12 +43,12 @@ from fdn.services.journal.merging import merge_journals
 __all__ = ("OverviewCollector", "SampledCluster")
 
 _T = TypeVar("_T")
-_RECENT_S: Final = 20.0  # the history adds up to 10 s
+_RECENT_S: Final = 20.0  # the metric history's intervals extend this period by up to 10 s
 _SMALL_CLUSTER: Final = 50
-_MEMBERS_PER_S: Final = 200  # asked for their recent figures
+_MEMBERS_PER_S: Final = 200  # bounds the request rate: a larger cluster is sampled less often
 _BATCH: Final = 50
 _BATCHES_AT_ONCE: Final = 4
-_PATIENCE_S: Final = 0.4  # of a page, for a round without a recent predecessor
+_PATIENCE_S: Final = 0.4  # a request's default wait for a round, if the cached result is stale
 _CHANGES_MAX: Final = 200
 _SERVICES_MAX: Final = 500
 _WITNESSES: Final = 5
@@ -53,7 +58,7 @@ _Time = Annotated[float, msgspec.Meta(ge=1, le=1e11)]
 
 
 class SampledCluster(Protocol):
-    """The members, as the collector reaches them."""
+    """The collector's access to the cluster. `DashboardPart` implements it."""
 
     def view(self) -> View: ...
 
@@ -67,7 +72,7 @@ class SampledCluster(Protocol):
         """Return the list of problems, after at most `wait_s`."""
 
     async def compute(self, work: Callable[[], _T]) -> _T:
-        """Run arithmetic where it delays no heartbeat."""
+        """Run CPU-bound work without delaying heartbeats."""
 
 
 class _OverviewQuery(msgspec.Struct, frozen=True):
@@ -80,7 +85,10 @@ class _OverviewQuery(msgspec.Struct, frozen=True):
 
 
 class _Rounds:
-    """One repeated collection. `collect` gets the previous value, and returns the next value."""
+    """A cached value that is refreshed on demand, with at most one round of collection in flight.
+
+    `collect` receives the previous value, and returns the next one.
+    """
 
     def __init__(self, collect: Callable[[Any], Coroutine[Any, Any, Any]], value: Any) -> None:
         self._collect = collect
@@ -89,7 +97,10 @@ class _Rounds:
         self._ended_at = -math.inf
 
     def refresh(self, interval_s: float) -> list["asyncio.Task[None]"]:
-        """Begin a round if one is due. Return its task if the value is too old to be shown."""
+        """Start a round if the value is `interval_s` old.
+
+        If the value is stale, return the round's task to wait for.
+        """
         age_s = asyncio.get_running_loop().time() - self._ended_at
         if self.task is None and age_s >= interval_s:
             self.task = start_task(self._run(), name="fdn-dashboard-round")
@@ -103,6 +114,18 @@ class _Rounds:
 
 
 class _Recent(msgspec.Struct):
+    """The result of a round for the recent figures.
+
+    Attributes:
+        figures: The usage of the last `_RECENT_S`.
+        versions: The fdn version of each live member that replied, by name.
+        missing: Why a member did not reply, by name.
+        journals: The latest journal entries of each member, by name.
+        cursors: The HLC of the last journal entry received from each member, by node id.
+        changes: The latest entries of all journals, merged.
+        at: The wall time at which the round ended; None before the first.
+    """
+
     figures: PeriodFigures = PeriodFigures({})
     versions: dict[str, str] = {}
     missing: dict[str, MissingAnswer] = {}
@@ -113,13 +136,15 @@ class _Recent(msgspec.Struct):
 
 
 class _Selection(msgspec.Struct):
+    """The figures of a selected time range, and those of the period just before it, for comparison."""
+
     before: PeriodFigures | None = None  # None until the first round ends
     during: PeriodFigures = PeriodFigures({})
     incomplete: dict[str, Any] = {}
 
 
 class OverviewCollector:
-    """Answers `fdn.dashboard.overview`. It belongs to one event loop."""
+    """Serves `fdn.dashboard.overview`. It must be used from one event loop."""
 
     def __init__(
         self, cluster: SampledCluster, name: str, wall: Callable[[], float], settings: DashboardSettings
@@ -157,17 +182,18 @@ class OverviewCollector:
         problems = await self._cluster.problem_list(query.wait_s)
         if late := [task for task in late if not task.done()]:
             await asyncio.wait(late, timeout=ends_at - asyncio.get_running_loop().time())
-            problems = await self._cluster.problem_list(0.0)  # as new as the view that the rows show
-        # A caller that is cancelled must not release the lock while a thread still builds.
+            problems = await self._cluster.problem_list(0.0)  # refetch, so that the problems are as fresh as the view
+        # Shielded: a cancelled caller must not release the lock while a thread is still building.
         selected = None if selection is None else selection.value
         return await asyncio.shield(self._compute(lambda: self._build(query, axis.value, selected, problems)))
 
     async def close(self) -> None:
-        """End the rounds under way."""
+        """Cancel the rounds in flight."""
         await cancel_all(self._recent.task, *(each.task for each in self._periods.values()))
         await self._compute(lambda: None)  # waits for the overviews being built
 
     def _period(self, key: Hashable, collect: Callable[[Any], Coroutine[Any, Any, Any]], first: Any) -> _Rounds:
+        """Return the cached collection of a time axis or range. When the cache is full, evict the LRU idle entry."""
         rounds = self._periods.pop(key, None) or _Rounds(collect, first)
         if len(self._periods) >= self._periods_max:
             idle = next((other for other, each in self._periods.items() if each.task is None), None)
@@ -189,7 +215,8 @@ class OverviewCollector:
         recent.cursors = {each.node: previous.cursors.get(each.node, 0) for each in members.values()}
         query = SampleQuery(_RECENT_S, cursors=recent.cursors, changes_max=_CHANGES_MAX)
         if len(members) > _SMALL_CLUSTER:
-            ordered = sorted(members.values(), key=lambda it: not it.me)  # the entries of this node surely have events
+            # this node first: an older member's entries lack `event`
+            ordered = sorted(members.values(), key=lambda it: not it.me)
             witnesses = [each.node for each in ordered if each.reachable][:_WITNESSES]
             query = msgspec.structs.replace(query, witnesses=witnesses)
 
@@ -208,12 +235,13 @@ class OverviewCollector:
                 oldest = recent.changes[0]["hlc"] if recent.changes else 0
                 recent.journals = {of: [it for it in held if it.hlc >= oldest] for of, held in recent.journals.items()}
 
-        # A member imports the code for its first answer.
+        # The first round gets more time, because each member must import the dashboard's code.
         recent.missing = await self._ask(query, take, 2.0 if previous.at else 3.0)
         await self._compute(merge)
         return recent
 
     async def _collect_axis(self, node: str, axis: TimeAxis) -> TimeAxis:
+        """Add the members' new steps to a time axis. Retained steps stand in for members that did not reply."""
         absent = self._members_since(self._wall() - axis.last_s, node)
 
         def take(member: Member, sample: NodeSample) -> None:
@@ -232,6 +260,7 @@ class OverviewCollector:
         return axis
 
     async def _collect_selection(self, start: float, end: float, previous: object) -> _Selection:
+        """Collect the figures of a selected range, and of a preceding period of equal length but at least 60 s."""
         async def collect(since: int, until: int) -> tuple[PeriodFigures, dict[str, Member]]:
             usage, absent = dict[str, NodeUsage](), self._members_since(since)
 
@@ -247,10 +276,11 @@ class OverviewCollector:
                         add_traffic(usage.setdefault(member.name, NodeUsage()).services, recalled.services)
                 return PeriodFigures(usage)
 
-            await self._ask(SampleQuery(until - since - 4, max(1, until - 2)), take, 5.0)  # no neighbouring interval
+            # 2 s margins keep adjacent intervals out
+            await self._ask(SampleQuery(until - since - 4, max(1, until - 2)), take, 5.0)
             return await self._compute(finish), absent
 
-        first = int(round(start, -1))  # the history has intervals of 10 s
+        first = int(round(start, -1))  # the metric history has intervals of 10 s
         last = max(first + 10, int(round(end, -1)))
         earlier = first - max(60, last - first)
         (before, absent), (during, more) = await asyncio.gather(collect(earlier, first), collect(first, last))
@@ -263,7 +293,10 @@ class OverviewCollector:
         return {node: it for node, it in members.items() if only in ("", it.name) and gone_s.get(node, 0) <= age_s}
 
     def _incomplete(self, absent: Mapping[str, Member], starts: range, cursors: Mapping[str, int]) -> dict[str, Any]:
-        """List the members whose values cover only a part of these steps. An axis holds all values before `cursors`."""
+        """Describe the `absent` members whose known values cover only a part of the steps `starts`.
+
+        For a time axis, `cursors` gives the time before which each member's values are already in the axis.
+        """
         rows = []
         for member in sorted(absent.values(), key=lambda it: (it.status == "left", len(it.name), it.name)):
             since, until = self._retained.span(member.node, starts) or (0, 0)
@@ -277,7 +310,13 @@ class OverviewCollector:
     async def _ask(
         self, query: SampleQuery, take: Callable[[Member, NodeSample], None], timeout_s: float, only: str = ""
     ) -> dict[str, MissingAnswer]:
-        """Ask the living members in batches, which bounds the memory for answers. Returns the missing answers."""
+        """Request a sample from each live member, or from the member `only`, and pass each sample to `take`.
+
+        The requests go out in batches, which bounds the memory for replies.
+
+        Returns:
+            The reason for each missing reply, by member name.
+        """
         members = [
             it for it in _by_name(self._cluster.view()).values() if it.status == "alive" and only in ("", it.name)
         ]
@@ -308,11 +347,12 @@ class OverviewCollector:
         await asyncio.gather(*(ask(members[index : index + _BATCH]) for index in range(0, len(members), _BATCH)))
         return missing
 
-    # -- the answer
+    # -- the reply
 
     def _build(
         self, query: _OverviewQuery, axis: TimeAxis, selected: _Selection | None, problems: ProblemList
     ) -> dict[str, Any]:
+        """Assemble the overview from the cached rounds, the current view and the problems."""
         recent: _Recent = self._recent.value
         view, now = self._cluster.view(), self._wall()
         self._directory.on_view(view)
@@ -358,6 +398,7 @@ class OverviewCollector:
     def _nodes(
         self, view: View, recent: _Recent, period: PeriodFigures, detailed: str, marks: ProblemMarks
     ) -> dict[str, dict[str, Any]]:
+        """Return a row for each member. In a large cluster, only the node `detailed` gets its figures."""
         offered = collections.defaultdict(list)
         for instance in self._directory.index.every():
             offered[instance.node].append(instance.service)

@@ -1,4 +1,8 @@
-"""Feeds: JSON maps that are kept current while a viewer watches them, and the patches between their states."""
+"""Feeds: JSON maps that the server keeps current while a viewer watches them.
+
+A feed is named like a URL, `NAME?PARAMETERS`. It runs once for all its viewers, and polls the cluster through system
+requests. The server sends each viewer the differences between states as JSON merge patches.
+"""
 
 import asyncio
 import contextlib
@@ -26,9 +30,9 @@ _log = logging.getLogger(__name__)
 _OVERVIEW_S: Final = 0.5
 _DETAIL_S: Final = 2.0
 _HISTORY_S: Final = 5.0
-# An operator edits the values of these feeds. They are redacted only for a saved page, which asks with `redacted=1`.
+# Operators edit the values of these feeds, so they are redacted only for a saved page, which passes `redacted=1`.
 _STORED: Final = ("key", "keys", "config", "releases", "drift")
-# These fields hold figures, or source lines that the nodes have redacted.
+# These fields need no redaction here: they hold figures, or source lines that the nodes have redacted.
 _AS_SENT: Final = ("timeline", "charts", "nodes", "stacks", "spans", "failures", "groups")
 _EVENTS_MAX: Final = 200
 _EVENTS_PER_UPDATE: Final = 25
@@ -59,11 +63,11 @@ def as_error(error: Exception) -> Error:
 
 
 class LiveFeed:
-    """One feed with one set of parameters.
+    """One running feed with one set of parameters.
 
     Attributes:
         state: The latest map or error; None before the first. A map is never changed in place.
-        viewers: Events that are set with each new state.
+        viewers: One event for each viewer, which is set on each new state.
     """
 
     def __init__(self, source: DashboardSource, spelled: str) -> None:
@@ -88,7 +92,7 @@ class LiveFeed:
                     self._publish(
                         NotFound(f"there is no feed {name!r}", hint=f"use overview, events, {', '.join(FEEDS)}")
                     )
-            except DeadlineExceeded as error:  # a feed only reads, so its outcome is not in doubt
+            except DeadlineExceeded as error:  # a feed only reads, so drop the hint about an unknown outcome
                 self._publish(DeadlineExceeded(error.message, hint="the page asks again"))
             except Exception as error:
                 self._publish(as_error(error))
@@ -98,6 +102,10 @@ class LiveFeed:
             )
 
     async def _follow_events(self) -> None:
+        """Publish the latest events of a subscription.
+
+        Events beyond `_EVENTS_PER_UPDATE` per update count as skipped.
+        """
         loop, numbers, skipped = asyncio.get_running_loop(), itertools.count(1), 0
         rows: list[tuple[str, dict[str, Any]]] = []
         async with await self._source.subscribe(self._parameters.get("subject", ">")) as subscription:

@@ -1,4 +1,8 @@
-"""The feeds behind the dashboard's detail pages, and the operator's actions. Each is made of system requests."""
+"""The tables of the dashboard's feeds and operator actions, and the static files for the browser.
+
+Each table joins the dashboard's own entries with those of every part's `page` module. A feed or an action reaches the
+cluster only through system requests.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path

@@ -32,7 +32,7 @@ _T = TypeVar("_T")
 _SAMPLE: Final = "fdn.dashboard.sample"
 _TRAFFIC: Final = ["fdn_messages_total", "fdn_message_errors_total", HANDLER_FAULTS, "fdn_message_duration_seconds"]
 _RESOURCES: Final = ["fdn_process_cpu_seconds_total", "fdn_process_rss_bytes"]
-_ALWAYS_STORED: Final = ["fdn_swim_health_score"]  # tells an idle step from a step in which the node did not run
+_ALWAYS_STORED: Final = ["fdn_swim_health_score"]  # distinguishes an idle step from one in which the node was down
 _SEEN_BY_ALL: Final = ("member", "service")
 
 
@@ -44,7 +44,10 @@ class _OperatorAction(msgspec.Struct):
 
 
 class DashboardPart(Part):
-    """Collects on the control plane. The web server runs on the user's loop, where no client can delay a heartbeat."""
+    """Serves samples and the overview on the control plane, and audits the operators' actions.
+
+    The optional web server runs on the user's event loop, so that no HTTP client can delay a heartbeat.
+    """
 
     server: "DashboardServer | None" = None
 
@@ -77,11 +80,11 @@ class DashboardPart(Part):
         return self.kernel.control.gone_s()
 
     async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
-        """Ask these members for a sample."""
+        """Request a sample from each of these members."""
         return await self.ask_all(_SAMPLE, query, members=nodes, timeout_s=timeout_s)
 
     async def problem_list(self, wait_s: float) -> ProblemList:
-        """Return the cluster's problems. A viewer starts the alerts, so that the page can acknowledge them."""
+        """Return the cluster's problems. This also starts alert evaluation, so that a viewer can acknowledge alerts."""
         asked = {"wait_s": wait_s, "evaluate": True}
         found = await self.kernel.control.requests.answer_here("fdn.alerts.problems", asked)
         return msgspec.convert(found, ProblemList)
@@ -91,6 +94,7 @@ class DashboardPart(Part):
         return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)
 
     async def _sample(self, query: SampleQuery) -> bytes:
+        """Return this node's encoded `NodeSample`: its metrics and its new journal entries."""
         kernel, me, metrics = self.kernel, self.kernel.identity.node, await self.kernel.load(MetricsPart)
         now, cursor = kernel.wall(), query.cursors.get(me, 0)
         asked = MetricsQuery(
@@ -115,6 +119,7 @@ class DashboardPart(Part):
         return await self.compute(encode)
 
     def _audit(self, done: _OperatorAction) -> None:
+        """Record an operator's action in the audit log and, unless it was denied, in the journal."""
         kernel, text, is_allowed = self.kernel, f"{done.action} {done.detail}".strip(), done.outcome != "denied"
         actor = self.signed(done.actor, is_forwarded=True)  # a client may claim any name
         if kernel.audit is not None:

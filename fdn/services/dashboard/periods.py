@@ -1,4 +1,7 @@
-"""Merges the members' samples: over one period, and along a time axis. Pure."""
+"""Aggregates the members' samples: over one period, and along a time axis. It does no I/O.
+
+A time axis is divided into steps of equal length. Each step is identified by its start, in Unix seconds.
+"""
 
 import itertools
 import math
@@ -9,7 +12,7 @@ from fdn.services.dashboard.samples import NodeSample, NodeUsage, ServiceTraffic
 
 __all__ = ("PeriodFigures", "TimeAxis", "add_traffic", "joined", "most_moved")
 
-_SETTLE_S: Final = 2.0  # after the end of a step, until a member has stored it
+_SETTLE_S: Final = 2.0  # time after a step's end until a member has surely stored it
 _SPARK_POINTS: Final = 30
 _MOVED_MAX: Final = 12
 _MOVED_RATIO_MIN: Final = 1.2
@@ -44,15 +47,18 @@ class PeriodFigures:
 
 
 class TimeAxis:
-    """Traffic by step and service. A member sends each finished step once, and its share stays after its death.
+    """The cluster's traffic by step and service, which is updated incrementally from the members' samples.
+
+    A member's finished step is added exactly once, and stays in the totals after that member's death. Its unfinished
+    step is replaced by each new sample.
 
     Attributes:
         cursors: The start of each member's first unfinished step, by node id.
-        incomplete: The members that did not answer in the last round.
+        incomplete: The members that did not reply in the last round.
     """
 
     def __init__(self, last_s: float, points_max: int) -> None:
-        stored_s = 10 if last_s <= 3600 else 1800  # the intervals of the history of metrics
+        stored_s = 10 if last_s <= 3600 else 1800  # the interval length of the metric history
         self.last_s = last_s
         self.step_s = stored_s * math.ceil(last_s / points_max / stored_s)
         self.cursors: dict[str, int] = {}
@@ -63,7 +69,7 @@ class TimeAxis:
         self._points: dict[str, dict[str, list[float | None]]] = {}
 
     def add(self, node: str, sample: NodeSample) -> None:
-        """Take one member's steps."""
+        """Add the newly finished steps of one member's sample, and advance that member's cursor."""
         known = self.cursors.get(node, 0)
         cursor = self.cursors[node] = max(known, int((sample.at - _SETTLE_S) // self.step_s * self.step_s))
         self._unfinished[node] = {at: usage for at, usage in sample.steps.items() if at == cursor}
@@ -80,7 +86,8 @@ class TimeAxis:
     def finish_round(self, now: float, recalled: Iterable[Mapping[int, NodeUsage]] = ()) -> None:
         """Drop the steps that have left the axis, and publish the remaining steps.
 
-        The `recalled` steps count for this round only, because their members may return and send them.
+        `recalled` holds retained steps of members that did not reply. They count for this round only, because those
+        members may return and send them.
         """
         start = now - self.last_s
         self._finished = {at: step for at, step in self._finished.items() if start <= at <= now + self.last_s}
@@ -101,7 +108,7 @@ class TimeAxis:
         return self._points[service]
 
     def spark(self, service: str) -> list[float]:
-        """Return a service's rate along the axis, in at most 30 points."""
+        """Return a service's rate along the axis as a sparkline of at most 30 points."""
         rates = [step[service].handled if service in step else 0.0 for step in self._steps.values()]
         width = math.ceil(len(rates) / _SPARK_POINTS) or 1
         groups = (rates[index : index + width] for index in range(0, len(rates), width))
@@ -109,7 +116,10 @@ class TimeAxis:
 
 
 def most_moved(before: PeriodFigures, during: PeriodFigures, service: str) -> list[dict[str, Any]]:
-    """Rank the figures by their ratio between two periods. A floor for each metric keeps tiny values from winning."""
+    """Return the figures of services and nodes that changed most between two periods, ranked by ratio.
+
+    A noise floor is added to both values, so that a change between tiny values does not rank first.
+    """
     idle = ServiceTraffic().figures()
     pairs = [
         ("service", name, before.services.get(name, idle), during.services.get(name, idle))
@@ -142,7 +152,7 @@ def _summed(shares: Iterable[_Services]) -> _Services:
 
 
 def joined(first: NodeUsage | None, second: NodeUsage) -> NodeUsage:
-    """Return the usage of two nodes in one period: the sum of their counts, divided by the longer time."""
+    """Merge two usages of one period: the sum of their counts, divided by the longer running time."""
     if first is None:
         return second
     seconds = max(first.seconds, second.seconds)

@@ -1,4 +1,8 @@
-"""Retains the steps that members have sent, to draw a member's traffic when that member does not answer. Pure."""
+"""A bounded cache of the steps that members have sent. It does no I/O.
+
+A step is one member's usage in one interval of a time axis. When a member does not reply, for example because it is
+dead, the collector draws that member's traffic from this cache.
+"""
 
 import bisect
 import collections
@@ -13,7 +17,7 @@ from fdn.services.dashboard.samples import NodeSample, NodeUsage, ServiceTraffic
 __all__ = ("RetainedSteps",)
 
 _OVERHEAD_BYTES: Final = 280  # of the Python objects for one step
-_DIVISIBLE_S: Final = 120  # a longer step would show its mean as the values of shorter steps
+_DIVISIBLE_S: Final = 120  # longest step to split into shorter ones, which all get its mean
 
 
 class _RetainedStep(msgspec.Struct, gc=False):
@@ -47,14 +51,17 @@ class RetainedSteps:
             self._drop_oldest()
 
     def span(self, node: str, starts: range) -> tuple[float, float] | None:
-        """Return the last unbroken time for which `recall` knows the member's traffic."""
+        """Return the start and end of the latest contiguous span for which `recall` knows the member's traffic."""
         span: tuple[float, float] | None = None
         for step in sorted(self._usable(node, starts), key=lambda step: step.start):
             span = (span[0], max(span[1], step.end)) if span and step.start <= span[1] else (step.start, step.end)
         return span
 
     def recall(self, node: str, starts: range, now: float) -> dict[int, NodeUsage]:
-        """Return a member's traffic in these steps. Each moment counts once, from the shortest step that holds it."""
+        """Return a member's traffic, resampled to the steps `starts`.
+
+        Retained steps of different lengths may overlap. Each moment counts once, from the shortest step that covers it.
+        """
         steps = [step for step in self._usable(node, starts) if step.usage]
         edges = sorted({*starts, starts.stop, *(at for step in steps for at in (step.start, step.end))})
         sources = {
@@ -76,7 +83,7 @@ class RetainedSteps:
     def _drop_oldest(self) -> None:
         by_age = sorted((step.end, node, key) for node, held in self._steps.items() for key, step in held.items())
         for _, node, key in by_age:
-            if self._bytes <= 0.8 * self._bytes_max:  # the margin keeps sorting rare
+            if self._bytes <= 0.8 * self._bytes_max:  # free 20% at once, so that this sort is rare
                 break
             self._bytes -= self._steps[node].pop(key).size
             if not self._steps[node]:
@@ -84,7 +91,10 @@ class RetainedSteps:
 
 
 def _mean(pieces: Sequence[tuple[_RetainedStep, float]], absent_s: float) -> NodeUsage:
-    """Merge some seconds of each step. `absent_s` counts as idle, because other members took over the calls."""
+    """Return the time-weighted mean of `pieces`: retained steps, each with the seconds of it to use.
+
+    `absent_s` counts as time without traffic, because other members took over the calls.
+    """
     total, covered_s = NodeUsage(), absent_s + sum(seconds for _, seconds in pieces)
     for step, seconds in pieces:
         weight, share = seconds / covered_s, seconds / (step.end - step.start)

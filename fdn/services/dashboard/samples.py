@@ -1,4 +1,4 @@
-"""The compact figures that one member sends to the node that builds the overview, and their arithmetic. Pure."""
+"""The compact samples that each member sends for the dashboard's overview, and their arithmetic. It does no I/O."""
 
 from collections.abc import Iterable
 from typing import Annotated, Final
@@ -12,7 +12,7 @@ from fdn.runtime.diagnostics.journal import JournalEntry
 
 __all__ = ("BUCKETS_JOINED", "NodeSample", "NodeUsage", "SampleQuery", "ServiceTraffic", "rounded", "usage_of")
 
-BUCKETS_JOINED: Final = 4  # quantiles are within 2.8 %
+BUCKETS_JOINED: Final = 4  # histogram buckets merged into one; quantiles stay within 2.8 %
 _Amount = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 _Bucket = Annotated[int, msgspec.Meta(ge=-10_000, le=10_000)]
 
@@ -23,10 +23,12 @@ class SampleQuery(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         last_s: The length of the period.
         until: The end of the period; None for the present.
-        step_s: The length of the steps; 0 for one sum.
-        cursors: By node id: the first step that the collector lacks; without steps, its last journal entry.
-        changes_max: Number of journal entries to send.
-        witnesses: Node ids that also send the entries which every member records. None selects all members.
+        step_s: The length of the steps into which the period is divided; 0 for one sum.
+        cursors: By node id, the start of the first step that the collector lacks. Without steps, the HLC of the last
+            journal entry that the collector has.
+        changes_max: The most journal entries to send.
+        witnesses: The ids of the nodes that also send the membership and service entries, which every member's journal
+            has. None selects all members.
     """
 
     last_s: Annotated[float, msgspec.Meta(ge=0.001, le=1e8)]
@@ -82,7 +84,7 @@ class ServiceTraffic(msgspec.Struct, array_like=True):
 
 
 class NodeUsage(msgspec.Struct, array_like=True):
-    """One node over one period: traffic by service, processor cores, resident bytes, and the seconds that it ran."""
+    """One node's usage in one period: traffic by service, CPU cores, resident bytes, and the seconds that it ran."""
 
     services: dict[str, ServiceTraffic] = {}
     cpu: _Amount | None = None
@@ -90,7 +92,7 @@ class NodeUsage(msgspec.Struct, array_like=True):
     seconds: _Amount = 0.0  # 0 if unknown
 
     def over(self, seconds: float) -> "NodeUsage":
-        """Return the usage with its counts divided by a longer period, in a part of which the node did not run."""
+        """Return the usage with its rates averaged over a longer period, during part of which the node was down."""
         if not 0 < self.seconds < seconds:
             return self
         services = {name: it.scaled(self.seconds / seconds) for name, it in self.services.items()}
@@ -98,17 +100,20 @@ class NodeUsage(msgspec.Struct, array_like=True):
 
 
 class NodeSample(msgspec.Struct):
-    """The answer to `fdn.dashboard.sample`. `steps` are keyed by their start, or by 0 for one sum."""
+    """The reply to `fdn.dashboard.sample`. `steps` are keyed by their start, or by 0 for one sum."""
 
     version: str
     at: _Amount
     steps: dict[int, NodeUsage]
     changes: list[JournalEntry] = []
-    departed: dict[str, dict[int, NodeUsage]] = {}  # the steps of stopped members that this one answers for, by node id
+    departed: dict[str, dict[int, NodeUsage]] = {}  # steps that this member holds for stopped members, by node id
 
 
 def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, NodeUsage]:
-    """Reduce one node's series, grouped by `service`, `kind`, `direction` and `error`."""
+    """Convert one node's metric series into its usage by step, or into one usage under the key 0.
+
+    The series must be grouped by `service`, `kind`, `direction` and `error`.
+    """
     steps: dict[int, NodeUsage] = {}
     for series in found:
         service, is_in = series.labels.get("service", ""), series.labels.get("direction") == "in"
@@ -135,5 +140,5 @@ def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, Node
 
 
 def rounded(value: float, digits: int = 3) -> float:
-    """Keep a few significant digits, so that a steady figure is not sent again."""
+    """Round to `digits` significant digits, so that a steady figure causes no patch."""
     return float(f"{value:.{digits}g}")

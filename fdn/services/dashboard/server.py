@@ -1,4 +1,8 @@
-"""The dashboard's web server. It identifies the client before it looks at the method or the path."""
+"""The dashboard's web server: static files, feeds as JSON or server-sent events, and operator actions.
+
+Apart from the sign-in, every request is authenticated before it is routed, so a stranger learns nothing about the
+paths. An action needs the role `operator` and passes CSRF checks. It is audited before it runs.
+"""
 
 import asyncio
 import contextlib
@@ -42,7 +46,7 @@ _LOGIN: Final = """<!doctype html><html lang="en"><meta name="viewport" content=
 <p>Use a token from the tokens file, or the link that <code>fdn dashboard</code> printed.</p></main></html>
 """
 _FEEDS_PER_VIEWER: Final = 8
-# These fields name the object of an action. Other fields may hold a secret.
+# The audit log records these fields, which name the object of an action. Other fields may hold a secret.
 _AUDITED_FIELDS: Final = (
     "key",
     "path",
@@ -59,7 +63,7 @@ _AUDITED_FIELDS: Final = (
     "state",
     "error",
 )
-_TRANSFER_S: Final = 30.0  # for a request's body, and for a viewer that does not read
+_TRANSFER_S: Final = 30.0  # timeout for reading a request's body, and for a write to a viewer
 _HEADER_BYTES_MAX: Final = 65_536  # the cookies of every application under the proxy's host name arrive here
 _COOKIES_MAX: Final = 64
 _FORM_BYTES_MAX: Final = 4096
@@ -101,12 +105,12 @@ class DashboardServer:
         return self.url + "".join(f"?token={user.token}" for user in self._admission.generated if user.role == role)
 
     def one_time_link(self) -> str:
-        """Return an operator's link that works once. Other users of a machine can read a browser's command line."""
+        """Return an operator's link that works once, because other local users can read a browser's command line."""
         self._tickets = {secrets.token_hex(24): user.token for user in self._admission.generated[:1]}
         return self.url + "".join(f"?token={ticket}" for ticket in self._tickets)
 
     async def open(self) -> None:
-        """Listen.
+        """Start listening.
 
         Raises:
             Conflict: The port is taken.
@@ -119,6 +123,7 @@ class DashboardServer:
         await self._hub.close()
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Handle one HTTP request: sign in, or authenticate and route it."""
         if self._admission.anonymous is not None and not is_this_machine(request.host):  # DNS rebinding
             why = "without tokens, the dashboard answers only to localhost or a loopback address"
             return _refusal(Denied(why, hint="behind a proxy, set dashboard.tokens_file"), 421)
@@ -144,10 +149,14 @@ class DashboardServer:
         return {name: user for name, value in cookies if (user := self._admission.find("cookie", value))}
 
     def _user(self, request: web.BaseRequest) -> DashboardUser | None:
-        """A sign-on proxy may add a bearer token of its own, so an unknown token does not hide the cookie."""
+        """Return the user of the bearer token, or else of a cookie.
+
+        A sign-on proxy may add a bearer token of its own, so an unknown token must not hide a valid cookie.
+        """
         return self._admission.find("token", _bearer(request)) or next(iter(self._sessions(request).values()), None)
 
     def _sign_in(self, request: web.BaseRequest, token: str) -> web.Response:
+        """Exchange a token or one-time ticket for a session cookie, and redirect to the page."""
         token = token.strip().replace(" ", "+")
         user = self._admission.find("token", self._tickets.pop(token, token))
         if user is None:
@@ -193,6 +202,7 @@ class DashboardServer:
         raise NotFound("the dashboard has no such path")
 
     async def _act(self, request: web.BaseRequest, user: DashboardUser, action: str) -> None:
+        """Authorise, audit and run an operator's action."""
         actor = f"{user.name}@{request.remote}"
 
         async def audit(outcome: str, detail: str) -> None:
@@ -263,7 +273,7 @@ class DashboardServer:
 async def serve_as_client(
     seeds: Sequence[str], cluster: str, key_file: str, settings: DashboardSettings, timeout_s: float = 5.0
 ) -> AsyncIterator[DashboardServer]:
-    """Serve the dashboard from a process that is no member."""
+    """Serve the dashboard through a client, from a process that is not a member."""
     from fdn.client.client import Client
 
     admission = DashboardAdmission.of(settings, has_keys=bool(key_file), may_generate=True)
@@ -295,10 +305,11 @@ async def _offered_token(request: web.BaseRequest) -> str | None:
 
 
 def _objection(request: web.BaseRequest, user: DashboardUser, *, has_tokens: bool) -> Denied | None:
+    """Return the reason to deny an action, or None if the user's role and the CSRF checks allow it."""
     if user.role != "operator":
         return Denied(f"{user.name} is a {user.role}, and a change needs the role operator")
-    # A page of another origin can neither read the CSRF token nor send its header, so behind a proxy it decides.
-    # Without tokens, a page whose name was rebound to the proxy's address could do both.
+    # A page of another origin can neither read the CSRF token nor send its header, so behind a proxy that token is the
+    # deciding check. Without tokens, a page that uses DNS rebinding to reach the proxy could do both.
     origin = foreign_origin(request.headers)
     may_be_proxied = "://" in origin and (has_tokens or is_this_machine(origin.partition("://")[2]))
     if is_cross_site(request.headers) and not may_be_proxied:

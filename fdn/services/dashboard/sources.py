@@ -1,4 +1,4 @@
-"""The web server's two ways into a cluster: the node that it runs in, or a client that survives the loss of a node."""
+"""The web server's access to the cluster: through the node that hosts it, or through a client with failover."""
 
 import asyncio
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -16,7 +16,7 @@ _MEMBER_CLIENTS_MAX: Final = 40
 
 
 class DashboardSource(Protocol):
-    """What the feeds and actions use."""
+    """The interface through which feeds and actions reach the cluster."""
 
     async def ask(self, request: str, payload: Any = None, *, node: str | None = None) -> Any:
         """Send a system request to the serving node, or to the member with this name."""
@@ -26,7 +26,7 @@ class DashboardSource(Protocol):
 
 
 class NodeSource:
-    """Asks with the node's own key, from the user's loop."""
+    """Sends requests from the user's event loop, with the hosting node's own key."""
 
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel = kernel
@@ -46,7 +46,11 @@ class NodeSource:
 
 
 class ClientSource:
-    """Asks with the client's key, and dials other members directly, so that each node applies its access rules."""
+    """Sends requests with the client's key.
+
+    A request for a particular member uses a direct connection, so that this member applies its own access rules. At
+    most `_MEMBER_CLIENTS_MAX` such connections stay open.
+    """
 
     def __init__(self, client: "Client") -> None:
         self._client = client
@@ -82,6 +86,7 @@ class ClientSource:
             await client.close()
 
     async def _client_of(self, name: str) -> "Client":
+        """Return the cached client for a member, or create one. A full cache closes a client that is not in use."""
         from fdn.client.client import Client
 
         if name in self._members:

@@ -1,4 +1,8 @@
-"""Shows the list of problems on the overview: the marks of rows, "Needs you", and the headline. Pure."""
+"""Presents the cluster's problems on the dashboard's overview. It does no I/O.
+
+It computes the level and reason of each row, the list "Needs you" of problems that need attention, and the headline.
+The headline names the worst problem, and a recent change that may have caused it.
+"""
 
 import collections
 import math
@@ -16,11 +20,11 @@ __all__ = ("LEVELS", "ProblemMarks", "lost_instances", "needs_of", "node_row", "
 LEVELS: Final = ("bad", "warn", "ok", "gone")  # the worst first
 _NEEDS_MAX: Final = 50
 _BELOW_MAX: Final = 10
-_CAUSE_BEFORE_S: Final = 120.0  # between a change and the start of a problem that it may have caused
-_CAUSE_AFTER_S: Final = 10.0  # the start of a problem is known only to one sample
-_REPAIR_S: Final = 2.0  # until all nodes run a repair, and their earlier errors are sampled
+_CAUSE_BEFORE_S: Final = 120.0  # longest time between a change and a problem that it may have caused
+_CAUSE_AFTER_S: Final = 10.0  # a problem's start is known only to within one sample
+_REPAIR_S: Final = 2.0  # until all nodes have applied a repair, and their earlier errors are sampled
 _FIRST_START_S: Final = 60.0
-_THINGS: Final = {  # what the subject of a problem names, by the start of its kind
+_THINGS: Final = {  # entity type -> prefixes of the problem kinds whose subject is such an entity
     "group": ("group_behind", "group_without_consumer", "dead_letters"),
     "stream": ("stream_copies", "stream_majority", "stream_diverged", "stream_rolled_back"),
     "queue": ("queue_backlog", "queue_failed_items"),
@@ -30,7 +34,7 @@ _THINGS: Final = {  # what the subject of a problem names, by the start of its k
     "tree": ("restart_storm", "tree_failed", "child_without_node"),
 }
 _OF_VOTER: Final = ("node_", "crash_loop", "consensus")
-_OF_ONE_ACTOR: Final = ("actor_mailbox_", "actor_state_", "actor_alarm_")  # no fault of the node that holds the actor
+_OF_ONE_ACTOR: Final = ("actor_mailbox_", "actor_state_", "actor_alarm_")  # the actor's fault, not its node's
 _SHOW_ACTOR: Final = "fdn actor show "
 _Rows = Mapping[str, Mapping[str, Any]]
 _Change = Mapping[str, Any]
@@ -57,7 +61,10 @@ class ProblemMarks:
                 self._worst.setdefault(key, problem)
 
     def of(self, thing: str, name: str) -> dict[str, str]:
-        """Return the level and the reason of a row, or nothing. The reason continues a sentence after the name."""
+        """Return the level and the reason of an entity's row, or an empty map if the entity has no problem.
+
+        The reason is worded to follow the entity's name in a sentence.
+        """
         if (problem := self._worst.get((thing, name))) is None:
             return {}
         is_evidence = problem.kind in ("node_gone", "node_unwell") and "event loop" not in problem.sentence
@@ -65,7 +72,7 @@ class ProblemMarks:
         return {"level": "bad" if problem.level == "critical" else "warn", "reason": reason}
 
     def others(self) -> dict[str, dict[str, str]]:
-        """Return the levels of the things that have pages of their own."""
+        """Return the levels, by type and name, of the entities other than nodes and services."""
         return {
             it: {name: self.of(it, name)["level"] for thing, name in self._worst if thing == it and name}
             for it in (*_THINGS, "voter")
@@ -73,7 +80,7 @@ class ProblemMarks:
 
 
 def node_row(member: Member, missing: MissingAnswer | None, marks: ProblemMarks) -> dict[str, Any]:
-    """Describe a node by membership, by its answer in the last round, and by its worst problem."""
+    """Return a node's row, from its membership status, its reply in the last round and its worst problem."""
     status, reason = member.status, ""
     if status != "alive":
         reason = member.reason
@@ -120,12 +127,12 @@ def lost_instances(changes: Iterable[_Change], dead: Collection[str]) -> collect
         elif change["event"] == "lost" and node not in nodes:
             nodes.append(node)
         elif change["event"] == "gone":
-            nodes.insert(0, node)  # the same node usually brings it back, which replaces no other instance
+            nodes.insert(0, node)  # usually the same node restarts it, which must not replace a lost instance
     return collections.Counter({name: sum(node in dead for node in nodes) for name, nodes in lost.items()})
 
 
 def needs_of(problems: Iterable[Problem]) -> dict[str, dict[str, Any]]:
-    """Return the problems that no other one explains and that are not silenced, in the order of the list."""
+    """Return the items of "Needs you": the unsilenced root problems, each with its consequences under `below`."""
     needs: dict[str, dict[str, Any]] = {}
     for problem in (each for each in problems if not each.silenced):
         if problem.under in needs:
@@ -172,7 +179,7 @@ def status_of(found: ProblemList, nodes: _Rows, services: _Rows, changes: Sequen
 
 
 def _title(problem: Problem) -> str:
-    """Return a notified problem in the words of its notification. Otherwise a node's name comes first."""
+    """Return a problem's title: the notification's words if its alert is firing, or else without a leading "node"."""
     return problem.sentence if problem.alert == "firing" else problem.sentence.removeprefix("node ")
 
 
@@ -181,9 +188,9 @@ def _possible_cause(
 ) -> _Change | None:
     """Return the last change that came shortly before a service's problem, and that is still in force.
 
-    A problem stays listed for a while after a repair, which undoes or overwrites a suspect's values. Only evidence
-    from after the repair, at `seen_at`, accuses another change. That change may follow the repair, because two faults
-    in quick succession are one problem.
+    A repair is a change that undoes or overwrites a suspect change. A problem stays listed for a while after its
+    repair. Another change is therefore blamed only if the latest evidence, from `seen_at`, is newer than the repair.
+    That change may come after the repair, because two faults in quick succession count as one problem.
     """
     suspects: list[_Change] = []
     repaired_at = -math.inf
@@ -201,7 +208,7 @@ def _possible_cause(
 
 
 def _changes_of(problem: Problem, changes: Sequence[_Change], services: Collection[str]) -> Iterator[_Change]:
-    """Yield the changes of what a problem's service runs: its configuration, its version, its code and its settings."""
+    """Yield the changes that affect a problem's service: its configuration, version, code and settings."""
     service = problem.service
     versions: set[str] = set()
     builds: dict[str, Mapping[str, str]] = {}  # the checksums of each node's code and settings
@@ -229,6 +236,6 @@ def _changes_of(problem: Problem, changes: Sequence[_Change], services: Collecti
 
 
 def _may_affect(key: str, service: str, services: Collection[str]) -> bool:
-    """Whether a key of the configuration, `PATH` or `PATH@NODE`, is not another service's alone."""
+    """Return whether a configuration key, `PATH` or `PATH@NODE`, names this service or names no service at all."""
     words = set(key.partition("@")[0].split("."))
     return service in words or words.isdisjoint(services)

@@ -64,6 +64,7 @@ def command(invocation: Invocation, /, name: str, follow: bool, level: str, tail
 
 
 def _selection(client: "Client", name: str) -> dict[str, Any]:
+    """Return the query fields that select the logs of the member or service `name`, or of all nodes."""
     if not name:
         return {}
     if any(name in (member["name"], member["node"]) for member in members_of(client)):

@@ -1,4 +1,8 @@
-"""Answers the requests for stacks, profiles, live calls and logs, for one node or for the cluster."""
+"""Serves the `fdn.debug.*` requests for stacks, profiles, live calls and logs.
+
+A request from a command is a scatter-gather: the node sends it to the members with `local` set, and merges their
+replies. Live calls are recorded by a tap on one method, which the command installs and then polls.
+"""
 
 import asyncio
 import collections
@@ -32,7 +36,7 @@ _STACKS_MAX: Final = 500
 _PROFILE_STACKS_MAX: Final = 4000
 _PROFILES_MAX: Final = 4
 _TAPS_MAX: Final = 16
-_UNREAD_S: Final = 15.0  # a tap that nobody reads for this long is removed
+_UNREAD_S: Final = 15.0  # a tap that is not polled for this long is removed
 _INTERPRETER: Final = os.urandom(8).hex()
 
 
@@ -43,7 +47,9 @@ class _ProfileQuery(ClusterQuery):
 
 
 class _ReadQuery(ClusterQuery):
-    id: Annotated[str, Meta(min_length=16, max_length=64)]  # chosen at random by the reader, and known to no other
+    """Polls a tap for its recorded calls. `stop` also removes the tap."""
+
+    id: Annotated[str, Meta(min_length=16, max_length=64)]  # random, and known only to the tap's reader
     stop: bool = False
 
 
@@ -64,7 +70,7 @@ class _LogsQuery(ClusterQuery):
     service: str = ""
     trace_id: str = ""
     limit: Annotated[int, Meta(ge=0, le=2000)] = 100
-    cursor: dict[str, int] = msgspec.field(default_factory=dict)  # by process, the last line that the reader has
+    cursor: dict[str, int] = msgspec.field(default_factory=dict)  # by process, the last line number that the reader has
 
 
 class _LogRow(msgspec.Struct):
@@ -78,11 +84,11 @@ class _LogRow(msgspec.Struct):
 
 
 class DebugPart(Part):
-    """Nothing here waits for the user's loop, which may be the problem."""
+    """Runs on the control plane, and never waits for the user's event loop, which may be the blocked one."""
 
     async def start(self) -> None:
         self._profiles: set[threading.Event] = set()
-        self._taps: dict[str, tuple[CallTap, asyncio.TimerHandle, asyncio.TimerHandle]] = {}  # with its end and removal
+        self._taps: dict[str, tuple[CallTap, asyncio.TimerHandle, asyncio.TimerHandle]] = {}  # timers: stop, remove
 
     async def close(self) -> None:
         for stop in self._profiles:
@@ -140,6 +146,7 @@ class DebugPart(Part):
         return {"stacks": stacks, "samples": {node: sum(it.values()) for node, it in answers.items()}, **coverage}
 
     async def _tap(self, name: str, query: _TapQuery) -> Any:
+        """Install a tap on the target method. A local query returns whether this node serves that method."""
         text, values = (query.condition, query.values) if isinstance(query, _ValuesQuery) else ("", False)
         condition = CallCondition(text)
         if not query.local:
@@ -164,6 +171,7 @@ class DebugPart(Part):
         return True
 
     async def _tapped(self, name: str, query: _ReadQuery) -> Any:
+        """Return and drain the calls that a tap has recorded, with its counters, and postpone the tap's removal."""
         if not query.local:
             answers, coverage = await gather(self, name, query, tuple[list[dict[str, Any]], int, int])
             calls = [{**call, "node": node} for node, answer in answers.items() for call in answer[0]]
@@ -189,7 +197,7 @@ class DebugPart(Part):
             return await self._own_logs(query)
         answers, coverage = await gather(self, name, query, tuple[str, int, int, dict[int, _LogRow]])
         cursor, lost, rows = dict(query.cursor), {}, dict[tuple[str, int], _LogRow]()
-        for process, last, skipped, found in answers.values():  # the nodes of one process share a ring
+        for process, last, skipped, found in answers.values():  # nodes in one process share a log ring
             cursor[process], lost[process] = max(last, cursor.get(process, 0)), skipped
             rows |= {(process, n): row for n, row in found.items() if row.service or (process, n) not in rows}
         excess = max(0, len(rows) - query.limit)
@@ -197,6 +205,11 @@ class DebugPart(Part):
         return {"lines": lines, "cursor": cursor, "skipped": excess + sum(lost.values()), **coverage}
 
     async def _own_logs(self, query: _LogsQuery) -> tuple[str, int, int, dict[int, _LogRow]]:
+        """Return this node's log lines after the reader's cursor.
+
+        Returns:
+            The process's id, its last line number, the number of skipped lines, and the matching lines by number.
+        """
         process, dispatcher, node = f"{_INTERPRETER}-{os.getpid()}", self.kernel.dispatcher, self.kernel.identity.name
         services = {id(it.callees): it.name for it in map(dispatcher.service, dispatcher.callees()) if it}
         after = query.cursor.get(process, 0)

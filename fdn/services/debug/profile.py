@@ -27,7 +27,8 @@ def sample(seconds: float, rate: int, with_idle: bool, stop: threading.Event) ->
     counts: collections.Counter[Places] = collections.Counter()
     began, taken, total, me = time.monotonic(), 0, max(1, round(seconds * rate)), threading.get_ident()
     while taken < total and not stop.wait(began + (taken + 1) / rate - time.monotonic()):
-        # C code that holds the interpreter lock delays this thread. Its caller gets the samples that were missed.
+        # C code that holds the GIL delays this thread. The missed samples are credited to the stacks seen next, which
+        # include the caller of that code.
         due = min(total, max(taken + 1, int((time.monotonic() - began) * rate)))
         for places in [places_of(frame) for ident, frame in current_frames().items() if ident != me]:
             if with_idle or not is_idle(places):

@@ -16,7 +16,7 @@ __all__ = ("CallTap",)
 
 
 class CallTap:
-    """One tap. Handlers write to it from any thread.
+    """Wraps one method's function, and records the calls that match a condition. Any thread may run the wrapper.
 
     Attributes:
         calls: The matching calls that have ended and were not read yet.
@@ -42,7 +42,7 @@ class CallTap:
         setattr(method, self._slot, self._awaited if is_async else self._streamed if method.is_stream else self._called)
 
     def stop(self) -> None:
-        """Give the method its own function back. Idempotent."""
+        """Restore the method's original function. Idempotent."""
         if self.is_on:
             setattr(self.method, self._slot, self._function)
             self.is_on = False
@@ -66,7 +66,7 @@ class CallTap:
     @contextlib.contextmanager
     def _recording(self, values: Sequence[Any]) -> Iterator[list[Any]]:
         row, results = None, list[Any]()
-        with contextlib.suppress(Exception):  # no value may make the call fail
+        with contextlib.suppress(Exception):  # recording must never make the call fail
             row = self._begin(values) if self.is_on else None
         try:
             yield results
@@ -83,6 +83,7 @@ class CallTap:
                 self.calls.append(row)
 
     def _begin(self, values: Sequence[Any]) -> dict[str, Any] | None:
+        """Count a call, and return its new record if it matches. The tap stops itself after `calls_max` matches."""
         self.seen += 1
         arguments = dict(zip(self.method.signature.names, values, strict=False))
         if self._slot == "relay":  # a client or another cluster runs the handler: the node has only the message

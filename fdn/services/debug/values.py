@@ -1,6 +1,7 @@
-"""Shortens values, strikes secrets out of them, and tests conditions on them. Pure.
+"""Truncation and redaction of the values that `fdn debug trace` shows, and its conditions. It does no I/O.
 
-A condition is data: comparisons of a field with a constant, joined by `and` and `or`. Nothing is evaluated as Python.
+A condition is data: comparisons of a field with a constant, joined by `and` and `or`. Nothing is evaluated as Python. A
+condition cannot test a secret, because repeated comparisons would reveal it.
 """
 
 import dataclasses
@@ -50,7 +51,15 @@ _ABSENT: Final = object()
 
 
 def shown(value: Any, name: str = "", budget: Iterator[int] | None = None) -> Any:
-    """Return a short copy in plain values. It never calls `repr`, which could print a secret."""
+    """Return a truncated copy of `value` in plain types, with secrets redacted.
+
+    It never calls `repr`, which could print a secret.
+
+    Args:
+        value: Any argument or result of a call.
+        name: The value's name. A name that suggests a secret redacts the whole value.
+        budget: Limits the total number of values across the recursion.
+    """
     budget = iter(range(_VALUES_MAX)) if budget is None else budget
     if _is_secret_name(name):
         return REDACTED
@@ -72,7 +81,7 @@ def shown(value: Any, name: str = "", budget: Iterator[int] | None = None) -> An
         return copy | ({"...": f"{len(fields) - _ITEMS_MAX} more"} if len(fields) > _ITEMS_MAX else {})
     if isinstance(value, list | tuple | set | frozenset):
         items = [shown(item, "", budget) for item in itertools.islice(value, _ITEMS_MAX)]
-        # A header as a pair, or an option of a command line.
+        # Redact an item that follows a secret's name, as in a header pair or a command-line option.
         items[1:] = [REDACTED if _is_label_of_secret(before) else item for before, item in itertools.pairwise(items)]
         return items + ([f"... {len(value) - _ITEMS_MAX} more"] if len(value) > _ITEMS_MAX else [])
     return f"<{len(value)} bytes>" if isinstance(value, bytes | bytearray) else f"<{type(value).__name__}>"
@@ -105,7 +114,7 @@ class CallCondition:
             position = found.end()
 
     def holds(self, arguments: Mapping[str, Any]) -> bool | None:
-        """Test the arguments. Returns None if the condition fails, and a field is absent or cannot be compared."""
+        """Evaluate the condition. Return None instead of False if some field is absent or cannot be compared."""
         results = [[_compared(arguments, *each) for each in comparisons] for comparisons in self._alternatives]
         return any(map(all, results)) or (None if any(None in each for each in results) else False)
 
@@ -134,6 +143,7 @@ def _constant(text: str) -> Any:
 
 
 def _compared(arguments: Mapping[str, Any], path: list[str], sign: str, constant: Any) -> bool | None:
+    """Evaluate one comparison. Return None if the field is absent, secret, or of an incomparable type."""
     value: Any = arguments
     if len(arguments) == 1 and path[0] not in arguments:  # a field of the only argument
         path = [*arguments, *path]
@@ -150,6 +160,7 @@ def _compared(arguments: Mapping[str, Any], path: list[str], sign: str, constant
 
 
 def _fields(value: Any) -> Mapping[Any, Any] | None:
+    """Return the fields of a dict, Struct, dataclass, attrs object or named tuple, and None for other values."""
     if isinstance(value, dict):
         return value
     if isinstance(value, msgspec.Struct):

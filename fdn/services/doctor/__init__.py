@@ -1,3 +1,3 @@
-"""The checks of `fdn doctor --all`, which every member runs on its own machine, and the bundle for a maintainer."""
+"""`fdn doctor`: its checks, the part that examines each member's machine for `--all`, and the support bundle."""
 
 __all__ = ()

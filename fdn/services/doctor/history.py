@@ -1,6 +1,7 @@
-"""Reduces log lines and journal entries to what fdn itself has worded. Pure.
+"""Redacts log lines and journal entries for the support bundle, by allowlist. It does no I/O.
 
-A pattern cannot recognise every secret, so this module keeps known text instead of removing suspicious text.
+No pattern recognises every secret. This module therefore keeps only text that fdn itself has written, instead of
+removing text that looks suspicious.
 """
 
 import logging
@@ -22,7 +23,10 @@ _WORDED_BY_FDN: Final = ("member", "leader", "stream", "partition")  # other kin
 
 
 def log_row(line: LogLine, names: Collection[str]) -> dict[str, Any]:
-    """Return a line of fdn's own loggers. Of its arguments, only numbers and `names` remain."""
+    """Return a record of one of fdn's own loggers, with its arguments masked.
+
+    Numbers, member statuses and `names` stay readable. Of a traceback, only file names, lines and functions remain.
+    """
     pieces = _FIELD.split(line.template)
     texts, fields = [it.replace("%%", "%") for it in pieces[::2]], pieces[1::2]
     message, rest = texts[0], line.message.removeprefix(texts[0])
@@ -40,6 +44,6 @@ def log_row(line: LogLine, names: Collection[str]) -> dict[str, Any]:
 
 
 def journal_row(entry: JournalEntry) -> dict[str, Any]:
-    """Return an entry without its cause and actor."""
+    """Return a journal entry without its cause and actor. Only the kinds in `_WORDED_BY_FDN` keep subject and text."""
     row = {"at": entry.at, "kind": entry.kind, "level": entry.level}
     return row | {"subject": entry.subject, "text": redacted(entry.text)} if entry.kind in _WORDED_BY_FDN else row

@@ -1,4 +1,4 @@
-"""Examines this node's machine, and collects the findings of all members."""
+"""The node's side of `fdn doctor --all`: examines this machine, and gathers the findings of all members."""
 
 import contextlib
 import hashlib
@@ -44,6 +44,7 @@ class DoctorPart(Part):
 
     @answers(ExamineCluster)
     async def _examine_all(self, request: ExamineCluster) -> ClusterCheckup:
+        """Gather all members' findings, and bound each member's clock offset by the round trip of one request."""
         wall, clocks = self.kernel.wall, dict[str, tuple[float, float]]()
 
         def read_clock(_: None, member: Member, info: Any) -> None:
@@ -86,7 +87,7 @@ class DoctorPart(Part):
 
 
 def _machine(settings: Settings) -> NodeCheckup:
-    """Read the machine. It blocks."""
+    """Read this machine's versions, resource figures and changed settings. This blocks, so run it on a thread."""
     readings = {
         name.removeprefix("fdn_"): float(value)
         for name, each in process_readings(settings.data_dir).items()
@@ -98,7 +99,7 @@ def _machine(settings: Settings) -> NodeCheckup:
     with contextlib.suppress(OSError):
         mode = exposed_mode(os.stat(settings.data_dir))
     versions = {"fdn": __version__, "Python": platform.python_version()}
-    # By name: only the transport may depend on zmq, and a Python may lack sqlite3.
+    # Imported by name: only the transport may depend on zmq, and a Python may lack sqlite3.
     with contextlib.suppress(ImportError):
         versions["libzmq"] = importlib.import_module("zmq").zmq_version()
         versions["SQLite"] = importlib.import_module("sqlite3").sqlite_version
@@ -106,6 +107,7 @@ def _machine(settings: Settings) -> NodeCheckup:
 
 
 def _changed(settings: Settings) -> dict[str, Any]:
+    """Return the settings that differ from their defaults. Free text is masked, because it may be secret."""
     defaults, changed = Settings(), {}
     for key, field in setting_fields():
         if (value := value_of(settings, key)) != value_of(defaults, key):

@@ -1,4 +1,7 @@
-"""The `fdn.doctor.*` requests. No answer holds text that a user, a setting or an exception has supplied."""
+"""The `fdn.doctor.*` requests and their replies.
+
+No reply holds text that a user, a setting or an exception has supplied, because replies go into the support bundle.
+"""
 
 from typing import Annotated, Any
 
@@ -13,7 +16,7 @@ _DOCTOR = Permission("admin", "doctor.read")
 
 
 class KeyCheckup(msgspec.Struct, frozen=True):
-    """A node's authorised set: its revision, a digest of its lines, and the end of the node's own authorisation."""
+    """A node's authorised set: its revision, a digest of its lines, and the expiry of the node's own key."""
 
     revision: int
     digest: str
@@ -46,7 +49,7 @@ class ClusterCheckup(msgspec.Struct, frozen=True):
     """The findings of all members, by name.
 
     Attributes:
-        clocks: The least and the most seconds by which each member's clock is ahead of the answering node's.
+        clocks: The lower and upper bound, in seconds, of how far each member's clock is ahead of the replying node's.
         missing: The reason for each member without findings; `outdated` for an earlier release.
     """
 
@@ -57,14 +60,14 @@ class ClusterCheckup(msgspec.Struct, frozen=True):
 
 @request("fdn.doctor.node", _DOCTOR, "read")
 class ExamineNode(Request[NodeCheckup]):
-    """Asks a member for its own findings."""
+    """Requests one member's own findings."""
 
     with_history: bool = False
 
 
 @request("fdn.doctor.all", _DOCTOR, "read")
 class ExamineCluster(Request[ClusterCheckup]):
-    """Asks a member for the findings of all members."""
+    """Requests the findings of all members from one member, which gathers them."""
 
     with_history: bool = False
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 2.0

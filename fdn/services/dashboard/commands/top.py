@@ -75,7 +75,7 @@ def _print_lines(first: Any, fetch: Callable[[], Any]) -> None:
 
 
 class _Screen:
-    """A thread fetches, so that keys work while the cluster is silent."""
+    """The interactive full-screen view. A thread fetches the overview, so keys work while the cluster is slow."""
 
     def __init__(self, overview: Any, only: str, color: bool) -> None:
         self._overview = overview
@@ -143,7 +143,7 @@ class _Screen:
 
 @contextlib.contextmanager
 def _full_screen() -> Iterator[list[int]]:
-    """Take the terminal over. The list fills when the user presses Ctrl-Z."""
+    """Switch to the alternate screen and unbuffered input. The yielded list gets an item on Ctrl-Z."""
     suspended: list[int] = []
     modes = termios.tcgetattr(sys.stdin)
     former = signal.signal(signal.SIGTSTP, lambda number, _: suspended.append(number))

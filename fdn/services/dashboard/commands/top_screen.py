@@ -1,4 +1,7 @@
-"""Draws the overview as lines for a terminal. Each level has a sign as well as a colour."""
+"""Renders the dashboard's overview as terminal lines for `fdn top`.
+
+Each level has a symbol as well as a colour, so that the output is readable without colour.
+"""
 
 import itertools
 import math
@@ -17,11 +20,14 @@ __all__ = ("BLOCKS", "draw", "fit")
 BLOCKS: Final = ("changes", "services", "nodes", "needs")
 _LEVELS: Final = {"bad": ("x", "red"), "warn": ("!", "yellow"), "ok": ("+", "green"), "gone": ("-", "bright_black")}
 _NAMES_MAX: Final = 50
-_Line = list[tuple[str, str]]  # pieces of text, each with a level, `bold`, or no style
+_Line = list[tuple[str, str]]  # text segments, each with a style: a level, `bold`, or empty
 
 
 def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str = "", *, ascii_only: bool) -> list[str]:
-    """Return the sentence and the blocks. With a `height`, the longest blocks are cut, and say how much they omit."""
+    """Return the lines of the status sentence and of the blocks, or of the block `only`.
+
+    With a `height`, the longest blocks are truncated, and say how many lines they omit.
+    """
     status, bars = overview["status"], "_.:-=+*#" if ascii_only else "▁▂▃▄▅▆▇█"
     sentence = textwrap.wrap(f"{_LEVELS[status['level']][0]} {status['sentence']}", width)[:3]
     head = [[(line, status["level"])] for line in sentence]
@@ -40,7 +46,7 @@ def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str 
             drawn["needs"] = _needs(overview, width, detailed)
     blocks = [block for name, block in drawn.items() if only in ("", name)]
     sizes = [len(block) for block in blocks]
-    # The problems are cut last. The changes begin with three charts.
+    # Reserve lines in two blocks: the problems, which are truncated last, and the changes, which begin with charts.
     spared = [(height or 0) // 3, 2, 0, 0]
     while height is not None and len(head) + len(blocks) + sum(sizes) > height and max(sizes) > 2:
         sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - spared[index]))] -= 1
@@ -103,7 +109,7 @@ def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
 
 
 def _start_of(change: Mapping[str, Any]) -> object:
-    """Return one key for instances that came up in a row, and a key of its own for any other change."""
+    """Return a grouping key: consecutive instance starts share one key, and any other change has its own."""
     is_start = change["kind"] == "service" and " is up on " in change["text"] and not change["cause"]
     return "up" if is_start else id(change)
 
@@ -142,6 +148,7 @@ def _state(node: Mapping[str, Any]) -> str:
 
 
 def _needs(overview: Mapping[str, Any], width: int, detailed: float = math.inf) -> list[_Line]:
+    """Return the block of problems that need attention. Only the first `detailed` problems get their details."""
     def wrapped(text: str, indent: str) -> list[str]:
         return textwrap.wrap(printable(text), max(20, width), initial_indent=indent, subsequent_indent="    ")
 

@@ -1,4 +1,4 @@
-"""The feeds of stacks and log lines."""
+"""The dashboard's feeds of stacks and log lines."""
 
 import zlib
 from typing import Any, Final
@@ -9,7 +9,7 @@ from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given,
 __all__ = ("logs", "stacks")
 
 _ROWS_MAX: Final = 100
-_SEARCHED_MAX: Final = 1000  # newest rows in which a selected range is looked for
+_SEARCHED_MAX: Final = 1000  # a selected time range is searched for only in this many of the newest lines
 _MESSAGE_CHARS_MAX: Final = 2000
 
 

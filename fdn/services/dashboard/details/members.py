@@ -1,4 +1,7 @@
-"""The feeds of a service, a node, the topology and the channels. Their size does not grow with the cluster."""
+"""The dashboard's feeds for a service, a node, the topology and the channels.
+
+The size of each feed is bounded, so it does not grow with the cluster.
+"""
 
 import asyncio
 import itertools
@@ -21,7 +24,7 @@ from fdn.services.dependencies.graph import service_of
 __all__ = ("channels", "node", "node_history", "service", "topology")
 
 _ROWS_MAX: Final = 100
-_ASKED_MAX: Final = 32  # members that a feed asks one by one
+_ASKED_MAX: Final = 32  # members that a feed queries individually
 _LIVING: Final = ("alive", "suspect")
 _LEVELS: Final = {"passing": "ok", "critical": "bad", "dead": "bad", "left": "gone"}  # other states are warnings
 _ERRORS_WARN: Final = 0.01
@@ -67,6 +70,7 @@ async def service(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 def _instance(offer: Mapping[str, Any], figures: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an instance's row, with a state and level from its node's status, its health and its error share."""
     state = offer["health"] if offer["ready"] else "not ready"
     if offer["status"] != "alive":
         state = offer["status"]
@@ -79,6 +83,7 @@ def _instance(offer: Mapping[str, Any], figures: Mapping[str, Any]) -> dict[str,
 
 
 def _worst(rows: Mapping[str, Any]) -> dict[str, Any]:
+    """Return at most `_ROWS_MAX` rows, the worst first: by level, then error share, then p99."""
     def badness(name: str) -> tuple[bool, float, float]:
         return rows[name].get("level") != "ok", rows[name].get("errors", 0), rows[name].get("p99_ms") or 0
 
@@ -86,13 +91,13 @@ def _worst(rows: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _calls(called: Mapping[str, Any], offers: list[Any]) -> set[tuple[str, str]]:
-    """Turn one answer to `fdn.node.called` into pairs of calling and called service."""
+    """Convert one reply to `fdn.node.called` into pairs of calling and called service."""
     names = {offer["service"] for offer in offers}
     return {(source, service_of(each, names)) for source, targets in called["services"].items() for each in targets}
 
 
 async def node(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The process of the member `name`, the reports about it, and its black box if it is dead."""
+    """The process of the member `name`, the failure detector's evidence about it, and its black box if it is dead."""
     name = parameters["name"]
     named = [each for each in await ask("fdn.node.members") if name in (each["name"], each["node"])]
     if not named:
@@ -149,7 +154,10 @@ async def topology(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 def _links(links: list[Any], is_selected: bool) -> dict[str, Any]:
-    """Keep the overlay's links. Links for single requests, such as the dashboard's own, would hide its shape."""
+    """Return a member's overlay links. Only a selected member also shows its on-demand links.
+
+    On-demand links, such as those for the dashboard's own requests, would hide the overlay's shape.
+    """
     kept = sorted((link for link in links if link["neighbour"] or is_selected), key=lambda link: link["open"])
     return {link["name"]: {"open": link["open"], "why": link["why"]} for link in kept[:_ROWS_MAX]}
 

@@ -1,4 +1,8 @@
-"""What the detail feeds share: the selected period, metric queries, and requests to a sample of the members."""
+"""Shared code of the detail feeds: the selected period, metric queries, and requests to several members.
+
+A feed is an async function of a `SystemAsk` and the page's `Parameters` that returns a JSON map. The `page` modules of
+other parts build their feeds with this module too.
+"""
 
 import asyncio
 import collections
@@ -30,7 +34,7 @@ __all__ = (
 
 Parameters: TypeAlias = Mapping[str, str]
 
-_RECENT_S: Final = 20.0  # the period of figures without a selection
+_RECENT_S: Final = 20.0  # the period of the figures when no range is selected
 _MEMBER_TIMEOUT_S: Final = 2.0
 _PERIOD_S: Final = 900.0
 _POINTS_MAX: Final = 120
@@ -50,24 +54,24 @@ async def ask_typed(ask: SystemAsk, request: Request[A]) -> A:
 
 
 def given(parameters: Mapping[str, Any], *names: str) -> dict[str, Any]:
-    """Return those of `names` that are present."""
+    """Return the entries of `parameters` whose key is one of `names`."""
     return {name: parameters[name] for name in names if name in parameters}
 
 
 def matching(names: Iterable[str], parameters: Parameters) -> dict[str, Any]:
-    """Answer a search with the names that contain `text` in any case, the closest first."""
+    """Return a search result: the names that contain the parameter `text`, ignoring case, the closest first."""
     text = parameters["text"].lower()
     found = sorted((it for it in names if text in it.lower()), key=lambda it: (it.lower().index(text), len(it), it))
     return {"found": found[:_FOUND_MAX]}
 
 
 def rounded(value: float | None, factor: float = 1) -> float | None:
-    """Scale to three significant digits, so that a steady figure is not sent again."""
+    """Multiply by `factor` and round to three significant digits, so that a steady figure causes no patch."""
     return None if value is None else float(f"{value * factor:.3g}")
 
 
 def selection(parameters: Parameters) -> tuple[float, float]:
-    """Return the selected range in seconds since 1970; all time without one."""
+    """Return the selected range as Unix times, or (0, inf) if no range is selected."""
     if "from" not in parameters:
         return 0.0, math.inf
     with contextlib.suppress(KeyError, ValueError):
@@ -123,7 +127,7 @@ async def history(
     result = msgspec.convert(await ask(QUERY, query), MetricsResult)
     first = [each for each in result.series if each.name == next(iter(charts))]
     if moving := {it.labels.get(by, "") for it in result.series if any(map(_height, it.points))}:
-        first = [each for each in first if each.labels.get(by, "") in moving]  # a flat zero is not worth a colour
+        first = [each for each in first if each.labels.get(by, "") in moving]  # omit lines that are zero throughout
     drawn = [each.labels.get(by, "") for each in sorted(first, key=lambda it: -(it.max or it.value))[:_LINES_MAX]]
     lines: dict[str, dict[str, Any]] = {}
     for each in result.series:
@@ -144,7 +148,7 @@ def _height(point: MetricPoint) -> float | None:
 
 
 async def ask_each(ask: SystemAsk, request: str, names: Iterable[str]) -> dict[str, Any]:
-    """Return the answers of those members that answer in time, by name."""
+    """Send a request to each named member concurrently, and return the timely, successful replies by name."""
     answers = {}
 
     async def collect(name: str) -> None:

@@ -1,7 +1,9 @@
-"""The feeds of consensus, claims and keys, and the actions on keys.
+"""The dashboard's feeds for consensus, claims and the key-value store, and its actions on keys.
 
-Looking never starts consensus. The node asks with its own key, so these functions keep viewers away from the keys
-under `fdn.` and `fdn/`, which hold permissions, secrets and the state of other features.
+Viewing a page must not bootstrap consensus, so the feeds read the store only if a Raft group exists.
+
+Requests carry the dashboard's own credentials, not the viewer's. These functions therefore hide the keys under `fdn.`
+and `fdn/`, which hold permissions, secrets and the state of other features.
 """
 
 import asyncio
@@ -18,7 +20,7 @@ from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given,
 __all__ = ("claims", "consensus", "delete", "key", "keys", "lock_history", "put", "queue_history")
 
 _KINDS: Final = ("lock", "semaphore", "election", "barrier", "queue")
-_RESERVED: Final = ("fdn.", "fdn/")  # neighbours in the order of keys
+_RESERVED: Final = ("fdn.", "fdn/")  # adjacent in sort order, so one jump skips both
 _AFTER_RESERVED: Final = "fdn0"
 _AGES: Final = {"fdn_queue_oldest_age_seconds": "oldest_s", "fdn_lock_held_seconds": "held_s"}
 _CLAIMS_MAX: Final = 200
@@ -92,7 +94,7 @@ async def lock_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]
 
 
 async def _voters(ask: SystemAsk) -> list[str]:
-    """Return the members that may have led, and so have the metrics of queues and locks."""
+    """Return the voters. They may have been the leader, and so may have the metrics of queues and locks."""
     return list((await ask("fdn.raft.status")).get("voters", ()))
 
 
@@ -112,7 +114,7 @@ async def keys(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def _page(ask: SystemAsk, prefix: str, start: str, limit: int = _KEYS_MAX) -> tuple[list[Any], bool]:
-    """Return rows, and whether more may follow. Large values make the page shorter."""
+    """Return a page of entries, and whether more may follow. Large values make the page shorter."""
     query = {"key": prefix, "prefix": True, "start": start, "limit": limit, "timeout_s": _TIMEOUT_S}
     try:
         rows = (await ask("fdn.kv.get", query))["rows"]
@@ -131,7 +133,7 @@ async def key(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 def _shown(row: Mapping[str, Any], chars_max: int) -> dict[str, Any]:
-    """Describe a row. `form` is empty only if `value` is the whole value as text."""
+    """Describe an entry for the page. `form` is empty only if `value` is the whole value as text."""
     data = row["value"]
     try:
         text, form = data.decode(), ""
@@ -167,6 +169,7 @@ async def _change(ask: SystemAsk, fields: Mapping[str, Any], **operation: Any) -
 
 
 def _unreserved(name: object) -> str:
+    """Return `name` after checking that it is text and not a reserved key."""
     if not isinstance(name, str):
         raise BadRequest(f"key={name!r}", hint="pass text")
     if name.startswith(_RESERVED):

@@ -1,6 +1,7 @@
-"""`fdn doctor --bundle`: one zip file that describes a cluster to a maintainer.
+"""`fdn doctor --bundle`: a support bundle, one zip file that describes a cluster to a maintainer.
 
-Each file lists the fields that it may hold. Payloads, values, labels, keys and the texts of exceptions are in no list.
+Each file has an allowlist of fields, so that the bundle holds no secrets. No list contains payloads, values, labels,
+keys or the texts of exceptions.
 """
 
 import json
@@ -38,20 +39,21 @@ _STREAMS_MAX: Final = 1000
 
 
 def check_writable(path: Path) -> None:
-    """Raise `BadRequest` before the work, if the bundle cannot be written."""
+    """Raise `BadRequest` if the bundle cannot be written. Call this before the checks, to fail early."""
     if path.is_dir() or not os.access(path.parent, os.W_OK | os.X_OK):
         raise BadRequest(f"{path} cannot be written", hint="name a file in a folder that exists and is writable")
 
 
 def cluster_files(client: "Client") -> dict[str, Any]:
-    """Return the contents of the files about the cluster, by name. A request that fails leaves its error's code."""
+    """Return the contents of the files about the cluster, by name. A failed request yields its error code instead."""
     members = members_of(client)
     sources: dict[str, Callable[[], Iterable[Mapping[str, Any]]]] = {
         "members": lambda: members,
         "services": lambda: ask(client, "fdn.node.services"),
         "problems": lambda: msgspec.to_builtins(cluster_problems(client).problems),
     }
-    if any((it.get("standing") or {}).get("cluster_id") for it in members):  # or the requests would found consensus
+    # without a Raft group, these would bootstrap one
+    if any((it.get("standing") or {}).get("cluster_id") for it in members):
         sources["raft"] = lambda: ask(client, "fdn.raft.peers", {})
         sources["streams"] = lambda: ask(client, "fdn.stream.ls", {"limit": _STREAMS_MAX})
         sources["partitions"] = lambda: ask(client, "fdn.partition.ls", {})

@@ -1,4 +1,4 @@
-"""The checks of `fdn doctor` that ask a running cluster: its problems, and an unfinished upgrade."""
+"""The checks of `fdn doctor` that query a running cluster: its problems, and an unfinished upgrade."""
 
 from typing import Final
 
@@ -12,7 +12,8 @@ from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 
 __all__ = ("examine_cluster", "examine_versions")
 
-# A cluster is built to outlive these, and they say nothing against its machines, settings or stored data.
+# These kinds only warn: a cluster is built to survive them, and they imply no fault in its machines, settings or stored
+# data.
 _SURVIVED: Final = ("node_gone", "partition", "crash_loop", "service_gone", "error_budget", "resource_full")
 
 
@@ -22,7 +23,7 @@ def examine_versions(invocation: Invocation) -> list[CheckResult]:
         with connected(invocation) as client:
             found = upgrade_status(versioned_members(client))
     except Error:
-        return []  # other checks report that no node answers
+        return []  # other checks report an unreachable cluster
     if found["state"] == "confirmed":
         return []
     if found["state"] == "mixed":
@@ -32,7 +33,7 @@ def examine_versions(invocation: Invocation) -> list[CheckResult]:
 
 
 def examine_cluster(invocation: Invocation) -> list[CheckResult]:
-    """Return one check for each problem of the cluster, if a node answers."""
+    """Return one check for each problem of the cluster, or no checks if no node is reachable."""
     try:
         with connected(invocation) as client:
             members = members_of(client)
@@ -44,7 +45,7 @@ def examine_cluster(invocation: Invocation) -> list[CheckResult]:
             except Error as error:
                 return [*checks, CheckResult("problems", Verdict.WARN, f"unknown: {error.message}", error.hint)]
     except Error:
-        return []  # other checks report that no node answers
+        return []  # other checks report an unreachable cluster
     checks += [_check_of(each) for each in found if not (each.kind == "consensus" and each.node)]
     if silent := [name for name, why in found.missing.items() if why != "dead"]:
         checks.append(CheckResult("problems", Verdict.WARN, f"unknown on {', '.join(silent[:10])}: no answer"))

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 __all__ = ("command",)
 
-# The details of the other local checks may quote settings, so a bundle gets only their verdicts.
+# A bundle includes the details of only these local checks. The others may quote settings, so it gets only their
+# verdicts.
 _OF_MACHINE: Final = ("python", "libzmq", "sqlite", "packages", "file ", "clock", "shared memory", "loopback", "ports")
 
 
@@ -83,9 +84,9 @@ def _examine_nodes(invocation: Invocation) -> list[CheckResult]:
 
 
 def _drop_settled_deaths(client: "Client", missing: dict[str, str]) -> None:
-    """Remove the dead members whose alert is closed, and the workers that have been replaced."""
+    """Remove from `missing` the dead members whose alert is closed, and the workers that have been replaced."""
     if dead := {name for name, why in missing.items() if why == "dead"}:
-        with contextlib.suppress(Error):  # without the list, each death stays a warning
+        with contextlib.suppress(Error):  # without the list of problems, each death stays a warning
             found = cluster_problems(client)
             missed = {it.subject for it in found if it.kind == "node_gone" and it.level != "notice"}
             for name in dead - missed if not found.omitted else ():
@@ -98,7 +99,8 @@ def _write_bundle(
     from fdn.services.doctor.commands.bundle import cluster_files, write_bundle
 
     files = {}
-    with contextlib.suppress(Error), connected(invocation) as client:  # a failed check says that no node answers
+    # a failed check already reports an unreachable cluster
+    with contextlib.suppress(Error), connected(invocation) as client:
         files = cluster_files(client)
     shown = [it if it.name.startswith(_OF_MACHINE) else CheckResult(it.name.split()[0], it.verdict, "") for it in own]
     write_bundle(path, [*shown, *of_cluster], files)
@@ -112,8 +114,9 @@ def _print_hints(checks: Sequence[CheckResult]) -> None:
 
 
 def _print_steps(checks: Sequence[CheckResult]) -> None:
+    """Print what to do about each failure and warning, the most urgent first."""
     faults = [it for it in checks if it.verdict is not Verdict.OK]
-    # Every other recovery needs consensus.
+    # A lost Raft majority comes first, because every other recovery needs consensus.
     faults.sort(key=lambda it: (it.verdict is Verdict.WARN, it.name != "consensus:majority"))
     steps = dict.fromkeys(f"{it.name.removeprefix('all: ')}: {it.hint or it.detail}" for it in faults)
     click.echo("\nWhat to do, the most urgent first:" if steps else "\nNothing to do.")

@@ -1,4 +1,7 @@
-"""The machine checks of `fdn doctor`. Each answers one question about this machine, and never raises."""
+"""The checks of `fdn doctor` for this machine, and `CheckResult`, which all checks return.
+
+A check reports a failure as its result, and never raises.
+"""
 
 import contextlib
 import enum
@@ -26,14 +29,14 @@ __all__ = ("FDS_FAIL", "FDS_WARN", "SHM_WARN", "CheckResult", "Verdict", "examin
 
 _PYTHON: Final = (3, 11)
 _LIBZMQ: Final = (4, 3, 4)
-# Four channels both ways are eight connections a pair, each a descriptor: with 1024 a node can hold some hundred peers.
+# Four channels in both directions take eight descriptors per peer, so a limit of 1024 allows only about 100 peers.
 FDS_WARN: Final = 4096
 FDS_FAIL: Final = 256
 SHM_WARN: Final = 64 * 1024 * 1024
 
 
 class Verdict(enum.StrEnum):
-    """How one check came out. Only `fail` makes the whole degraded."""
+    """The outcome of one check. Only `fail` makes the command exit with status 9."""
 
     OK = "ok"
     WARN = "warn"
@@ -42,13 +45,13 @@ class Verdict(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """One answer.
+    """The result of one check.
 
     Attributes:
-        name: What was looked at.
-        verdict: How it came out.
-        detail: What was found, with the values.
-        hint: What to do, when it is not well.
+        name: The subject of the check.
+        verdict: The outcome.
+        detail: The finding, with its values.
+        hint: The remedy for a warning or a failure.
     """
 
     name: str
@@ -58,7 +61,7 @@ class CheckResult:
 
 
 def examine(invocation: Invocation) -> list[CheckResult]:
-    """Run every check, in the order in which a fault would matter."""
+    """Run every machine check, the most fundamental first."""
     return [
         _python(),
         _libzmq(),
@@ -98,7 +101,7 @@ def _sqlite() -> CheckResult:
 def _libzmq() -> CheckResult:
     hint = "install pyzmq's own wheel (pip install --force-reinstall pyzmq), which carries a complete libzmq"
     try:
-        # By name: that it cannot be loaded is a finding, and only transports.zmq may depend on it.
+        # Imported by name: a failed import is a finding, and only transports.zmq may depend on zmq.
         zmq = importlib.import_module("zmq")
     except ImportError as error:
         return CheckResult("libzmq", Verdict.FAIL, f"pyzmq cannot be imported: {error}", hint)
@@ -113,7 +116,7 @@ def _libzmq() -> CheckResult:
 
 
 def _packages() -> CheckResult:
-    """Whether another distribution installs a package named `fdn`."""
+    """Check that no other distribution installs a package named `fdn`."""
     from importlib import metadata  # slow to import, and `fdn members` loads this module
 
     others = sorted({*metadata.packages_distributions().get("fdn", [])} - {"fdn-cluster"})
@@ -182,7 +185,7 @@ def _loopback(name: str, family: socket.AddressFamily, host: str) -> CheckResult
 
 def _base_of(env: Mapping[str, str]) -> Endpoint:
     """Return the address at which `fdn run` would listen."""
-    with contextlib.suppress(Error):  # the check of the configuration names the fault
+    with contextlib.suppress(Error):  # the configuration check reports the error
         loaded = load({}, env)
         if loaded.origins["bind"] != "default":
             return loaded.settings.bind_address.base
@@ -190,7 +193,7 @@ def _base_of(env: Mapping[str, str]) -> Endpoint:
 
 
 def _ports(base: Endpoint) -> CheckResult:
-    """Whether a node's ports are free. Taken ones are no fault: a node may be running."""
+    """Check whether a node's ports are free. If all are taken, that is no fault, because a node may be running."""
     if not base.port:
         return CheckResult("ports", Verdict.OK, f"{base} needs no fixed port")
     ports = [base.for_channel(channel).port for channel in Channel]
@@ -243,6 +246,7 @@ def _configuration(env: Mapping[str, str]) -> Iterator[CheckResult]:
 
 
 def _context(invocation: Invocation) -> CheckResult:
+    """Check that a node of the context in use accepts a TCP connection."""
     try:
         path = invocation.context_file()
         if path is None:
@@ -268,7 +272,7 @@ def _no_context(current: str) -> CheckResult:
 
 
 def _connect(endpoint: str, timeout_s: float) -> str:
-    """Try a TCP connection; what went wrong, or nothing."""
+    """Try a TCP connection, and return the reason for its failure, or an empty string on success."""
     address = Endpoint.parse(endpoint)
     if address.scheme != "tcp":
         return "only tcp can be tried from here"

@@ -1,4 +1,4 @@
-"""The checks of `fdn doctor --all`: what every member has found on its machine, and where the members differ."""
+"""The checks of `fdn doctor --all`: faults in each member's own findings, and differences between members."""
 
 import collections
 import contextlib
@@ -30,10 +30,10 @@ _OWN: Final = ("consensus.witness", "streaming.stores", "streaming.disk_bytes_ma
 
 
 def checkup_of(client: "Client", *, with_history: bool = False) -> "ClusterCheckup":
-    """Ask the connected node for the findings of all members.
+    """Fetch the findings of all members through the connected node.
 
     Raises:
-        VersionMismatch: The node has an earlier release.
+        VersionMismatch: The node's release is too old for this request.
     """
     from fdn.services.doctor.requests import ExamineCluster
 
@@ -45,7 +45,7 @@ def checkup_of(client: "Client", *, with_history: bool = False) -> "ClusterCheck
 
 
 def judge(found: "ClusterCheckup", now: float) -> list[CheckResult]:
-    """Return the checks of each topic: its faults, or one line that says what is in order. Pure."""
+    """Return for each topic one result per fault, or one passing result if it has none. This does no I/O."""
     nodes = found.nodes
     widest = max((max(abs(low), abs(high)) for low, high in found.clocks.values()), default=0.0)
     versions = next((it.versions for it in nodes.values()), {})
@@ -66,10 +66,11 @@ def judge(found: "ClusterCheckup", now: float) -> list[CheckResult]:
 
 
 def examine_drift(client: "Client") -> Iterator[CheckResult]:
-    """Name the nodes that run an unexpected value of the live configuration, or another build of the application."""
+    """Check for nodes that run an unexpected value of the live configuration, or another build of the application."""
     wait_s = min(0.8 * client.timeout, 3600.0)
     try:
-        if any((it.get("standing") or {}).get("cluster_id") for it in members_of(client)):  # or the request founds
+        # else it would bootstrap Raft
+        if any((it.get("standing") or {}).get("cluster_id") for it in members_of(client)):
             drift = ask(client, "fdn.config.drift", {"timeout_s": wait_s})["drift"]
             if detail := _some(f"{it['path']} on {it['node']}" for it in drift):
                 yield CheckResult("all: drift", Verdict.WARN, detail, "see `fdn config drift`, and mend it with --fix")
@@ -98,6 +99,10 @@ def _answers(missing: Mapping[str, str]) -> Iterator[_Fault]:
 
 
 def _clocks(clocks: Mapping[str, tuple[float, float]]) -> Iterator[_Fault]:
+    """Report the clocks that are certainly at least `_SKEW_S` away from the members' median.
+
+    Each clock's offset is known only as an interval, so the smallest possible skew counts.
+    """
     usual = statistics.median_low(it for it, _ in clocks.values()) if clocks else 0.0
     latest = statistics.median_low(it for _, it in clocks.values()) if clocks else 0.0
     skews = {name: max(low - latest, 0.0) or min(high - usual, 0.0) for name, (low, high) in clocks.items()}
@@ -144,6 +149,7 @@ def _disks(nodes: _Nodes) -> Iterator[_Fault]:
 
 
 def _full(what: str, used: Mapping[str, float], limits: Mapping[str, float], remedy: str) -> Iterator[_Fault]:
+    """Report the nodes that use at least 90% (a warning) or 98% (a failure) of a limit."""
     shares = {name: amount / limits[name] for name, amount in used.items() if limits.get(name)}
     for least, verdict in _SHARES:
         if full := {name: f"{shares.pop(name):.0%}" for name, share in [*shares.items()] if share >= least}:
@@ -188,6 +194,7 @@ def _grouped(values: Mapping[str, Any]) -> dict[Any, list[str]]:
 
 
 def _spread(values: Mapping[str, str]) -> str:
+    """Format which nodes have which value, as in "1024 on n1, n2; 4096 on n3"."""
     groups = [f"{value} on {_some(names)}" for value, names in _grouped(values).items()]
     return "; ".join(groups[:_SHOWN_MAX]) + ("; and more" if groups[_SHOWN_MAX:] else "")
 

@@ -1,7 +1,9 @@
 """The security checks of `fdn doctor`: mistakes in keys and permissions that admit strangers or lock members out.
 
-Like its other checks each answers one question and never raises. What cannot be asked is left out: the rest of the
-keys, if the secret cannot be read, and the cluster, if none runs.
+A check reports a failure as its result, and never raises. The key checks are skipped if the secret key cannot be read,
+and the cluster checks if no node is running.
+
+The authorised set is the file `authorized`: the public keys that nodes accept, and their permissions.
 """
 
 import time
@@ -23,21 +25,22 @@ from fdn.values.text import first_names
 
 __all__ = ("examine_security",)
 
-_SOON_S: Final = 14 * 86_400.0  # before an authorisation ends
+_SOON_S: Final = 14 * 86_400.0  # warn this long before an authorisation expires
 _SKEW_S: Final = 5.0
 _SHOWN_MAX: Final = 5  # names in one line
 
 
 def examine_security(invocation: Invocation) -> list[CheckResult]:
-    """Run every check that there is something for."""
+    """Run every security check that applies to these settings."""
     try:
         settings = invocation.load().settings
     except Error:
-        return []  # which the check of the configuration says
+        return []  # the configuration check reports the error
     return [*_of_files(settings, time.time()), *_of_cluster(invocation, settings)]
 
 
 def _of_files(settings: Settings, now: float) -> Iterator[CheckResult]:
+    """Check the local files: the data folder, the secret key, the audit log and the authorised set."""
     if settings.data_dir:
         yield _data_folder(Path(settings.data_dir))
     if not settings.key_file:
@@ -89,6 +92,7 @@ def _data_folder(folder: Path) -> CheckResult:
 
 
 def _name(settings: Settings, own: AuthorizedKey) -> CheckResult:
+    """Check that the configured node name is the name in the key."""
     if settings.name not in ("", own.name):
         return CheckResult(
             "secret key",
@@ -100,6 +104,7 @@ def _name(settings: Settings, own: AuthorizedKey) -> CheckResult:
 
 
 def _secrets(folder: Path, own: Path) -> CheckResult:
+    """Check that the key folder holds no secret keys of other nodes or clients."""
     name = "secrets of others"
     others = sorted(path.stem for path in folder.glob("*.key") if path.name != own.name)
     if others:
@@ -127,6 +132,7 @@ def _audit(path: Path) -> CheckResult:
 
 
 def _own_key(held: Authorized, own: AuthorizedKey, now: float) -> CheckResult:
+    """Check that the authorised set contains this machine's key, and that the key has not expired."""
     name = "authorisation"
     entry = held.owner(own.key)
     if entry is None:
@@ -141,7 +147,7 @@ def _own_key(held: Authorized, own: AuthorizedKey, now: float) -> CheckResult:
 
 
 def _ends(held: Authorized, now: float) -> CheckResult:
-    """Of a name with several keys the last counts."""
+    """Check for authorisations that expire within two weeks. For a name with several keys, the latest expiry counts."""
     name = "ends of authorisations"
     last = {entry.name: max((each.until or "forever") for each in held.of(entry.name)) for entry in held.limited}
     over = sorted(f"{who} at {until}" for who, until in last.items() if until <= utc(now + _SOON_S))
@@ -152,6 +158,7 @@ def _ends(held: Authorized, now: float) -> CheckResult:
 
 
 def _rotation(held: Authorized) -> CheckResult:
+    """Check for unfinished key rotations: names with more than one authorised key."""
     name = "rotated keys"
     several = sorted({entry.name for entry in held.entries if len(held.of(entry.name)) > 1})
     if several:
@@ -161,6 +168,7 @@ def _rotation(held: Authorized) -> CheckResult:
 
 
 def _rules(held: Authorized) -> CheckResult:
+    """Check for a rule that allows every client everything, and for clients that no rule allows anything."""
     name = "permissions"
     if any((rule.effect, rule.who, rule.act) == ("allow", "@client", EVERYTHING) for rule in held.rules.all):
         hint = "allow what they need, then `fdn acl set default @client all '>'`"
@@ -174,7 +182,7 @@ def _rules(held: Authorized) -> CheckResult:
 
 
 def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckResult]:
-    """What a running node says to it; nothing if none runs."""
+    """Compare this machine's clock and authorised set with a running node's. Yield nothing if no node is running."""
     name = "keys of the cluster"
     try:
         with connected(invocation) as client:
@@ -185,17 +193,18 @@ def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckRes
             if settings.key_file:
                 yield _revision(settings, ask(client, "fdn.keys.get"))
     except Denied as error:
-        if "act" not in error.facts:  # else we got in, and may not ask for the set
+        if "act" not in error.facts:  # with `act`, the key was accepted and only lacks a permission
             yield CheckResult(name, Verdict.FAIL, error.message, "`fdn keys push` where this key was issued lets it in")
     except Unreachable as error:
         if "key" in error.hint:
             mend = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
             yield CheckResult(name, Verdict.FAIL, f"{error.message}: only one side uses keys, or the keys differ", mend)
     except Error:
-        pass  # another cluster, or too slow: not about keys
+        pass  # a wrong cluster name or a timeout is no security finding
 
 
 def _clocks(theirs: float, asked: float, answered: float) -> CheckResult:
+    """Check that the node's time lies within the request's round trip, with a tolerance of `_SKEW_S`."""
     name, ahead_s = "clock of the cluster", theirs - (asked + answered) / 2
     if not asked - _SKEW_S < theirs < answered + _SKEW_S:
         told = f"{abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine"
@@ -205,6 +214,7 @@ def _clocks(theirs: float, asked: float, answered: float) -> CheckResult:
 
 
 def _revision(settings: Settings, text: str) -> CheckResult:
+    """Check that the local authorised set equals the cluster's, which is given as `text`."""
     name = "set of the cluster"
     ours, theirs = read_authorized(Path(settings.key_file).parent), Authorized.parse(text)
     if ours.lines == theirs.lines:

@@ -1,4 +1,4 @@
-"""The service checks of `fdn doctor`: it asks a running node whether the cluster's services are healthy."""
+"""The service check of `fdn doctor`: queries a running node for the health of the cluster's services."""
 
 from typing import Final
 
@@ -14,12 +14,12 @@ _SHOWN_MAX: Final = 5
 
 
 def examine_services(invocation: Invocation) -> list[CheckResult]:
-    """One line, if a node answers and there are services."""
+    """Return one result that names the critical instances, or no result without a node or without services."""
     try:
         with connected(invocation) as client:
             rows = ask(client, "fdn.node.services")
     except Error:
-        return []  # no node runs, or it refuses us: other checks report that
+        return []  # no node runs, or it refuses this client: other checks report that
     if not rows:
         return []
     ill = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")

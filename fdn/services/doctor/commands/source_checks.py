@@ -17,7 +17,7 @@ _HINT: Final = "a node runs alone until the source answers; `fdn discover --expl
 
 
 def examine_sources(invocation: Invocation) -> list[CheckResult]:
-    """One check for each source in the settings; none if there are none, or the settings are not in order."""
+    """Return one result for each configured discovery source, or one failure if the settings are invalid."""
     try:
         settings = invocation.load().settings
         if not settings.discovery.looks:
