@@ -1,4 +1,4 @@
-"""The web process's side: it stores Django's tasks in the cluster or in the outbox, and reads their results."""
+"""The task backend of the web process: it stores Django's tasks in the cluster or the outbox, and reads results."""
 
 import os
 import secrets
@@ -129,7 +129,10 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         return result
 
     def _destination(self, result: Any) -> tuple[str, TaskDefinition | None]:
-        """Return a call's name, and its definition if the call fits. As in Django, a misfit fails only in the run."""
+        """Return the task's name in the cluster, and its definition, or None if the call or the options are invalid.
+
+        As in Django, a call with wrong arguments is enqueued, and fails only when it runs.
+        """
         path = result.task.module_path
         name = name_of(path, queue := queue_of(path, result.task.queue_name))
         try:

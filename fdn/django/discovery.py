@@ -15,10 +15,10 @@ _log = logging.getLogger(__name__)
 
 
 def autodiscover_tasks(app: fdn.App) -> None:
-    """Let each node with this app set Django up, and import the views and each installed app's module `tasks`.
+    """Make each node with this app set Django up, and import the views and each installed app's module `tasks`.
 
-    The call itself imports nothing, so models and settings may import the app's module.
-    The node runs the tasks of this app and those of `fdn.shared_task`. At its start, it names the tasks of other apps.
+    The call itself imports nothing, so models and settings may import the app's module. The node runs the tasks of this
+    app and those of `fdn.shared_task`. At its start, it reports the tasks of other apps.
     """
     app._importers.append(_discover)
 
@@ -38,7 +38,7 @@ def _discover() -> list[AppContents]:
 
 @functools.cache
 def _name_celery_tasks() -> None:
-    """Log once which tasks of the installed apps a decorator of Celery has made."""
+    """Warn once about the tasks of the installed apps that are declared with Celery, which fdn does not run."""
     configs = importlib.import_module("django.apps").apps.get_app_configs()
     names = [
         f"{module.__name__}.{name}"

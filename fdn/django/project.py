@@ -29,9 +29,9 @@ __all__ = (
 )
 
 _QUEUE_MARK: Final = ".on-"  # no Python identifier has a dash
-_HEX_MARK: Final = ".on--x"  # before a queue that no task name may contain
+_HEX_MARK: Final = ".on--x"  # precedes a hex-encoded queue name, for characters that a task name cannot contain
 
-# These options compare a function's tasks with each other, so all those tasks need one name.
+# These options compare the calls of one function with each other, so all its calls need one task name and queue.
 _KEYED: Final = ("per", "unique", "debounce")
 
 declared: dict[str, Any] = {}  # Django's tasks in the imported modules, by module path
@@ -54,7 +54,7 @@ def import_tasks() -> None:
     import_web_modules()
     for module in list(sys.modules.values()):
         for value in list(getattr(module, "__dict__", {}).values()):
-            if issubclass(type(value), base.Task):  # `isinstance` would wake a lazy object
+            if issubclass(type(value), base.Task):  # `isinstance` would evaluate a lazy object
                 declared.setdefault(value.module_path, value)
 
 
@@ -113,6 +113,7 @@ def listed(names: str | Sequence[str]) -> list[str]:
 
 
 def _renamed() -> dict[str, str]:
+    """Return the names that `TASK_OPTIONS` gives to tasks, by module path."""
     entries = tasks.task_backends.settings.values()
     given = (it for entry in entries for it in entry.get("OPTIONS", {}).get("TASK_OPTIONS", {}).items())
     return {path: options["name"] for path, options in given if options.get("name")}

@@ -1,4 +1,7 @@
-"""Django's tasks package under either of its names, and its `TaskResult` from what fdn knows of a task."""
+"""Imports Django's tasks package under either of its names, and builds its `TaskResult` from fdn's data.
+
+The package is `django.tasks` in Django 6, and the backport `django_tasks` otherwise.
+"""
 
 import builtins
 import dataclasses
@@ -47,7 +50,7 @@ _PRIORITY_MAX: Final = 100  # Django's
 
 
 def submitted(task: Any, backend: str, queue: str, priority: int, start_at: float) -> Any:
-    """Return a task as its submitter's `using` has made it."""
+    """Return a copy of a task with the options that its submitter chose through `using`."""
     priority = max(-_PRIORITY_MAX, min(priority, _PRIORITY_MAX))
     return dataclasses.replace(
         task, backend=backend, queue_name=queue, priority=priority, run_after=moment_of(start_at)
@@ -80,7 +83,11 @@ def change(result: Any, **fields: Any) -> None:
 
 
 def error_of(error: str, traceback: str = "") -> Any:
-    """Return the `TaskError` of a stored error. An error that the task's function did not raise has no note."""
+    """Return the `TaskError` of a stored error.
+
+    The exception class comes from the `CLASS_NOTE` in the traceback. An error that the task's function did not raise
+    has no such note, so its class is derived from the error's text.
+    """
     kind = error.partition(":")[0]
     if noted := re.findall(rf"^[ |]*{CLASS_NOTE}(\S+)$", traceback, re.MULTILINE):
         path = noted[-1]
@@ -92,7 +99,7 @@ def error_of(error: str, traceback: str = "") -> Any:
 
 
 def moment_of(at: float) -> Any:
-    """Return a time in the form that `USE_TZ` asks for, or None for 0."""
+    """Return a timestamp as an aware or naive `datetime`, as `USE_TZ` requires; None for 0."""
     moment = datetime.datetime.fromtimestamp(at, datetime.UTC)
     if not at:
         return None

@@ -1,4 +1,4 @@
-"""One of Django's tasks as a task of fdn: its definition, and its run between Django's signals."""
+"""Adapts a Django task to an fdn task: it builds the definition, and runs the task between Django's signals."""
 
 import contextvars
 import dataclasses
@@ -57,14 +57,15 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     vars(function)["__signature__"] = _named_parameters(task)
     definition = define_task(function, **options | {"name": name_of(path, queue)})
     limits = msgspec.structs.replace(definition.limits, queue_of=name_of(path, "default"))
-    soft_timeout_s = 0.0 if iscoroutinefunction(task.func) else definition.soft_timeout_s  # or `_call` applies it
+    # for an `async def`, `_call` applies it
+    soft_timeout_s = 0.0 if iscoroutinefunction(task.func) else definition.soft_timeout_s
     definition = dataclasses.replace(definition, limits=limits, soft_timeout_s=soft_timeout_s).marked()
     vars(definition)["signature"] = _PlainSignature(definition.name, function, task)
     return definition
 
 
 class _PlainSignature(TaskSignature):
-    """Names the parameters for options such as `per`, and passes the arguments on as the submitter gave them."""
+    """A signature that converts no arguments. It only names the parameters, for options such as `per`."""
 
     def __init__(self, name: str, function: Callable[..., Any], task: Any) -> None:
         super().__init__(name, function)
@@ -123,7 +124,7 @@ def _call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
 
 
 def _run(result: Any, own: fdn.TaskContext) -> Any:
-    """Call the task between Django's signals. An attempt that will be retried has not finished."""
+    """Call the task between Django's signals. `task_finished` is not sent for an attempt that will be retried."""
     statuses = tasks.TaskResultStatus
     sender = fdn.django.TaskBackend
     context = [tasks.TaskContext(task_result=result)] if result.task.takes_context else []

@@ -15,7 +15,7 @@ from fdn.services.tasks.worker.runner import TaskRunner
 
 __all__ = ("worker",)
 
-_NEW_QUEUES_S: Final = 2.0  # between two looks for queues that no setting names
+_NEW_QUEUES_S: Final = 2.0  # the interval of the scan for queues that no setting names
 
 
 def worker() -> fdn.App:
@@ -65,17 +65,20 @@ def _check(backend: Any) -> None:
 
 
 def _queues_of(backend: Any, path: str) -> Iterable[str]:
-    """Return the queues of a backend in which this worker runs a task from its start on."""
+    """Return the queues of a backend for which this worker declares a task at startup."""
     return sorted(set(listed(backend.options.get("WORKER_QUEUES", ())) or backend.queues or [home_of(path)[1]]))
 
 
 def _backend_of(path: str, queue: str) -> Any:
-    """Return the backend that decides about a task in a queue, or None. The task's own backend comes first."""
+    """Return the backend responsible for a task in a queue, or None. The task's own backend is preferred."""
     return next((it for it in (home_of(path)[0], *own_backends()) if not it.queues or queue in it.queues), None)
 
 
 def _share_once_upgraded(app: fdn.App, places: list[tuple[str, str, str]]) -> None:
-    """A task with a shared limit would not run beside version 0.2.0. There, each queue keeps a limit of its own."""
+    """Fall back to one limit for each queue if the cluster has members of version 0.2.0.
+
+    A task with a shared limit would not run in such a cluster.
+    """
 
     @app.lifespan
     async def choose_limits(node: fdn.Node) -> AsyncIterator[None]:
@@ -85,12 +88,12 @@ def _share_once_upgraded(app: fdn.App, places: list[tuple[str, str, str]]) -> No
 
 
 def _follow_queues(app: fdn.App, aliases: set[str]) -> None:
-    """With empty `QUEUES`, Django allows every queue. Let each node declare the queues in which tasks wait."""
+    """Make each node declare the queues in which tasks are waiting. With empty `QUEUES`, Django allows any queue."""
 
     @app.every(_NEW_QUEUES_S, at_once=True)
     async def follow_django_queues(node: fdn.Node) -> None:
         part, counts = await node._parts.load(TasksPart), []
-        with contextlib.suppress(*UNANSWERED):  # other problems name an outage
+        with contextlib.suppress(*UNANSWERED):  # an outage is reported by other problems
             counts = await node.tasks.counts()
         for it in counts:
             path, queue = split_name(it.name)

@@ -1,4 +1,6 @@
-"""The API of Foundation 1.x, over one `fdn.sync.Node`. The functions block, and times are in milliseconds.
+"""A compatibility layer: the API of the Elixir library Foundation 1.x, over one `fdn.sync.Node`.
+
+The functions block, and times are in milliseconds. Names follow the Elixir modules, and results are `Ok` or `Err`.
 
 ```python
 from fdn.foundation import Config, Ok

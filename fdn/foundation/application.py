@@ -1,4 +1,4 @@
-"""`Foundation` itself: the start, the health and the end of the services."""
+"""The top-level module `Foundation` of the Elixir API: startup, health and shutdown of its three services."""
 
 import contextlib
 import dataclasses
@@ -105,6 +105,6 @@ def node() -> Node:
 
 
 def shutdown() -> Ok[None]:
-    """End the services, and their own node. They stay unavailable until `initialize`."""
+    """Stop the services, and the node if they started it. They stay unavailable until `initialize`."""
     session.stop()
     return OK

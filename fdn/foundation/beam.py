@@ -1,4 +1,4 @@
-"""The 2.0 names of `Foundation.BEAM`: messages between pids, schedulers, and memory."""
+"""`Foundation.BEAM` of the Elixir 2.0 API, emulated: messages between pids, schedulers, and memory."""
 
 import gc
 import os
@@ -27,7 +27,7 @@ class BEAM:
 
         @staticmethod
         def send_optimized(to: Any, message: Any, *, flow_controlled: bool = False, **hints: Any) -> Result[None]:
-            """Send a message by reference. `flow_controlled` waits for room, as the strategy `queue` does."""
+            """Send a message by reference. With `flow_controlled`, wait while the mailbox is full."""
             if flow_controlled or hints.get("strategy") == "flow_controlled":
                 return BEAM.Messages.send_with_backpressure(to, message)
             return BEAM.Messages.send_with_backpressure(to, message, max_queue_size=MAILBOX_MAX, strategy="drop")
@@ -42,7 +42,10 @@ class BEAM:
             redirect_to: Any = None,
             timeout: float = 5000,
         ) -> Result[None]:
-            """For a full mailbox, `drop` refuses, `queue` waits `timeout` ms, and `redirect` forwards the message."""
+            """Send a message, and apply `strategy` if the mailbox holds `max_queue_size` messages.
+
+            `drop` refuses the message, `queue` waits up to `timeout` ms, and `redirect` sends it to `redirect_to`.
+            """
             if strategy not in ("drop", "queue", "redirect") or (strategy == "redirect" and redirect_to is None):
                 raise ValueError(f"strategy={strategy!r}; expected drop, queue, or redirect with redirect_to=")
             found = Ok(to) if isinstance(to, Pid) else process_registry.lookup(*to[2][1])
@@ -57,7 +60,7 @@ class BEAM:
             return Err("queue_full")
 
     class Schedulers:
-        """A scheduler is a processor, and work reaches it in a worker process."""
+        """The BEAM's schedulers, emulated: a scheduler is a processor, and work runs in worker processes."""
 
         @staticmethod
         def cpu_intensive(function: Callable[[], Any]) -> Any:

@@ -46,6 +46,8 @@ _WATCH_INTERVAL_S: Final = 0.05
 
 
 class _Server:
+    """The state of Elixir's `ConfigServer` for one session: its subscribers and its update counters."""
+
     def __init__(self, session: FoundationSession) -> None:
         self.session = session
         self.section = session.state(live_section)
@@ -55,7 +57,7 @@ class _Server:
         self.last_update: int | None = None
         self.is_synced = False
         self.watcher: threading.Thread | None = None
-        self.announced: dict[tuple[str, ...], Any] = {}  # the values that the subscribers know
+        self.announced: dict[tuple[str, ...], Any] = {}  # by path: the values last announced to the subscribers
 
     def notify(self, *message: Any) -> None:
         self.subscribers = [pid for pid in self.subscribers if pid.is_alive()]
@@ -259,7 +261,8 @@ def _change(server: _Server, path: list[str], value: Any, node: str, why: str = 
             return checked
         name, previous = ".".join(path), config_value(server.session, *path)
         server.section.set({name: value}, node=node, why=why)
-        if not node and config_value(server.session, *path) != value:  # this node's own layer hides the value
+        # this node's own layer overrides the new cluster value
+        if not node and config_value(server.session, *path) != value:
             server.section.set(unset=[name], node=server.session.name, why=why)
         server.updates, server.last_update = server.updates + 1, monotonic_timestamp()
         server.announced[tuple(path)] = config_value(server.session, *path)
@@ -278,7 +281,11 @@ def _record(event_type: str, data: dict[str, Any], counter: str, metadata: dict[
 
 
 def _rows(prefix: str, timeout: float = 5000) -> tuple[dict[str, dict[str, Any]], int]:
-    """Ask all members for their values below `prefix`. Returns the rows by path and node, and the number of members."""
+    """Query all members for their values below `prefix`.
+
+    Returns:
+        The entries by path and node, and the number of queried members that have not left.
+    """
     result = current().node.ask_all("fdn.config.get", {"path": prefix}, timeout=timeout / 1000)
     rows: dict[str, dict[str, Any]] = {}
     for node, answer in result.answers.items():
@@ -288,6 +295,7 @@ def _rows(prefix: str, timeout: float = 5000) -> tuple[dict[str, dict[str, Any]]
 
 
 def _conflicts() -> dict[str, dict[str, Any]]:
+    """Return the entries, by path and node, of each updatable path whose value differs between nodes."""
     rows, _ = _rows(SECTION)
     by_name = {name: rows.get(f"{SECTION}.{name}", {}) for name in map(".".join, updatable_paths())}
     return {name: by_node for name, by_node in by_name.items() if len({row["value"] for row in by_node.values()}) > 1}

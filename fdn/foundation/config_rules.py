@@ -1,4 +1,7 @@
-"""The pure side of the 1.x configuration: its defaults, `ConfigLogic` and `ConfigValidator`."""
+"""The defaults and validation rules of Foundation 1.x configuration: `ConfigLogic` and `ConfigValidator`.
+
+All functions are pure. `fdn.foundation.config` applies them to the running configuration.
+"""
 
 import copy
 import functools
@@ -98,7 +101,7 @@ _PATH_MAX: Final = 50
 _DEPTH_MAX: Final = 20
 _TEXT_BYTES_MAX: Final = 1_000_000
 
-_Rule = tuple[str, str, Callable[[Any], bool]]  # the error type, the expectation, and its test
+_Rule = tuple[str, str, Callable[[Any], bool]]  # the error type, the expectation as text, and its predicate
 
 
 def _one_of(*names: str) -> _Rule:
@@ -275,6 +278,7 @@ def _check(path: Sequence[str], found: Result[Any]) -> Result[None]:
 
 
 def _is_harmless(value: Any, depth: int) -> bool:
+    """Return whether the value holds no callable, no module and no oversized text, and nests at most `depth` levels."""
     if isinstance(value, str | bytes):
         return len(value.encode(errors="replace") if isinstance(value, str) else value) <= _TEXT_BYTES_MAX
     if isinstance(value, Mapping | list | tuple):

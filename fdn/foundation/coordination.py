@@ -114,6 +114,7 @@ def compare_vector_clocks(left: Mapping[str, int], right: Mapping[str, int]) -> 
 
 
 def _holds(session: FoundationSession) -> set[Any]:
+    """Create the session's set of acquired locks and leaderships, which are released when the session ends."""
     holds: set[Any] = set()
 
     def release() -> None:

@@ -28,7 +28,8 @@ __all__ = (
 )
 
 _CACHE_MS: Final = 300_000
-# The tables `cache` and `pending` hold a value and its time by path. Only real paths get in, which bounds both.
+# The tables `cache` and `pending` map a path to a value and its timestamp. Only valid configuration paths are stored,
+# which bounds both tables.
 _tables: Final[dict[str, dict[tuple[str, ...], tuple[Any, int]]]] = {}
 _unstored: Final[collections.deque[EventStruct]] = collections.deque(maxlen=100)
 

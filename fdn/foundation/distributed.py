@@ -1,4 +1,4 @@
-"""The 2.0 names of `Foundation.Distributed`: topology, channels, discovery and context."""
+"""`Foundation.Distributed` of the Elixir 2.0 API: topology, channels, discovery and context propagation."""
 
 import dataclasses
 import logging
@@ -168,6 +168,7 @@ class Distributed:
 
 
 def _routes(session: FoundationSession) -> dict[str, dict[str, str]]:
+    """Create a session's routing table: the default `priority` and `delivery` of each channel."""
     return {
         "coordination": {"priority": "high", "delivery": "guaranteed"},
         "data": {"priority": "medium", "delivery": "best_effort"},

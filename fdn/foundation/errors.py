@@ -1,4 +1,4 @@
-"""`Foundation.Error`: errors from the catalogue, and the decisions that depend on them."""
+"""`Foundation.Error`: constructors for errors from the catalogue, and their retry and escalation rules."""
 
 import math
 from typing import Any

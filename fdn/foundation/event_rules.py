@@ -1,4 +1,7 @@
-"""The pure side of 1.x events: the struct, `EventLogic` and `EventValidator`."""
+"""The event struct of Foundation 1.x, and the functions of `EventLogic` and `EventValidator`.
+
+They create, serialize, filter and validate events. The store is in `fdn.foundation.events`.
+"""
 
 import operator
 import time

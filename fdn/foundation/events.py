@@ -69,6 +69,8 @@ _BY_TIME: Final = operator.attrgetter("timestamp")
 
 
 class _EventTable:
+    """One session's stored events. Beyond `storage.hot.max_events`, the oldest events are evicted."""
+
     def __init__(self, session: FoundationSession) -> None:
         self.events: dict[int, EventStruct] = {}  # in the order of their arrival
         self.next_id = 1
@@ -277,6 +279,7 @@ def enable_distributed_correlation() -> Result[None]:
 
 
 def _follow(pattern: str, deliver: Callable[[EventStruct], object]) -> Any:
+    """Subscribe to `pattern` until the session ends, and pass each valid event to `deliver`."""
     def handle(published: Any) -> None:
         if isinstance(published, Gap):
             _log.warning("events on %s were lost: %s", pattern, published)
@@ -294,7 +297,7 @@ def _follow(pattern: str, deliver: Callable[[EventStruct], object]) -> Any:
 
 
 def _copies(events: Sequence[EventStruct]) -> list[EventStruct]:
-    """Return events that share no data with these, so that no caller can change a stored event."""
+    """Return deep copies of the events, so that no caller can change a stored event."""
     return [dataclasses.replace(event, data=_copied(event.data, _DEPTH_MAX)) for event in events]
 
 

@@ -1,7 +1,8 @@
 """The circuit breakers of Foundation 1.x: `Foundation.Infrastructure.CircuitBreaker`.
 
-A 1.x breaker counts the failures of any function, and closes again without a trial. `fdn.Policy` has the breaker for
-calls, which judges their share of failures.
+The 1.x API calls a breaker a *fuse*, and an open breaker *blown*. A 1.x breaker counts the failures of any function,
+and closes again after a fixed time, without a half-open state. `fdn.Policy` has fdn's own breaker for calls, which uses
+their failure rate.
 """
 
 import threading

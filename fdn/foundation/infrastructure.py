@@ -107,7 +107,7 @@ def get_protection_status(key: str) -> Result[dict[str, Any]]:
 
 @served()
 def list_protection_keys() -> list[str]:
-    """Return the keys that `configure_protection` has got."""
+    """Return the keys that have been passed to `configure_protection`."""
     return list(current().state(_configs))
 
 
@@ -125,6 +125,7 @@ def initialize_circuit_breaker(name: str, config: Mapping[str, Any] = _DEFAULT_B
 
 
 def _protected(options: dict[str, Any], function: Callable[[], Any]) -> Result[Any]:
+    """Call `function` through the layers that `options` name, in this order: rate limiter, breaker, pool."""
     if unknown := options.keys() - {*_LAYERS, "timeout"}:
         raise ValueError(f"unknown options {sorted(unknown)}; expected {', '.join(_LAYERS)} or timeout")
     if options.get("rate_limiter") is not None:

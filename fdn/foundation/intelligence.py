@@ -1,4 +1,4 @@
-"""The 2.0 names of `Foundation.Intelligence`: work and questions for the services of the cluster."""
+"""`Foundation.Intelligence` of the Elixir 2.0 API: work distribution and majority votes over the cluster's services."""
 
 import concurrent.futures
 import functools
@@ -46,7 +46,10 @@ def coordinate_ai_inference(
     fallback: str = "",
     timeout: float = 30_000,
 ) -> Result[Any]:
-    """Ask the services `models` at once, and return the answer of their majority. Without one, `fallback` answers."""
+    """Call the services `models` concurrently, and return the reply on which a majority agrees.
+
+    Without a majority, return the reply of the service `fallback`, or an error if there is no fallback.
+    """
     if strategy != "parallel_consensus":
         return Err(catalogued("invalid_input", f"strategy={strategy!r}; expected parallel_consensus"))
 

@@ -1,4 +1,4 @@
-"""A pid is a thread with a bounded mailbox. This module holds Elixir's `self`, `spawn`, `send` and `receive`."""
+"""Elixir's processes, emulated: `self`, `spawn`, `send` and `receive`. A pid is a thread with a bounded mailbox."""
 
 import collections
 import contextvars

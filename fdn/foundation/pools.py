@@ -20,6 +20,8 @@ _log = logging.getLogger(__name__)
 
 
 class _ConnectionPool:
+    """A pool of `size` reusable workers. Under load it creates up to `max_overflow` more, and closes them later."""
+
     def __init__(self, make: Callable[[], Any], size: int, max_overflow: int, is_lifo: bool) -> None:
         self.size = size
         self.idle: collections.deque[Any] = collections.deque()
@@ -51,6 +53,7 @@ class _ConnectionPool:
             return Err(error)
 
     def check_in(self, worker: Any) -> None:
+        """Take a worker back, or close it if the pool has enough. None frees the slot of a worker that is gone."""
         with self._changed:
             self.busy -= 1
             self._changed.notify()

@@ -31,11 +31,11 @@ _entries: Final[dict[tuple[Hashable, Hashable], tuple[Any, int]]] = {}  # a pid,
 
 
 def register(namespace: Hashable, service: Hashable, pid: Any) -> Result[None]:
-    """Give a name to a `Pid`, thread, process or task. A living holder keeps its name."""
+    """Register a `Pid`, thread, process or task under a name. A name that a living pid holds is not replaced."""
     if not is_pid(pid):
         raise TypeError(f"got {pid!r}; expected a Pid, a thread, a process or a task")
     with _changed:
-        if len(_entries).bit_count() == 1:  # at each doubling, so dead pids cannot pile up
+        if len(_entries).bit_count() == 1:  # sweep at each power of two, so that dead pids cannot pile up
             _living()
         holder = lookup(namespace, service)
         if isinstance(holder, Ok):
@@ -101,7 +101,7 @@ def child_spec(options: object = None) -> dict[str, Any]:
 
 
 def cleanup_test_namespace(reference: Hashable) -> Ok[None]:
-    """Free the names of `("test", reference)`, and end their pids, processes and tasks. A plain thread goes on."""
+    """Free the names of `("test", reference)`, and end their pids, processes and tasks. Plain threads keep running."""
     pids, ends_at = get_all_services(("test", reference)), monotonic_timestamp() + _GRACE_MS
     for name, pid in pids.items():
         unregister(("test", reference), name)
@@ -130,6 +130,7 @@ def stats() -> dict[str, Any]:
 
 
 def _living() -> dict[tuple[Hashable, Hashable], tuple[Any, int]]:
+    """Remove the entries of dead pids, and return a copy of the remaining entries."""
     with _changed:
         for key in [key for key, (pid, _) in _entries.items() if not is_alive(pid)]:
             del _entries[key]

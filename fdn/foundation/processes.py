@@ -1,4 +1,4 @@
-"""`Foundation.BEAM.Processes`: a coordinator and its workers as pids, and work in a worker process."""
+"""`Foundation.BEAM.Processes`: an "ecosystem" of a coordinator pid and worker pids, and work in worker processes."""
 
 import asyncio
 import concurrent.futures
@@ -107,12 +107,12 @@ def in_worker_processes(function: Callable[..., Any], calls: Iterable[tuple[Any,
     async def run() -> None:
         pool = WorkerPool(function, processes=processes)
         try:
-            await pool.warm()  # it raises where `run` would wait
+            await pool.warm()  # raises if a worker cannot start, whereas `run` would wait
             await asyncio.gather(*(work(pool) for _ in range(processes)))
         finally:
             await pool.close()
 
-    with concurrent.futures.ThreadPoolExecutor(1) as thread:  # the caller's thread may run a loop
+    with concurrent.futures.ThreadPoolExecutor(1) as thread:  # the caller's thread may already run an event loop
         thread.submit(asyncio.run, run()).result()
     return [results[index] for index in range(len(results))]
 

@@ -1,4 +1,7 @@
-"""`Foundation.Infrastructure.RateLimiter`: fixed windows for any key. `fdn.Policy` limits the rate of calls."""
+"""`Foundation.Infrastructure.RateLimiter`: fixed-window rate limits for any key.
+
+To limit the rate of fdn's calls, use `fdn.Policy`.
+"""
 
 import threading
 from collections.abc import Callable, Mapping
@@ -16,12 +19,15 @@ _SWEEP_MIN: Final = 1024
 
 
 class _Windows:
+    """One session's current rate windows, by entity and operation."""
+
     def __init__(self, session: FoundationSession) -> None:
         self.windows: dict[tuple[str, str], tuple[int, int, int, int]] = {}  # end, count, limit and length
         self._sweep_at = _SWEEP_MIN
         self._lock = threading.Lock()
 
     def take(self, key: tuple[str, str], limit: int, window_ms: int) -> bool:
+        """Count a request unless the window's limit is reached, and return whether the request is allowed."""
         with self._lock:
             now = monotonic_timestamp()
             if len(self.windows) >= self._sweep_at:

@@ -47,6 +47,7 @@ def _section_class(defaults: str) -> type[fdn.Config]:
 
 
 def _class_of(name: str, shape: Mapping[str, Any], values: Mapping[str, Any], body: dict[str, Any]) -> type[fdn.Config]:
+    """Build a `fdn.Config` subclass with the fields of `shape` and the defaults in `values`, recursively."""
     special = {
         "api_key": fdn.Secret | None,
         "num_buffers": int | str,
@@ -60,7 +61,7 @@ def _class_of(name: str, shape: Mapping[str, Any], values: Mapping[str, Any], bo
         else:
             annotations[key] = special.get(key, type(default))
             body[key] = fdn.Secret(values[key]) if key == "api_key" and values[key] is not None else values[key]
-    # As a local class, the section stays out of the other nodes of this process.
+    # `<locals>` marks the class as local, so the other nodes of this process do not declare the section.
     body |= {"__annotations__": annotations, "__module__": __name__, "__qualname__": f"_class_of.<locals>.{name}"}
     return types.new_class(name, (fdn.Config,), {"name": name}, lambda namespace: namespace.update(body))
 

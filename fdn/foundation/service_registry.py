@@ -1,4 +1,7 @@
-"""`Foundation.ServiceRegistry` and `Discovery`. 1.x names are local, and 2.0 names use `node.registry`."""
+"""`Foundation.ServiceRegistry` and `Discovery`.
+
+The 1.x functions register pids in this process only. The 2.0 functions use the cluster's `node.registry`.
+"""
 
 import logging
 import queue
@@ -49,7 +52,7 @@ def register(namespace: Hashable, service: Hashable, pid: Any) -> Result[None]:
 def lookup(namespace: Hashable, service: Hashable) -> Result[Any]:
     """Return the living pid of a name, or the error `service_not_found`."""
     if service in SERVICES:
-        available()  # the first use starts them
+        available()  # the first use starts the built-in services
     began = time.monotonic_ns()
     result = process_registry.lookup(namespace, service)
     _emit("lookup", {"duration": time.monotonic_ns() - began}, namespace, service, result)

@@ -1,4 +1,4 @@
-"""The node behind the 1.x names, and the state that lives as long as it does.
+"""The process-wide session of `fdn.foundation`: the node that serves the 1.x API, and the state of its services.
 
 The first call starts a session, as the start of the OTP application does in Elixir. After `stop`, the services are
 unavailable until `start`.
@@ -69,7 +69,7 @@ class FoundationSession:
         self._lock = threading.RLock()
 
     def state(self, kind: Callable[["FoundationSession"], T]) -> T:
-        """Return this session's only instance of `kind`."""
+        """Return the session's state object for the factory `kind`. The first use creates it as `kind(session)`."""
         if kind not in self._states:
             with self._lock:
                 if kind not in self._states:
@@ -118,7 +118,7 @@ def start(
 
 
 def stop() -> None:
-    """End the session. A node that the program has passed to `start` goes on."""
+    """End the session. A node that the program has passed to `start` keeps running."""
     global _session, _is_shut_down
     with _lock:
         ending, _session, _is_shut_down = _session, None, True
@@ -144,7 +144,7 @@ def current() -> FoundationSession:
 
 
 def available() -> bool:
-    """Return whether the services answer."""
+    """Return whether the services are available. The first use starts them."""
     try:
         current()
     except errors.Error:
@@ -185,7 +185,7 @@ def _quietly(close: Callable[[], object]) -> None:
 
 
 def _stop_at_exit() -> None:
-    """Stop when the main thread ends, unless a thread of the program goes on."""
+    """Stop the session when the main thread ends, unless a non-daemon thread of the program is still running."""
     workers = {threading.main_thread(), *concurrent.futures.thread._threads_queues}
     is_last = all(thread.daemon or thread in workers for thread in threading.enumerate())
     if is_last and _session is not None and _session.node._pid == os.getpid():

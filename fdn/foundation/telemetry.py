@@ -62,6 +62,8 @@ _COUNTED: Final = {
 
 
 class _Recorder:
+    """One session's telemetry: the latest entry of each event name, and the attached handlers."""
+
     def __init__(self, session: FoundationSession) -> None:
         self.entries: dict[tuple[str, ...], dict[str, Any]] = {}  # the least recently emitted name comes first
         self.handlers: dict[object, tuple[tuple[str, ...], _Handler]] = {}
@@ -73,6 +75,10 @@ class _Recorder:
         self._has_warned = False
 
     def record(self, name: tuple[str, ...], measurements: _Map, metadata: _Map) -> None:
+        """Merge the measurements into the name's entry, and write the numeric ones to `node.metrics`.
+
+        As in 1.x, counters add up, gauges are replaced, and any other number becomes the mean of its old and new value.
+        """
         with self.lock:
             entry = self.entries.pop(name, None) or {"measurements": {}, "count": 0}
             merged = dict(entry["measurements"])
@@ -91,6 +97,7 @@ class _Recorder:
                 self._write(name, key, value)
 
     def retained(self) -> dict[tuple[str, ...], dict[str, Any]]:
+        """Drop the entries that are older than the retention period, and return copies of the rest."""
         oldest = time.monotonic_ns() - _CONFIG["metric_retention_ms"] * 1_000_000
         with self.lock:
             self.entries = {name: entry for name, entry in self.entries.items() if entry["timestamp"] >= oldest}

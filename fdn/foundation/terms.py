@@ -1,4 +1,7 @@
-"""Python values as MessagePack, with extension types for those that MessagePack would change. Nothing is pickled."""
+"""A MessagePack codec for the Python values ("terms") that the 1.x API stores and measures.
+
+Extension types preserve the values that MessagePack would change, such as tuples and sets. Nothing is pickled.
+"""
 
 import dataclasses
 import reprlib

@@ -144,7 +144,7 @@ def atomize_keys(value: T) -> T:
 def retry(
     function: Callable[[], Any], *, max_attempts: int = 3, base_delay: float = 100, max_delay: float = 5000
 ) -> Result[Any]:
-    """Call `function` until it returns no `Err`. The pause starts at `base_delay` ms, and doubles."""
+    """Call `function` until it returns no `Err`. The backoff starts at `base_delay` ms, and doubles."""
     for attempt in range(max_attempts):
         if attempt:
             time.sleep(Backoff(base_delay / 1000, max_delay / 1000).pause_s(attempt))

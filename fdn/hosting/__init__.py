@@ -1,3 +1,3 @@
-"""Runs a node as a process: loading its apps, signals, restarts, and the parent of several nodes."""
+"""Running a node as a process: loading its apps, signals, restarts, and the supervision of several nodes."""
 
 __all__ = ()

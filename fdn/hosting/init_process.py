@@ -1,4 +1,7 @@
-"""The duty of PID 1 in a container: it collects the processes that have lost their parent."""
+"""A minimal init process, like tini, for a node that starts as PID 1 of a container.
+
+PID 1 inherits every orphaned process, and must reap it.
+"""
 
 import contextlib
 import os
@@ -9,14 +12,15 @@ from typing import Final, NoReturn
 __all__ = ("leave_pid_1",)
 
 _PASSED_ON: Final = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
-_SIGNALLED: Final = 128  # plus the signal: an exit status, as shells give it
+_SIGNALLED: Final = 128  # plus the signal's number: the shell's exit status for death by a signal
 
 
 def leave_pid_1() -> None:
-    """As PID 1, return only in a child process. The parent collects orphans, passes signals on, and exits with it.
+    """If this process is PID 1, fork, and return only in the child.
 
-    The node itself cannot collect them, because it would take the exit status of the application's own children.
-    A process that has threads or children already stays as it is: the child would lack them.
+    The parent reaps orphans, forwards signals, and exits with the child's status. The node itself cannot reap orphans,
+    because it would consume the exit statuses of the application's own children. A process that already has threads or
+    children does not fork, because the child would lack them.
     """
     if sys.platform != "linux" or os.getpid() != 1 or not _is_single():
         return
@@ -29,6 +33,7 @@ def leave_pid_1() -> None:
 
 
 def _is_single() -> bool:
+    """Return whether this process has no children and only one thread."""
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
@@ -38,9 +43,10 @@ def _is_single() -> bool:
 
 
 def _serve(child: int) -> NoReturn:
+    """Forward signals to `child` and reap processes, until `child` exits."""
     while True:
         taken = signal.sigwaitinfo({*_PASSED_ON, signal.SIGCHLD})
-        if taken.si_signo != signal.SIGCHLD and taken.si_code <= 0:  # a terminal's signal reaches the child by itself
+        if taken.si_signo != signal.SIGCHLD and taken.si_code <= 0:  # a terminal signals the child directly
             os.kill(child, taken.si_signo)
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             if ended[0] == child:

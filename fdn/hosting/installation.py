@@ -1,4 +1,7 @@
-"""Finds the folders with the code of an installed `fdn` command and of an app. A sandboxed service must see them."""
+"""Finds the folders that hold the code of an installed `fdn` command and of an app.
+
+A sandboxed system service needs read access to these folders.
+"""
 
 import contextlib
 import json
@@ -19,7 +22,7 @@ _LINKS_MAX: Final = 16
 
 
 def program_path(given: str) -> str:
-    """The absolute path of the command `given`, or of this interpreter's `fdn` if that is empty."""
+    """Return the absolute path of the command `given`, or of this interpreter's `fdn` if `given` is empty."""
     if given:
         return os.path.abspath(shutil.which(given) or user_path(given))
     running = Path(sys.argv[0]).name == "fdn" and shutil.which(sys.argv[0])
@@ -28,14 +31,14 @@ def program_path(given: str) -> str:
 
 
 def app_folder(app: str) -> str:
-    """The current folder or the entry of PYTHONPATH that holds MODULE:APP; empty if none does. Imports nothing."""
+    """Return the current folder or PYTHONPATH entry that holds MODULE:APP; empty if none does. Nothing is imported."""
     package = app.partition(":")[0].partition(".")[0]
     folders = map(os.path.abspath, (".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)))
     return next((folder for folder in folders if package and PathFinder.find_spec(package, [folder])), "")
 
 
 def code_folders(program: str) -> Iterator[Path]:
-    """The environment of `program`, its base interpreter, and its editable installs. Folders may repeat."""
+    """Yield the folders of `program`'s environment, its base interpreter and its editable installs, with repeats."""
     prefix = _prefix(Path(os.path.realpath(program)))
     for start in (Path(program), prefix / "bin" / "python"):
         path = start

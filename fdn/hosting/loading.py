@@ -25,13 +25,13 @@ _OURS: Final = (__file__, importlib.__file__, "<frozen importlib._bootstrap>", "
 
 
 def load_app(name: str) -> App:
-    """The app that `module:attribute` names. Modules are found from the current directory too, as with `python -m`.
+    """Return the app that `module:attribute` names. As with `python -m`, the current directory is searched too.
 
-    It may also name a function without arguments that makes one.
+    The attribute may also be a factory: a function without arguments that returns an app.
 
     Raises:
-        BadRequest: There is none; says what was found instead.
-        Error: The module, or the function, raised something. The log has its traceback.
+        BadRequest: There is no such app. The message says what was found instead.
+        Error: The module or the factory raised an exception. The log has its traceback.
     """
     module_name, attribute = _split(name)
     here = _look_here()
@@ -60,9 +60,9 @@ def load_apps(module_name: str) -> list[App]:
 
 
 def source_folders(names: Sequence[str]) -> list[Path]:
-    """Where the source of these apps is: the folder of the package, or the one that holds the module.
+    """Return the source folders of these apps: a package's folder, or the folder that holds a single module.
 
-    Nothing of the app is run to find out.
+    No code of the apps is run.
 
     Raises:
         BadRequest: A module is not found, or has no source.
@@ -73,7 +73,7 @@ def source_folders(names: Sequence[str]) -> list[Path]:
         top = _split(name)[0].partition(".")[0]
         try:
             spec = importlib.util.find_spec(top)
-        except ValueError:  # a module that hides what it is
+        except ValueError:  # an imported module without `__spec__`
             spec = None
         if spec is None or not spec.has_location or spec.origin is None:
             near = _near(top)
@@ -86,6 +86,7 @@ def source_folders(names: Sequence[str]) -> list[Path]:
 
 
 def _completed(app: App) -> App:
+    """Import the app's task declarations and any Django web modules, and return the app."""
     _theirs(f"the tasks of the app {app.name!r} cannot be imported", app._import_declarations)
     import_web_modules()
     return app
@@ -100,7 +101,7 @@ def _split(name: str) -> tuple[str, str]:
 
 
 def _dotted(path: str) -> str:
-    """The module that a path of a file stands for."""
+    """Return the module name that corresponds to a file path."""
     parts = path.removesuffix(".py").split("/")
     return ".".join(part for part in parts if part.strip("."))
 
@@ -110,7 +111,7 @@ def _imported(name: str, module_name: str, here: str) -> types.ModuleType:
         return importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
-            raise  # found, and something that it imports is not: the traceback says where
+            raise  # the module exists, but one of its own imports is missing; the traceback shows where
         near = _near(error.name)
         raise BadRequest(
             f'there is no module "{error.name}" for "{name}"',
@@ -119,7 +120,10 @@ def _imported(name: str, module_name: str, here: str) -> types.ModuleType:
 
 
 def _theirs(failed: str, function: Callable[[], Any]) -> Any:
-    """Run what is the app's own, and say of its mistakes where in the app they are."""
+    """Run the app's own code, and report an exception with its location in the app.
+
+    An `fdn.Error` gets a note with the file and line. Any other exception is logged, and becomes an `fdn.Error`.
+    """
     try:
         return function()
     except Exception as error:
@@ -127,7 +131,7 @@ def _theirs(failed: str, function: Callable[[], Any]) -> Any:
         while place is not None and place.tb_frame.f_code.co_filename in _OURS:
             place = place.tb_next
         if isinstance(error, Error):
-            if place is not None:  # such as a name of a service that cannot be one
+            if place is not None:  # for example an invalid service name
                 error.add_note(f"in {place.tb_frame.f_code.co_filename}, line {place.tb_lineno}")
             raise
         _log.error("%s", failed, exc_info=error.with_traceback(place))
@@ -135,6 +139,7 @@ def _theirs(failed: str, function: Callable[[], Any]) -> Any:
 
 
 def _look_here() -> str:
+    """Put the current directory on `sys.path`, and return it."""
     here = os.getcwd()
     if here not in sys.path:
         sys.path.insert(0, here)
@@ -146,14 +151,14 @@ def _made(name: str, factory: Any) -> object:
         return factory()
     except TypeError as error:
         if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
-            raise  # from inside: the traceback says where
+            raise  # raised inside the factory; the traceback shows where
         raise BadRequest(
             f'"{name}" cannot be called: {error}', hint="expected an fdn.App, or a function without arguments"
         ) from None
 
 
 def _near(name: str) -> str:
-    """The module whose name comes next to one that is not there, or nothing."""
+    """Return the existing module whose name is closest to a missing one; empty if none is close."""
     parent, _, last = name.rpartition(".")
     if parent:
         parent_module = sys.modules.get(parent)

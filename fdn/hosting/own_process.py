@@ -1,7 +1,8 @@
 """Process-wide tuning for a node in a process that fdn owns: `fdn node run`, `App.run` and the benchmarks.
 
-These are settings of the whole process, so the library leaves them alone in programs of others. Those may call
-`settle_process` themselves: once, when everything is imported, and before the node starts.
+It tunes the GIL's switch interval, the limit of open files, the garbage collector and glibc's malloc. These settings
+affect the whole process, so the library does not change them in a user's own program. Such a program may call
+`settle_process` once: after all imports, and before the node starts.
 """
 
 import atexit
@@ -17,53 +18,58 @@ from typing import Final
 
 __all__ = ("SWITCH_INTERVAL_S", "give_back", "settle_process")
 
-# How long a thread may hold the GIL while another waits for it. The control plane gives it away several times in each
-# round trip, and while a user's thread computes it gets it back so much later. A round trip then takes 2.0 ms at 1 ms,
-# 1.1 ms at 0.2 ms, and 0.8 ms at 0.05 ms; two threads that compute all the time lose a few percent by it.
+# How long a thread may hold the GIL while another waits for it. The control plane releases the GIL several times in
+# each round trip. While a user's thread computes, it waits this long each time to get the GIL back. A round trip then
+# takes 2.0 ms at 1 ms, 1.1 ms at 0.2 ms, and 0.8 ms at 0.05 ms. The cost: two threads that compute all the time lose a
+# few percent.
 SWITCH_INTERVAL_S: Final = 0.0002
 
-# Large messages are received into memory of malloc, which gives it back to the system as soon as they are done with,
-# and then pays a page fault every 4 KiB for the next. With so much kept, up to twice as many octets a second come in.
+# The free memory that malloc keeps. By default it returns the buffers of large messages to the system at once, so the
+# next message pays a page fault every 4 KiB. Keeping this much up to doubles the receive throughput.
 _KEPT_BYTES: Final = 64 * 1024 * 1024
-# No frame between nodes is larger than a MiB or so. What is goes back at once, or a few of them would tear large holes.
+# Larger allocations use mmap and are returned at once, or a few of them would fragment the heap. No frame between nodes
+# is larger than about 1 MiB.
 _MAPPED_FROM_BYTES: Final = 4 * 1024 * 1024
 _M_TRIM_THRESHOLD: Final = -1  # of glibc's malloc.h
 _M_MMAP_THRESHOLD: Final = -3
 
-# Each thread has a heap of its own that keeps so much, and a burst, or a flood, fills one after the other.
-_GIVES_BACK_S: Final = 30.0  # between two times
-_CALM_S: Final = 0.5  # of processor time in a second: a process that uses more would need its memory again at once
-_PATIENCE_S: Final = 30  # then also without such a second: a long flood would else fill all heaps
+# Each thread's heap keeps up to `_KEPT_BYTES`, and a burst fills one heap after another. So a thread trims them.
+_GIVES_BACK_S: Final = 30.0  # the interval between two trims
+_CALM_S: Final = 0.5  # processor seconds per second; a busier process would need the trimmed memory again at once
+_PATIENCE_S: Final = 30  # the longest wait for an idle second: a long flood would otherwise fill all heaps
 _SPARED_BYTES: Final = 1024 * 1024
 _MOMENT_S: Final = 0.2
 _MEMORY: Final = "fdn-memory"
 
-# A batch of requests makes more objects than the default before Python 3.13, so each batch caused futile collections.
+# One batch of requests allocates more objects than the default threshold before Python 3.13, so each batch would
+# trigger a useless collection.
 _YOUNG_OBJECTS_DEFAULT: Final = 700
 _YOUNG_OBJECTS: Final = 2000  # the default of Python 3.13
 
-# Most systems allow 1024 by default. Unidentified connections alone could take that many.
+# The wanted limit of open files. Most systems allow 1024 by default, which unidentified connections alone could use up.
 _FILES: Final = 65_536
 
 
 def settle_process() -> None:
-    """Give the control plane its turns in time, keep memory for large messages (with glibc), and have as many open
-    files as the system allows. Idempotent.
+    """Tune this process for a node. Idempotent.
+
+    Shorten the GIL's switch interval, so that the control plane runs on time. Raise the limit of open files, and freeze
+    the existing objects for the garbage collector. With glibc, keep freed memory for large messages.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _FILES if hard == resource.RLIM_INFINITY else min(hard, _FILES)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(ValueError, OSError):  # some allow less than they say
+        with contextlib.suppress(ValueError, OSError):  # some systems allow less than their hard limit
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-    # A full collection looks at every object, and no other thread runs meanwhile: 27 ms with what fdn alone has
-    # imported, 1 ms without. What is there now stays anyway.
+    # A full collection scans every object and blocks all threads: 27 ms with fdn's imports alone, and 1 ms once they
+    # are frozen. The objects that exist now live until the exit anyway.
     importlib.import_module("fdn.kernel")  # most of what a node would import at its start
     gc.collect()
     gc.freeze()
-    if gc.get_threshold()[0] == _YOUNG_OBJECTS_DEFAULT:  # a program's own choice stays
+    if gc.get_threshold()[0] == _YOUNG_OBJECTS_DEFAULT:  # keep a threshold that the program has set
         gc.set_threshold(_YOUNG_OBJECTS)
-    atexit.register(gc.unfreeze)  # the globals of the app may hold a file, which only their collection flushes
+    atexit.register(gc.unfreeze)  # the app's globals may hold a file that only their collection flushes
     if sys.platform == "linux":
         mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # other C libraries have none, or one that does nothing
         if mallopt is not None:
@@ -74,9 +80,9 @@ def settle_process() -> None:
 
 
 def give_back() -> None:
-    """Let the system have what malloc keeps, of all threads. Takes a moment; for a process that was settled."""
+    """Return the free memory of all threads' heaps to the system. It blocks briefly, and needs `settle_process`."""
     malloc = ctypes.CDLL(None)
-    # What lies at the end of another thread's heap only that thread gives back, with the next thing that it releases.
+    # Only a thread itself can trim the top of its heap, at its next `free`. So lower the threshold for a moment.
     malloc.mallopt(_M_TRIM_THRESHOLD, _SPARED_BYTES)
     malloc.malloc_trim(0)
     time.sleep(_MOMENT_S)
@@ -93,6 +99,7 @@ def _give_back_now_and_then() -> None:
 
 
 def _is_calm() -> bool:
+    """Sleep for a second, and return whether the process has used less than `_CALM_S` of processor time meanwhile."""
     used_s = time.process_time()
     time.sleep(1)
     return time.process_time() - used_s < _CALM_S

@@ -1,7 +1,7 @@
-"""Restarts a node's process: through its supervisor, or by replacing its own program.
+"""Restarts a node's process: through its supervisor, or by running its own command line again with `exec`.
 
-`fdn run` and `App.run` register their node here, and the part `restart` looks it up. A node that another program
-embeds has no entry, because its process is not fdn's to end.
+`fdn run` and `App.run` register their node in `RESTARTERS`, where the part `restart` looks it up. A node that another
+program embeds has no entry, because fdn must not end a process that it does not own.
 """
 
 import atexit
@@ -60,17 +60,17 @@ def feed_systemd() -> None:
 
 
 class ProcessRestarter:
-    """Ends this process so that it starts again. Make it before the apps load, so that their exit hooks run first.
+    """Ends this process so that it restarts. Create it before the apps load, so that their exit hooks run first.
 
     Args:
-        may_exec: Whether the process may run its command line again when it has no supervisor.
+        may_exec: Whether the process may run its command line again if it has no supervisor.
 
     Attributes:
-        way: Empty if the process cannot be started again.
+        way: How the process restarts: `supervisor` or `exec`. Empty if it cannot restart.
         is_wanted: Whether a restart has begun, and no stop signal has overruled it.
-        arguments: Further arguments for the command line of the next process.
-        former_members: Addresses that the process before this one knew. A node without seeds joins them.
-        after_stop: Runs when the node has stopped in order for a restart, and has closed its files.
+        arguments: Extra arguments for the command line of the next process.
+        former_members: The addresses of the members that the previous process knew. A node without seeds joins them.
+        after_stop: Runs when the node has stopped gracefully for a restart, and has closed its files.
     """
 
     def __init__(self, *, may_exec: bool) -> None:
@@ -103,7 +103,7 @@ class ProcessRestarter:
                 os.write(self._pipe, json.dumps(message).encode() + b"\n")
 
     def begin(self, limit_s: float, members: Sequence[str]) -> None:
-        """Note that the node stops for a restart. After `limit_s`, end the process whatever holds it."""
+        """Record that the node is stopping for a restart. After `limit_s`, end the process even if it hangs."""
         self.is_wanted = True
         self._environment[_REJOIN] = " ".join(members)
         timer = threading.Timer(limit_s, self._end)
@@ -118,7 +118,7 @@ class ProcessRestarter:
             self._end()
 
     def _end(self) -> None:
-        """Take no lock here: user code that hangs may hold it."""
+        """Run the command line again, or exit with `RESTART_STATUS`. It takes no lock: hung user code may hold any."""
         if not self.is_wanted:
             return
         if self.way == "exec":

@@ -1,13 +1,13 @@
-"""Runs a node as the main job of a process, until a signal or a command stops it.
+"""The main function of a node's process: it runs the node until a signal or a command stops it.
 
-    first SIGINT or SIGTERM   drain: tell the cluster, finish what has begun, leave, exit 0
-    the second                end at once, exit 130; what was under way is lost, and the peers find the node dead
+    first SIGINT or SIGTERM   drain: notify the cluster, finish the work in flight, leave, and exit with 0
+    a second one              exit at once with 130; work in flight is lost, and the peers declare the node dead
                               (a SIGTERM within a second of the first signal is a duplicate, and is ignored)
-    SIGUSR1                   write members and counters to the log
-    SIGHUP                    drain, when it says that the terminal was closed, and nohup was not asked for;
-                              else as the caller says, or ignored when it says nothing
+    SIGUSR1                   write the members and the counters to the log
+    SIGHUP                    drain if the terminal was closed, unless the process runs under nohup;
+                              otherwise call the caller's hangup callback, if there is one
 
-A signal before the node has started gives up the start, and exits with 130.
+A signal that arrives before the node has started aborts the start, and the exit status is 130.
 """
 
 import asyncio
@@ -53,17 +53,17 @@ def run_node(
     say: Callable[[str], None] = _log.info,
     restarter: ProcessRestarter | None = None,
 ) -> int:
-    """Start a node and serve until it has stopped: by a signal, or by `fdn leave`. For the main thread.
+    """Start a node, and serve until a signal or `fdn leave` has stopped it. Call it on the main thread.
 
     Args:
         node: A node that has not been started.
-        on_ready: Called once, when it runs.
-        on_hangup: Called on the event loop on a SIGHUP that does not come from a closed terminal.
-        say: Told in a sentence what a signal begins.
-        restarter: Starts the process again for `fdn restart`. None leaves that to a declared supervisor.
+        on_ready: Called once, when the node runs.
+        on_hangup: Called on the event loop for a SIGHUP that does not come from a closed terminal.
+        say: Called with a sentence that describes the effect of a stop signal.
+        restarter: Restarts the process for `fdn restart`. None leaves that to a declared supervisor.
 
     Returns:
-        The exit status: 0 after draining, `INTERRUPTED` when the start was given up, 75 for a restart.
+        The exit status: 0 after draining, `INTERRUPTED` if the start was aborted, and 75 for a restart.
 
     Raises:
         Error: The node could not start.
@@ -105,6 +105,7 @@ class _TextFormatter(logging.Formatter):
 
 
 def _check_place() -> None:
+    """Raise `fdn.Error` unless this is the main thread, and no event loop is running on it."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -119,7 +120,10 @@ def _check_place() -> None:
 
 
 def _hand_back_signals(former: Sequence[tuple[int, Any]]) -> None:
-    """In a forked child: SIGTERM ends it again. Ctrl-C reaches all children, which work on for the drain."""
+    """Restore the previous signal handlers in a forked child, so that SIGTERM ends it.
+
+    SIGINT does nothing there: Ctrl-C reaches all children, and they must keep working during the drain.
+    """
     for number, handler in former:
         signal.signal(number, (lambda number, frame: None) if number == signal.SIGINT else handler or signal.SIG_DFL)
 
@@ -165,7 +169,10 @@ class _Process:
         return 0
 
     async def _rejoin(self) -> None:
-        """After a restart on request, a node without seeds may have a new port, at which no member looks for it."""
+        """After a requested restart, join the previous members if the node has no seeds.
+
+        The node may have a new port, which no member knows.
+        """
         if (members := RESTARTERS[self._node].former_members) and not self._node.settings.joins:
             try:
                 await self._node.join(*members)
@@ -173,8 +180,8 @@ class _Process:
                 _log.warning("node %s has not found its former members: %s", self._node.name, error)
 
     def _take_signals(self) -> Sequence[tuple[int, Any]]:
-        # Not `loop.add_signal_handler`: that runs on a turn of the loop, so a handler stuck in Python code would make
-        # the process deaf to Ctrl-C. These run between any two bytecodes of the main thread.
+        # Not `loop.add_signal_handler`: its callbacks run on the loop, so a handler stuck in Python code would block
+        # Ctrl-C. These handlers run between any two bytecodes of the main thread.
         wanted: dict[int, Callable[[int, types.FrameType | None], None]] = {
             signal.SIGINT: self._on_stop,
             signal.SIGTERM: self._on_stop,
@@ -198,7 +205,7 @@ class _Process:
     def _on_stop(self, number: int, frame: types.FrameType | None) -> None:
         meaning = self._signals.take(number, time.monotonic())
         if meaning == "abort":
-            # Nothing that could wait: user code may hold the loop, and any lock.
+            # Call nothing that could block: user code may hold the loop, or any lock.
             os.write(2, b"ended at once\n")
             os._exit(INTERRUPTED)
         if meaning == "drain":
@@ -258,7 +265,7 @@ def _leave_closed_terminal() -> None:
 
 
 def _is_terminal_there() -> bool:
-    """Whether this process has a terminal that could interrupt it; after that was closed it has none."""
+    """Return whether this process has a controlling terminal. A closed terminal does not count."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
     except OSError:

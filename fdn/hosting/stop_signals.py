@@ -1,7 +1,7 @@
-"""Decide what a stop signal means: the first one drains, a deliberate second one ends the process at once.
+"""The meaning of stop signals: the first one drains the node, and a deliberate second one ends the process at once.
 
-One request to stop often arrives twice. systemd signals every process of a unit while the parent forwards the signal,
-and `timeout` signals both its command and the process group.
+One stop request often arrives twice. systemd signals every process of a unit while the parent forwards the signal, and
+`timeout` signals both its command and the process group.
 """
 
 import atexit
@@ -24,7 +24,7 @@ class StopSignals:
         self.first_at: float | None = None
 
     def take(self, number: int, now: float) -> Literal["drain", "duplicate", "abort"]:
-        """Record a signal. Within `DUPLICATE_S` of the first signal, only Ctrl-C aborts."""
+        """Record a signal, and return its meaning. Within `DUPLICATE_S` of the first signal, only Ctrl-C aborts."""
         if self.first_at is None:
             self.first_at = now
             return "drain"

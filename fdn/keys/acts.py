@@ -1,7 +1,11 @@
-"""Maps each system request to the permission that it needs (`fdn.keys.rules`). `docs/spec/0001-wire.md` lists them.
+"""Maps each system request to the permissions that it needs. `docs/spec/0001-wire.md` lists them.
 
-Payloads come from peers. The responder refuses a malformed one, so this module only needs to read what the responder
-would accept.
+A permission is an *act*, such as `read` or `admin`, and a subject that the patterns of `fdn.keys.rules` match. A part
+declares the permission of each of its requests. A subject in angle brackets, such as `<key>`, selects the code here
+that derives the real subject from the payload.
+
+Payloads come from peers. The request's handler refuses a malformed one, so this module only needs to read the payloads
+that the handler would accept.
 """
 
 import re
@@ -14,7 +18,7 @@ from fdn.values.raw_values import EXPIRIES
 
 __all__ = ("FREE", "acts_of", "is_audited", "owners_of", "permission_of")
 
-# The kernel's requests that every key may send. They name the members, and change nothing.
+# The kernel's requests that any key may send. They reveal the members, but change nothing.
 FREE: Final = frozenset({"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.stream.subjects"})
 _UNTYPED: Final = {
     request: (permission, request in part.audited)
@@ -23,16 +27,16 @@ _UNTYPED: Final = {
     for request, permission in part.requests.items()
 } | {"fdn.node.receivers": (Permission("publish", "<receivers>"), False)}
 _ROWS: Final = {f"fdn.{part.rows}/": part.rows for part in PARTS if part.rows}
-_OF_ONE_KIND: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # whatever kind they name
+_OF_ONE_KIND: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # ignore the payload's `kind`
 
 
 def permission_of(request: str) -> Permission:
-    """Return the rule that a request needs. A request that no part declares needs `admin`."""
+    """Return the permission that a request needs. A request that no part declares needs `admin`."""
     return _declared(request)[0]
 
 
 def is_audited(request: str) -> bool:
-    """Return whether a request enters the audit log also when it is allowed."""
+    """Return whether a request is written to the audit log even if it is allowed."""
     return _declared(request)[1]
 
 
@@ -48,12 +52,12 @@ def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
         case "<key>" | "<prefix>":
             yield act, _keys(fields, prefix=subject == "<prefix>")
         case "<transaction>":
-            yield from list(_of_transaction(fields)) or [(act, ">")]  # an empty transaction still enters the log
+            yield from list(_of_transaction(fields)) or [(act, ">")]  # an empty transaction still enters the Raft log
         case "<claim>":
             yield act, _line(fields, _OF_ONE_KIND.get(request))
         case "<object>":
             yield act, _leaderless(request, fields)
-        case "<receivers>":  # the payload's key names the act for which the asking key needs the answer
+        case "<receivers>":  # the payload's field names the act for which the requester needs the reply
             named = [(it, str(fields[it])) for it in ("publish", "subscribe", "call") if it in fields]
             yield from named or [(act, ">")]
         case "<session>":
@@ -63,7 +67,7 @@ def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
 
 
 def owners_of(key: str, prefix: bool = False) -> list[str]:
-    """Return the `rows` name of each part whose keys include this key, or a key with this prefix."""
+    """Return the `rows` name of each part that owns this key or, with `prefix`, any key that begins with it."""
     return [name for start, name in _ROWS.items() if key.startswith(start) or (prefix and start.startswith(key))]
 
 
@@ -76,7 +80,7 @@ def _declared(request: str) -> tuple[Permission, bool]:
 
 
 def _filled(template: str, fields: Mapping[Any, Any]) -> str:
-    """Insert payload fields into a subject. A field that is not text stands for everything from there on."""
+    """Insert payload fields into a subject template. A missing or non-text field ends the subject with `>`."""
     pieces = re.split(r"\{(\w+)\}", template)
     for index in range(1, len(pieces), 2):
         value = fields.get(pieces[index])
@@ -87,12 +91,13 @@ def _filled(template: str, fields: Mapping[Any, Any]) -> str:
 
 
 def _of_transaction(fields: Mapping[Any, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the acts and subjects that the conditions, operations and guards of a key-value transaction need."""
     for condition in _maps(fields, "when"):
-        yield "read", _keys(condition)  # whether it holds tells what is there
+        yield "read", _keys(condition)  # the condition's outcome reveals the value
     expiries = {EXPIRIES + _keys(it) for it in _maps(fields, "when")}
     for operation in (*_maps(fields, "then"), *_maps(fields, "otherwise")):
         if operation.get("op") == "get" and not operation.get("prefix") and _keys(operation) in expiries:
-            continue  # the condition has demanded the right to read the expiry's key
+            continue  # the condition already requires permission to read the key that this expiry belongs to
         yield "read" if operation.get("op") == "get" else "write", _keys(operation)
         if operation.get("op") != "get":
             for name in owners_of(str(operation.get("key", "")), bool(operation.get("prefix"))):
@@ -102,11 +107,13 @@ def _of_transaction(fields: Mapping[Any, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _keys(fields: Mapping[Any, Any], prefix: bool = False) -> str:
+    """Return the subject of the payload's `key`: the key itself, or a pattern if it is a prefix."""
     key = str(fields.get("key", ""))
     return beginning(key) if fields.get("prefix", prefix) else key
 
 
 def _leaderless(request: str, fields: Mapping[Any, Any]) -> str:
+    """Return the subject of a request to a quorum register or a CRDT."""
     name, key = fields.get("name"), fields.get("key")
     if request.startswith("fdn.quorum."):
         return f"fdn.quorum/{name}/{key}"
@@ -117,8 +124,9 @@ def _leaderless(request: str, fields: Mapping[Any, Any]) -> str:
 
 
 def _line(fields: Mapping[Any, Any], kind: str | None = None) -> str:
+    """Return the subject `KIND/NAME` of a lock, election, semaphore, barrier or queue."""
     kind, name = kind or fields.get("kind", "lock"), fields.get("name", "")
-    return f"{kind}/{name or '>'}"  # without a name it is about all of them
+    return f"{kind}/{name or '>'}"  # a request without a name concerns all of that kind
 
 
 def _maps(fields: Mapping[Any, Any], name: str) -> list[Mapping[Any, Any]]:

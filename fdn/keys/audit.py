@@ -1,7 +1,8 @@
-"""The audit log: refused peers with reasons, and changes of authorisation. It is append-only, one JSON object a line.
+"""The audit log: an append-only file of refused peers and authorisation changes, with one JSON object a line.
 
-Each line ends with a hash over itself and the one before, so that an attacker that changes, removes or inserts a line
-has to change every later one, too. What is cut off at the end does not show: keep the newest hash elsewhere to tell.
+The lines form a hash chain: each ends with a hash of itself and the previous line's hash. So an attacker who changes,
+removes or inserts a line must also rewrite every later one. Truncation at the end is not detectable from the file
+alone: keep the newest hash elsewhere to detect it.
 """
 
 import concurrent.futures
@@ -27,20 +28,20 @@ __all__ = ("AuditLog", "check", "entries")
 _log = logging.getLogger(__name__)
 _BEGINNING: Final = b'{"at": "'
 _CHAIN: Final = ', "chain": "'
-_TAIL_BYTES: Final = 64 * 1024  # more than a line may have
+_TAIL_BYTES: Final = 64 * 1024  # longer than any line
 _TEXT_MAX: Final = 1000
 
 
 class AuditLog:
-    """Appends, on a thread of its own: a slow disk blocks no caller.
+    """The writer of the audit log. It appends on its own thread, so a slow disk blocks no caller.
 
     Args:
-        path: The file; made if missing.
+        path: The file. It is created if missing.
         node: The writing node.
-        wall: Seconds since 1970.
+        wall: Returns the seconds since 1970.
 
     Raises:
-        ConfigError: It cannot be written, does not end as an audit log does, or another node writes it.
+        ConfigError: The file cannot be written, does not end like an audit log, or is locked by another node.
     """
 
     def __init__(self, path: str, node: str, wall: Callable[[], float]) -> None:
@@ -54,13 +55,13 @@ class AuditLog:
             self.write("log mended", node, f"an entry was never finished, as in a crash: {unfinished}", always=True)
 
     def write(self, what: str, who: str, why: str, *, always: bool = False) -> None:
-        """Append one entry, from any thread. What `Repetitions` finds not to be new is left out, unless `always`."""
+        """Append one entry, from any thread. `Repetitions` drops duplicates and floods, unless `always` is set."""
         who, why = who[:_TEXT_MAX], why[:_TEXT_MAX]
         if always or self._written.is_new(name_of(who) or who, what, why):
             self._writer.submit(self._append, what, who, why)
 
     def close(self) -> None:
-        """Return when everything is written."""
+        """Wait until all entries are written, and close the file."""
         self._writer.shutdown()
         os.close(self._file)
 
@@ -73,7 +74,7 @@ class AuditLog:
             _log.error("an entry of the audit log is lost: %s", error)
 
     def _begin_anew(self) -> None:
-        """The file was moved away, or removed: go on where it should be, and say what came before."""
+        """Reopen the path after the file was moved or removed, and record the old file's last hash in the new one."""
         former, newest = self._file, self._chain
         self._file, self._chain, _ = _open(self._path)
         os.close(former)
@@ -89,14 +90,14 @@ class AuditLog:
             if os.write(self._file, line) < len(line):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         except OSError:
-            with contextlib.suppress(OSError):  # a file that only grows, by its attributes
-                os.ftruncate(self._file, size)  # half an entry would look like damage, as would a gap in the chain
+            with contextlib.suppress(OSError):  # an append-only file cannot be truncated
+                os.ftruncate(self._file, size)  # a partial entry would look like damage, as would a gap in the chain
             raise
         self._chain = chain
 
 
 def _open(path: str) -> tuple[int, str, str]:
-    """Returns the file, its newest hash, and what stood behind that of an entry that was never finished."""
+    """Open and lock the log. Return its descriptor, its newest hash, and the text of any torn last entry."""
     try:
         file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -111,11 +112,12 @@ def _open(path: str) -> tuple[int, str, str]:
 
 
 def _mend_end(file: int, path: str) -> tuple[str, str]:
+    """Truncate a torn last entry. Return the newest hash, and the removed text."""
     size = os.fstat(file).st_size
     tail = os.pread(file, _TAIL_BYTES, max(0, size - _TAIL_BYTES))
     whole, _, rest = tail.rpartition(b"\n")
     chain = whole.rpartition(b"\n")[2].decode("ascii", "replace").rpartition(_CHAIN)[2].removesuffix('"}')
-    begun = rest.rstrip(b"\0")  # some file systems leave zeros behind what was not written
+    begun = rest.rstrip(b"\0")  # some file systems leave zeros in place of unwritten data
     if (whole and len(chain) != 64) or begun[: len(_BEGINNING)] != _BEGINNING[: len(begun)]:
         raise ConfigError(
             f"audit_file = {path!r} does not end with a whole entry",
@@ -135,7 +137,7 @@ def _is_at(path: str, file: int) -> bool:
 
 
 def entries(path: Path) -> Iterator[dict[str, Any]]:
-    """The entries, the oldest first, without a look at their hashes.
+    """Yield the entries, oldest first, without verifying their hashes.
 
     Raises:
         ConfigError: The file cannot be read.
@@ -148,10 +150,10 @@ def entries(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def check(path: Path) -> tuple[int, int, str]:
-    """Follow the hashes.
+    """Verify the hash chain.
 
     Returns:
-        How many entries are as they were written; the line of the first that is not, or 0; the newest good hash.
+        The number of intact entries, the line number of the first damaged entry or 0, and the last valid hash.
 
     Raises:
         ConfigError: The file cannot be read.

@@ -1,10 +1,10 @@
-"""The authorised set: the owner of each key, and the access rules, as readable lines of text.
+"""The authorised set: the public keys that may connect, their owners, and the access rules, in a text format.
 
     node n1 8f1c...                ROLE NAME KEY, the key as 64 hexadecimal digits
     client shop 03ab... until 2027-01-31T12:00:00Z
     allow shop call billing.>      see `fdn.keys.rules`
 
-Several lines with one name are its keys while they are changed. Pure: no file is touched here.
+A name has several keys during a key rotation. This module is pure: `fdn.keys.files` reads and writes the file.
 """
 
 import re
@@ -31,13 +31,13 @@ _HEAD: Final = (
 
 
 class AuthorizedKey(NamedTuple):
-    """One key that is authorised.
+    """One authorised public key.
 
     Attributes:
-        role: `node` may be a member; `client` may only ask.
-        name: Of the node or client; its ids begin with it.
-        key: Public, 32 octets.
-        until: When it ends, in UTC, such as `2027-01-31T12:00:00Z`; empty for never.
+        role: A `node` may be a member; a `client` may only send requests.
+        name: The name of the node or client. Each of its ids begins with this name.
+        key: The public key, 32 bytes.
+        until: The expiry in UTC, such as `2027-01-31T12:00:00Z`; empty for none.
     """
 
     role: str
@@ -49,15 +49,15 @@ class AuthorizedKey(NamedTuple):
         return f"{self.role} {self.name} {self.key.hex()}{self.until and f' until {self.until}'}"
 
     def ended(self, now: float) -> bool:
-        """Whether it is over at `now`, in seconds since 1970."""
+        """Return whether the key has expired at `now`, in seconds since 1970."""
         return bool(self.until) and utc(now) >= self.until
 
     @classmethod
     def parse(cls, line: str) -> "AuthorizedKey":
-        """Read one line.
+        """Parse one line of the file.
 
         Raises:
-            ValueError: It is none; says what is expected.
+            ValueError: The line is not a valid key entry. The message says what is expected.
         """
         words = [unquote(word) for word in split_comment(line)[0].lower().split()]
         until = ""
@@ -71,16 +71,16 @@ class AuthorizedKey(NamedTuple):
 
 
 class Authorized:
-    """An immutable set of entries, with rules for them.
+    """An immutable set of authorised keys, with their access rules.
 
     Attributes:
-        revision: Of the last set that the cluster agreed on, which this one was made from; 0 if there was none.
-        rules: What they may do.
-        limited: The entries that end some time.
-        refused: One message for each refused line of the text that was parsed.
+        revision: The revision of the last cluster-agreed set from which this set derives; 0 if there was none.
+        rules: The access rules.
+        limited: The entries that have an expiry.
+        refused: One message for each refused line of the parsed text.
 
     Raises:
-        ValueError: A key is there twice, or one name is a node's and a client's.
+        ValueError: A key occurs twice, or one name has both roles.
     """
 
     def __init__(self, entries: Iterable[AuthorizedKey] = (), revision: int = 0, rules: Iterable[Rule] = ()) -> None:
@@ -88,7 +88,7 @@ class Authorized:
         self.revision = revision
         self.rules = Rules(rules)
         self.refused: tuple[str, ...] = ()
-        # A faulty deny rule fails closed: what it evidently means is denied until the operator corrects it.
+        # A malformed deny rule fails closed: its evident intent is enforced until the operator corrects it.
         meant = [each for rule in self.rules.all if rule.effect == "deny" for each in corrections(rule)]
         self._enforced = Rules((*self.rules.all, *meant))
         self.limited = tuple(entry for entry in self.entries if entry.until)
@@ -142,7 +142,10 @@ class Authorized:
         return parsed
 
     def written_over(self, former: str) -> str:
-        """This set as an edit of the text `former`: comments, blank lines and unchanged lines stay where they are."""
+        """Return this set as an edit of the file text `former`.
+
+        Comments, blank lines and unchanged lines stay in place.
+        """
         missing: dict[object, None] = dict.fromkeys((*self.entries, *self.rules.all))
         lines = []
         for line in former.splitlines():
@@ -167,7 +170,7 @@ class Authorized:
 
     @property
     def lines(self) -> frozenset[str]:
-        """What it says, whatever its order and revision."""
+        """The keys and rules as lines of text, for a comparison that ignores their order and the revision."""
         return frozenset(map(str, (*self.entries, *self.rules.all)))
 
     def judge(self, name: str, act: str, what: str) -> Rule | None:
@@ -176,19 +179,19 @@ class Authorized:
         return None if theirs is None else self._enforced.judge(theirs[0].role, name, act, what)
 
     def owner(self, key: bytes) -> AuthorizedKey | None:
-        """Whose key it is."""
+        """Return the entry of a public key, or None if the key is not in the set."""
         return self._by_key.get(key)
 
     def of(self, name: str) -> tuple[AuthorizedKey, ...]:
-        """The entries of one name."""
+        """Return all entries of one name."""
         return tuple(self._by_name.get(name, ()))
 
     def nodes(self, now: float) -> tuple[bytes, ...]:
-        """The keys of all nodes, but for those that have ended."""
+        """Return the unexpired public keys of all nodes."""
         return tuple(entry.key for entry in self.entries if entry.role == "node" and not entry.ended(now))
 
     def may_some(self, name: str, acts: Collection[str]) -> bool:
-        """Return whether a name may do one of these acts to anything at all."""
+        """Return whether a name may perform one of these acts on at least one subject. Deny rules are ignored."""
         theirs = self._by_name.get(name)
         if theirs is None:
             return False
@@ -198,7 +201,7 @@ class Authorized:
 
 
 def utc(at: float) -> str:
-    """Seconds since 1970 as they stand in the file: such texts are in the order of time."""
+    """Format seconds since 1970 as the file does. These strings sort in chronological order."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
 
 

@@ -1,8 +1,8 @@
-"""Tells the failed handshakes of strangers from those of the cluster's own nodes.
+"""Separates the failed CURVE handshakes of unknown peers from the harmless ones of the cluster's own nodes.
 
-A node that knows only an address tries each node key in turn, and drops a dial that another one has overtaken. The
-listener sees both as failures without a key or an address. Such a failure is held for a few ticks, and is reported
-only if no node has proved its key around that time.
+A node that knows only an address tries each node key in turn, and drops a dial when another dial succeeds first. The
+listener sees both as failures without a key or an address. So such a failure is held for a few ticks, and is reported
+only if no node has authenticated around that time.
 """
 
 import collections
@@ -14,11 +14,13 @@ from fdn.transports.keys import OTHER_KEY
 __all__ = ("FailedHandshakes",)
 
 _HELD_TICKS: Final = 4
-_HELD_MAX: Final = 1024  # further failures repeat these: there are only a few listeners and reasons
+_HELD_MAX: Final = 1024  # further failures would be duplicates: there are only a few listeners and reasons
 
 
 @dataclass(slots=True)
 class _Admission:
+    """One successful authentication of a node, and the number of failures attributed to it."""
+
     tick: int
     explained: int = 0
 
@@ -40,15 +42,15 @@ class FailedHandshakes:
             self._failures.append((self._tick, endpoint, reason))
 
     def admitted(self) -> None:
-        """Note that a node has proved its key."""
+        """Record that a node has authenticated."""
         self._admissions.append(_Admission(self._tick))
 
     def tick(self, node_keys: int, *, is_last: bool = False) -> list[tuple[str, str]]:
-        """Return endpoint and reason of the failures that are due and unexplained.
+        """Advance one tick. Return the endpoint and reason of each due failure that no admission explains.
 
         Args:
             node_keys: The number of node keys. One admission explains at most that many failures.
-            is_last: Whether all failures are due.
+            is_last: Whether all held failures are due now.
         """
         self._tick += 1
         unexplained = []
@@ -57,7 +59,7 @@ class FailedHandshakes:
         admissions = tuple(self._admissions)
         while self._failures and (is_last or self._failures[0][0] + _HELD_TICKS <= self._tick):
             tick, endpoint, reason = self._failures.popleft()
-            earliest = tick if reason == OTHER_KEY else tick - 1  # an overtaken dial ends after the admission
+            earliest = tick if reason == OTHER_KEY else tick - 1  # a superseded dial fails after the admission
             found = next((it for it in admissions if it.tick >= earliest and it.explained < node_keys), None)
             if found is None:
                 unexplained.append((endpoint, reason))

@@ -1,10 +1,10 @@
-"""Key files, and the folder that they share with the authorised set.
+"""The key folder on disk: secret key files, the authorised set, and the storage keys.
 
     keys/authorized     the accepted keys, the same on every machine
     keys/NAME.key       NAME's own secret: on its machine only, readable by its user only
     keys/storage-keys   the keys that encrypt stored secrets: each node's key file has a copy
 
-Light enough for the thin client: nothing but the standard library is imported.
+The thin client imports this module, so it must import no third-party library.
 """
 
 import contextlib
@@ -31,7 +31,7 @@ _BYTES_MAX: Final = 16 * 1024 * 1024
 _HEAD: Final = "# Secret. Whoever can read this file can pose as {name}.\n"
 _STORAGE_KEYS: Final = "storage-keys"
 _STORAGE_HEAD: Final = "# Secret. These keys decrypt the secrets of the live configuration, also in backups.\n"
-# The line is a comment to the versions of fdn that encrypt nothing.
+# The line has the form of a comment, so that versions of fdn without encryption ignore it.
 _STORAGE_KEY: Final = re.compile(r"^[ \t]*#[ \t]*storage-key[ \t]+(.*)\n?", re.MULTILINE)
 
 
@@ -46,12 +46,12 @@ class StorageKey(NamedTuple):
 
 
 class KeyFile(NamedTuple):
-    """A pair with its owner.
+    """The content of a secret key file: a key pair and its owner.
 
     Attributes:
-        entry: What others know of it.
-        secret: 32 octets.
-        folder: Where it lies, and the authorised set beside it.
+        entry: The public key, with its owner's role and name.
+        secret: The secret key, 32 bytes.
+        folder: The folder of the file, which also holds the authorised set.
         storage_keys: The keys for stored secrets. A client has none.
     """
 
@@ -62,10 +62,10 @@ class KeyFile(NamedTuple):
 
 
 def read_key(path: str | Path) -> KeyFile:
-    """Read a secret key.
+    """Read a secret key file.
 
     Raises:
-        ConfigError: It is missing, damaged, or others can read it.
+        ConfigError: The file is missing or damaged, or other users can access it.
     """
     try:
         path = Path(user_path(path))
@@ -88,10 +88,10 @@ def read_key(path: str | Path) -> KeyFile:
 
 
 def read_authorized(folder: Path) -> Authorized:
-    """Read the authorised set.
+    """Read the authorised set in `folder`.
 
     Raises:
-        ConfigError: It is missing or damaged, or others can write it.
+        ConfigError: The file is missing or damaged, or other users can write it.
     """
     path = folder / AUTHORIZED
     text = _read(path, forbidden=0o022, risk="others can write it, and could let themselves in", mend="go-w")
@@ -116,17 +116,17 @@ def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) ->
 
 
 class KeyFolder:
-    """The files as `fdn keys` changes them: one command at a time, each file whole at any moment."""
+    """The operations of `fdn keys` on a key folder. A lock serialises changes, and each file is replaced atomically."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def init(self) -> None:
-        """Make the folder with an empty set and a storage key.
+        """Create the folder with an empty authorised set and a storage key.
 
         Raises:
-            Conflict: There is one already.
-            ConfigError: It cannot be made.
+            Conflict: The folder already has an authorised set.
+            ConfigError: The folder or its files cannot be created.
         """
         if (self.path / AUTHORIZED).exists():
             raise Conflict(f"{self.path} holds keys already", hint="`fdn keys ls` shows them")
@@ -139,7 +139,7 @@ class KeyFolder:
             raise _unusable(self.path, error) from error
 
     def authorized(self) -> Authorized:
-        """The set.
+        """Read the folder's authorised set.
 
         Raises:
             ConfigError: As `read_authorized`.
@@ -147,16 +147,17 @@ class KeyFolder:
         return read_authorized(self.path)
 
     def issue(self, entry: AuthorizedKey, secret: bytes, *, anew: bool = False) -> Path:
-        """Authorise a new key and write its file; returns that.
+        """Authorise a new key, write its key file, and return the file's path.
 
         Args:
             entry: The new public key.
-            secret: Its secret.
-            anew: Whether the owner has a key already, which stays authorised; then the role is that of this one.
+            secret: The new secret key.
+            anew: Whether this is a rotation. The owner's existing keys stay authorised, and the new key takes their
+                role.
 
         Raises:
-            Conflict: There is such an owner, and `anew` is not said.
-            NotFound: There is none, and it is.
+            Conflict: The name already has a key, and `anew` is false.
+            NotFound: The name has no key, and `anew` is true.
             ConfigError: The files cannot be used.
         """
         name = entry.name
@@ -169,7 +170,8 @@ class KeyFolder:
             entry = entry._replace(role=theirs[0].role) if theirs else entry
             entries.append(entry)
             storage = _storage_lines(self._storage_keys() if entry.role == "node" else ())
-        # First let it in, then hand it out: a node that starts in between has its old key, which is good, too.
+        # Authorise the key before writing its file. A node that starts in between uses its old key, which is still
+        # valid.
         path = self.path / f"{name}{_SUFFIX}"
         try:
             _write(path, f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n{storage}", 0o600)
@@ -208,20 +210,20 @@ class KeyFolder:
         _write(self.path / _STORAGE_KEYS, _STORAGE_HEAD + _storage_lines(keys), 0o600)
 
     def authorize(self, entry: AuthorizedKey) -> None:
-        """Let a key in that was made elsewhere.
+        """Authorise a public key that was generated elsewhere.
 
         Raises:
-            ConfigError: It is there already, or its name is another role's.
+            ConfigError: The key is already authorised, or its name has the other role.
         """
         with self._changing() as (entries, _):
             entries.append(entry)
 
     def revoke(self, who: str) -> list[AuthorizedKey]:
-        """Take back every key of a name, or the one key that begins with these digits; returns them.
+        """Revoke all keys of the name `who`, or the one key whose hex digits begin with `who`. Return the revoked keys.
 
         Raises:
-            NotFound: There is none.
-            Conflict: Several keys begin so.
+            NotFound: No key matches.
+            Conflict: Several keys begin with these digits.
         """
         with self._changing() as (entries, _):
             gone = [each for each in entries if each.name == who]
@@ -235,10 +237,10 @@ class KeyFolder:
         return gone
 
     def rule(self, rule: Rule, *, forget: bool = False) -> None:
-        """Put a rule in the place of any about the same; `forget` only takes that away.
+        """Add a rule, replacing any rule with the same WHO, ACT and WHAT. With `forget`, only remove such a rule.
 
         Raises:
-            NotFound: There is none to take away.
+            NotFound: `forget` is set, and no rule matches.
             ConfigError: The files cannot be used.
         """
         with self._changing() as (_, rules):
@@ -249,7 +251,7 @@ class KeyFolder:
 
     @contextlib.contextmanager
     def _changing(self) -> Iterator[tuple[list[AuthorizedKey], list[Rule]]]:
-        """The entries and rules, to be changed in place; written when the block ends well."""
+        """Lock the folder, and yield its entries and rules to change in place. Write them unless the block raises."""
         try:
             lock = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
@@ -289,6 +291,7 @@ def _read_secret(path: Path) -> str:
 
 
 def _read(path: Path, forbidden: int, risk: str, mend: str) -> str:
+    """Read a file, unless it has one of the `forbidden` mode bits, or belongs to another user than this one or root."""
     try:
         with open(path, "rb") as stream:
             status = os.fstat(stream.fileno())
@@ -311,7 +314,7 @@ def _unusable(path: Path, error: OSError) -> ConfigError:
 
 
 def _write(path: Path, text: str, mode: int) -> None:
-    """Replace a file as a whole, or leave nothing behind; it never has more rights than it is to have."""
+    """Replace a file atomically. A failure leaves no temporary file, and the file's mode never exceeds `mode`."""
     fresh = path.with_name(f".{path.name}.{os.urandom(8).hex()}")
     descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:

@@ -1,7 +1,8 @@
-"""A running node's keys: its own pair, and the authorised set as it stands now.
+"""A running node's credentials: its own key pair, and the authorised set that is in force.
 
-The set is an immutable value that is replaced by reference, so that both planes may ask at any time. `KeyWatch` looks
-whether its file has changed, and says so when it has.
+The set is immutable and is replaced by reference, so both planes may read it at any time without a lock. It changes in
+two ways: `KeyWatch` polls its file, and `fdn.keys.spreading` delivers a set that the cluster has agreed on. A set with
+an older revision never replaces a newer one, so a stale file cannot undo an agreed revocation.
 """
 
 import asyncio
@@ -27,25 +28,25 @@ from fdn.transports.wire.handshake import Role
 __all__ = ("KeyWatch", "Keyring", "name_of")
 
 _log = logging.getLogger(__name__)
-_LOOK_S: Final = 0.5  # between two looks at the file
-_KEY: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # but for the digits that are shown
+_LOOK_S: Final = 0.5  # the interval between two checks of the file
+_KEY: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # matches the digits of a key after the 16 that logs show
 
 
 class Keyring:
-    """A node's key pair and authorised set. It is the `fdn.transports.keys.Keys` of both planes.
+    """A node's key pair and authorised set. It implements `fdn.transports.keys.Keys` for both planes.
 
     Args:
-        path: The node's key file; the authorised set lies beside it.
-        tell: Called with (who, reason) for each peer that was refused, but for repetitions.
-        wall: Seconds since 1970.
+        path: The node's key file. The authorised set is in the same folder.
+        tell: Called with (who, reason) for each refused peer, except for recent duplicates.
+        wall: Returns the seconds since 1970.
         data_dir: Holds a second copy of the agreed set, because the key folder may be read-only or reset at each start.
 
     Attributes:
-        name: The name of the keys' owner.
+        name: The name of the key pair's owner.
         on_changed: Called with a description of each change of the authorised set.
 
     Raises:
-        ConfigError: A file cannot be used, or the key is no node's that is authorised.
+        ConfigError: A file cannot be used, or the key is not that of an authorised node.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class Keyring:
         self._failed = FailedHandshakes()
         self._kept = self._read()
         self._authorized = self._agreed = self._newest(self._kept)
-        self._stored: Authorized | None = None  # in `data_dir`
+        self._stored: Authorized | None = None  # the set last written to `data_dir`
         self._keeping = threading.Lock()
         self._ended = self._count_ended()
         held = self._authorized.owner(self.public)
@@ -76,10 +77,10 @@ class Keyring:
                 key="key",
             )
 
-    # -- what transports ask
+    # -- the `Keys` protocol, for transports
 
     def refusal(self, key: bytes) -> str:
-        """See `Keys.refusal`."""
+        """Return why a peer's public key is refused; empty if it is accepted. See `Keys.refusal`."""
         entry = self._authorized.owner(key)
         if entry is None:
             return f"key {key.hex()[:16]}... is not authorised"
@@ -88,14 +89,15 @@ class Keyring:
         return f"key {key.hex()[:16]}... was authorised until {entry.until}" if entry.ended(self._wall()) else ""
 
     def listeners(self, peer: str) -> Sequence[bytes]:
-        """See `Keys.listeners`."""
+        """Return the public keys to try when dialling `peer`; all node keys if it is unknown. See `Keys.listeners`."""
         if peer:
             return [entry.key for entry in self._authorized.of(name_of(peer)) if self.is_member(entry)]
         return [key for key in self._authorized.nodes(self._wall()) if key != self.public] + [self.public]
 
     def on_refused(self, endpoint: str, who: str, reason: str) -> None:
-        """See `Keys.on_refused`. A peer's repeated refusal is reported once a minute, so that it cannot
-        fill the log.
+        """Report a refused handshake. See `Keys.on_refused`.
+
+        A repeated refusal is reported only once a minute, so that a peer cannot fill the log.
         """
         if not who and len(self._authorized.nodes(self._wall())) > 1:
             self._failed.failed(endpoint, reason)
@@ -103,7 +105,7 @@ class Keyring:
             self._report(endpoint, who, reason)
 
     def report_strangers(self, *, is_last: bool = False) -> None:
-        """Report the anonymous failures that no node of the cluster explains. `is_last` waits for none of them."""
+        """Report the anonymous failures that no node of the cluster explains. With `is_last`, hold none back."""
         node_keys = len(self._authorized.nodes(self._wall())) if self._failed else 0
         for endpoint, reason in self._failed.tick(node_keys, is_last=is_last):
             self._report(endpoint, "", reason)
@@ -116,16 +118,16 @@ class Keyring:
         _log.log(level, "refused a connection%s: %s", f" from {who}" if who else f" to {endpoint}", reason)
         self._tell(*said)
 
-    # -- what the planes ask
+    # -- for the planes
 
     def objection(self, key: bytes | None, node: str, role: Role, called: str = "") -> str:
         """Return why a peer may not use the identity that it claims; empty if it may.
 
         Args:
-            key: Its key; None over relays, which are trusted to name the peer behind them.
-            node: The id that it claims: the name that its key was issued to, `-`, and whatever it likes.
-            role: What it claims to be.
-            called: The name that it claims beside its id, by which others find a member; empty if it is not looked at.
+            key: The peer's public key. It is None through a relay, which is trusted to name the peer behind it.
+            node: The claimed id: the name that the key was issued to, `-`, and any suffix.
+            role: The claimed role.
+            called: The claimed member name, by which others find the member. An empty name is not checked.
         """
         name = name_of(node)
         entry: AuthorizedKey | None = self._authorized.owner(key) if key else self._best_of(name)
@@ -152,15 +154,15 @@ class Keyring:
         return entry is not None and self.is_member(entry)
 
     def is_member(self, entry: AuthorizedKey) -> bool:
-        """Whether it is that of a node, and has not ended."""
+        """Return whether an entry is an unexpired node key."""
         return entry.role == "node" and not entry.ended(self._wall())
 
     # -- changes
 
     def agree(self, after: Authorized) -> bool:
-        """Take over a set that the cluster has agreed on, if it is newer; whether it is, and differs.
+        """Adopt a set that the cluster has agreed on, if its revision is newer. Return whether the content has changed.
 
-        It is in force at once, and on disk after `keep`.
+        The set is in force at once, and on disk after `keep`.
         """
         if after.revision <= self._authorized.revision:
             return False
@@ -168,7 +170,7 @@ class Keyring:
         return self._replace(after)
 
     def keep(self) -> None:
-        """Write what was agreed on last. It waits for the disk; any thread may call it, and the newest set stays."""
+        """Write the latest agreed set to disk. It blocks. Any thread may call it, and the newest set always wins."""
         with self._keeping:
             is_stored = self._store()
             after = self._agreed
@@ -184,11 +186,11 @@ class Keyring:
 
     @property
     def is_kept(self) -> bool:
-        """Whether there is nothing for `keep` to write."""
+        """Whether `keep` has nothing to write."""
         return self._agreed is self._kept and (self._data_dir is None or self._stored is self._authorized)
 
     def take_over(self) -> bool:
-        """Read the file again if it has changed. Return whether the authorised set differs now."""
+        """Reload the file if it has changed. Return whether the set has changed, or one of its keys has expired."""
         mark = self._look()
         if mark == self._mark:
             former, self._ended = self._ended, self._count_ended()
@@ -212,7 +214,7 @@ class Keyring:
         return self._replace(after)
 
     def _newest(self, beside_key: Authorized) -> Authorized:
-        """The set in `data_dir`, if it is a later revision of the set beside the key."""
+        """Return the set in `data_dir` if it is a later revision of the key folder's set, and otherwise that set."""
         if self._data_dir is None or not os.path.exists(file := self._data_dir / AUTHORIZED):
             return beside_key
         with contextlib.suppress(OSError):
@@ -224,7 +226,7 @@ class Keyring:
         except ConfigError as error:
             hint = f"update {self._folder / AUTHORIZED} with `fdn keys pull`, then delete {file}"
             raise ConfigError(error.message, hint=hint, key="data_dir") from None
-        is_related = any(stored.owner(entry.key) for entry in beside_key.entries)  # else all keys were made anew
+        is_related = any(stored.owner(entry.key) for entry in beside_key.entries)  # otherwise all keys were reissued
         if stored.revision <= beside_key.revision or not is_related:
             return beside_key
         _log.warning(
@@ -233,7 +235,7 @@ class Keyring:
         return stored
 
     def _store(self) -> bool:
-        """Write the set in force to `data_dir`, if it stems from an agreed one. Returns whether it was written."""
+        """Write the set in force to `data_dir`, if it derives from an agreed set. Return whether it was written."""
         if self._data_dir is None or self._stored is self._authorized:
             return False
         self._stored = stored = self._authorized
@@ -267,7 +269,7 @@ class Keyring:
         return True
 
     def _best_of(self, name: str) -> AuthorizedKey | None:
-        """One that has not ended, if there is any."""
+        """Return an entry of the name, preferably an unexpired one, or None."""
         now = self._wall()
         return min(self._authorized.of(name), key=lambda entry: entry.ended(now), default=None)
 
@@ -276,6 +278,7 @@ class Keyring:
         return sum(entry.ended(now) for entry in self._authorized.limited)
 
     def _look(self) -> tuple[int, int, int]:
+        """Return the file's modification time, inode and size, by which a change is detected."""
         try:
             found = os.stat(self._folder / AUTHORIZED)
         except OSError:
@@ -284,7 +287,10 @@ class Keyring:
 
 
 class KeyWatch:
-    """Has a keyring look at its file, on the loop that made this, and calls `on_changed` there after a change."""
+    """Polls a keyring's file on `loop`, and calls `on_changed` there after a change.
+
+    Each poll also reports the due handshake failures, and persists an agreed set that is not on disk yet.
+    """
 
     def __init__(self, keyring: Keyring, loop: asyncio.AbstractEventLoop, on_changed: Callable[[], None]) -> None:
         self._keyring = keyring
@@ -293,7 +299,7 @@ class KeyWatch:
         self._timer = loop.call_later(_LOOK_S, self._look)
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop polling, and report the remaining handshake failures."""
         self._timer.cancel()
         self._keyring.report_strangers(is_last=True)
 
@@ -307,7 +313,7 @@ class KeyWatch:
 
 
 def name_of(node: str) -> str:
-    """The name of the key that an id is bound to."""
+    """Return the key name in a node or client id: the text before the last dash."""
     return node.rpartition("-")[0]
 
 

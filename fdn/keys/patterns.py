@@ -1,4 +1,4 @@
-"""Finds the patterns of access rules that can match nothing, and the patterns that their authors meant. Pure."""
+"""Validation of access rules: it finds patterns that can match nothing, and suggests corrections. Pure."""
 
 import re
 from typing import Final
@@ -19,7 +19,7 @@ _KERNEL_REQUESTS: Final = {
 
 
 def admin_requests() -> list[str]:
-    """Everything that an `admin` rule can name."""
+    """Return every subject that an `admin` rule can name."""
     from fdn.parts import PARTS  # only a set with admin rules needs the list
 
     groups = _KERNEL_REQUESTS | {"rows": " ".join(part.rows for part in PARTS)}
@@ -32,14 +32,14 @@ def admin_requests() -> list[str]:
 
 
 def fault(rule: Rule) -> str:
-    """Why a rule cannot work as it reads, and what to write; empty for a good rule."""
+    """Return a message that says why a rule cannot match, with any correction; empty for a valid rule."""
     cause = _cause(rule)
     meant = " and ".join(f"`{each}`" for each in corrections(rule)) if cause else ""
     return cause and f"`{rule}` is refused: {cause}{meant and f'; write {meant}'}"
 
 
 def corrections(rule: Rule) -> list[Rule]:
-    """The good rules that a faulty rule evidently stands for. Empty for a good rule, or if nothing is evident."""
+    """Return the valid rules that an invalid rule evidently means. Empty for a valid rule, or if nothing is evident."""
     if not _cause(rule):
         return []
     joint, patterns = ACTS[rule.act], []
@@ -64,6 +64,7 @@ def corrections(rule: Rule) -> list[Rule]:
 
 
 def _cause(rule: Rule) -> str:
+    """Return why a rule's pattern is invalid; empty if it is valid."""
     act, what = rule.act, rule.what
     if act == EVERYTHING or what == ">":
         return ""

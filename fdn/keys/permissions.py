@@ -1,4 +1,4 @@
-"""Permission checks: a running node finds the rule, if any, that forbids a peer's request."""
+"""Permission checks of a running node: it applies the access rules to a peer's acts and system requests."""
 
 import functools
 import logging
@@ -14,15 +14,15 @@ from fdn.keys.rules import DEFAULTS
 __all__ = ("Permissions",)
 
 _log = logging.getLogger(__name__)
-_WHAT_MAX: Final = 200  # characters of it that are shown
+_WHAT_MAX: Final = 200  # the characters of a subject that a message shows
 
 
 class Permissions:
-    """Judges by the rules that are in force at the moment, from any thread.
+    """Checks permissions against the rules that are currently in force. Any thread may use it.
 
     Args:
-        keyring: Knows the rules, and whose a name is.
-        note: Takes (what, who, why) for the audit log.
+        keyring: Has the rules, and the role of each name.
+        note: Writes (what, who, why) to the audit log.
     """
 
     def __init__(self, keyring: Keyring, note: Callable[[str, str, str], None]) -> None:
@@ -31,21 +31,21 @@ class Permissions:
         self._told = Repetitions()
 
     def allows(self, peer: str, act: str, what: str) -> bool:
-        """Return whether a peer may do something. Unlike `objection`, it logs nothing."""
+        """Return whether a peer may perform `act` on `what`. Unlike `objection`, it logs nothing."""
         rule = self._keyring.authorized.judge(name_of(peer), act, what)
         return rule is not None and rule.effect == "allow"
 
     def may_some(self, peer: str, acts: Collection[str]) -> bool:
-        """Return whether a peer may do one of these acts to anything at all."""
+        """Return whether a peer may perform one of these acts on at least one subject. Deny rules are ignored."""
         return self._keyring.authorized.may_some(name_of(peer), acts)
 
     def objection(self, peer: str, act: str, what: str) -> Denied | None:
-        """Why a peer may not do something; None if it may. What is denied is logged, and noted.
+        """Return the `Denied` error if a peer may not perform an act, or None. A denial is logged and audited.
 
         Args:
-            peer: Its id, which begins with the name of its key.
+            peer: The peer's id, which begins with the name of its key.
             act: See `fdn.keys.rules.ACTS`.
-            what: The object of the act.
+            what: The subject of the act.
         """
         name = name_of(peer)
         rule = self._keyring.authorized.judge(name, act, what)
@@ -67,13 +67,13 @@ class Permissions:
         return denied
 
     def of_member(self, peer: str) -> Callable[[str, str], Denied | None] | None:
-        """Return the `objection` function for one member; None if no rule denies it anything, as for most members."""
+        """Return `objection` bound to one member, or None if no deny rule applies to it, as for most members."""
         if not self._keyring.authorized.rules.denied & {name_of(peer), "@node"}:
             return None
         return functools.partial(self.objection, peer)
 
     def objection_to(self, peer: str, request: str, payload: Any) -> Denied | None:
-        """Return why a peer may not send a system request; None if it may."""
+        """Return the `Denied` error if a peer may not send a system request, or None."""
         is_session = permission_of(request).subject == "<session>"
         if is_session and self.may_some(peer, ("hold", "write")):
             return None

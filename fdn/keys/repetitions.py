@@ -1,4 +1,4 @@
-"""Suppresses repeated log entries, so that no peer can fill a log."""
+"""Suppresses duplicate log entries and limits the entries about each peer, so that no peer can fill a log."""
 
 import collections
 import time
@@ -6,16 +6,14 @@ from typing import Final
 
 __all__ = ("OF_ONE_MAX", "Repetitions")
 
-OF_ONE_MAX: Final = 50  # things said of one peer within a minute
-_AGAIN_S: Final = 60.0  # before the same is said once more
+OF_ONE_MAX: Final = 50  # the entries about one peer within a minute
+_AGAIN_S: Final = 60.0  # the time for which a duplicate is suppressed
 _KEPT_MAX: Final = 256
 _PEERS_MAX: Final = 4096
 
 
 class Repetitions:
-    """Remembers the recent entries. Any thread may ask; two concurrent callers may both be told that an
-    entry is new.
-    """
+    """Remembers recent log entries. Any thread may use it, but two concurrent callers may both find an entry new."""
 
     def __init__(self) -> None:
         self._said: collections.OrderedDict[tuple[str, ...], float] = collections.OrderedDict()
@@ -23,8 +21,9 @@ class Repetitions:
         self._counted_from = 0.0
 
     def is_new(self, who: str, *what: str) -> bool:
-        """Return whether this entry about `who` is new within the last minute, and within the limit. If
-        so, record it.
+        """Return whether an entry about `who` should be logged, and record it if so.
+
+        It should be logged unless it was logged within the last minute, or the peer has reached its limit.
         """
         said, now = (who, *what), time.monotonic()
         if now - self._counted_from >= _AGAIN_S or len(self._counts) >= _PEERS_MAX:
@@ -33,7 +32,7 @@ class Repetitions:
         if now - self._said.get(said, -_AGAIN_S) < _AGAIN_S or self._counts[who] >= OF_ONE_MAX:
             return False
         self._counts[who] += 1
-        self._said.pop(said, None)  # so that it comes to stand last
+        self._said.pop(said, None)  # reinsert the entry as the newest
         self._said[said] = now
         if len(self._said) > _KEPT_MAX:
             self._said.popitem(last=False)

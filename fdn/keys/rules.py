@@ -1,11 +1,14 @@
-"""Access rules: what each authorised key may do, as readable lines of text.
+"""Access rules: the ACL that says what each authorised key may do, as lines of text.
 
     allow shop call billing.>        EFFECT WHO ACT WHAT
     deny @node admin topology.set
 
-WHO is a name, or `@node` or `@client`: every holder of a key with that role. WHAT is a pattern as for events: parts
-joined by dots, and of keys and locks by slashes; `*` is one part, `>` at the end is the rest, at least one. Pure: no
-file is touched.
+WHO is a name, or `@node` or `@client` for every key with that role. ACT is the kind of action. WHAT is a pattern like
+an event subject. Its parts are separated by dots, or by slashes for keys and locks. `*` matches one part, and a final
+`>` matches one or more parts.
+
+A deny rule overrides every allow rule. If no rule matches, a node is allowed and a client is denied. This module is
+pure.
 """
 
 import re
@@ -16,30 +19,30 @@ from fdn.values.text import trim, unquote
 
 __all__ = ("ACTS", "DEFAULTS", "EVERYTHING", "Rule", "Rules", "beginning", "split_comment")
 
-ACTS: Final[Mapping[str, str]] = {  # and what joins the parts of what they are done to
+ACTS: Final[Mapping[str, str]] = {  # each act, with the separator of its subjects' parts
     "call": ".",  # a method; casts and streams, too
     "serve": ".",  # a service
     "publish": ".",  # a subject
     "subscribe": ".",  # a pattern
     "read": "/",  # a key of the key-value store
-    "write": "/",  # likewise
+    "write": "/",  # a key of the key-value store
     "hold": "/",  # lock/NAME, election/NAME, semaphore/NAME, barrier/NAME or queue/NAME
     "admin": ".",  # a system request, without `fdn.`: topology.set
 }
-EVERYTHING: Final = "all"  # any act; WHAT is `>` then
+EVERYTHING: Final = "all"  # any act; WHAT must then be `>`
 _EFFECTS: Final = ("allow", "deny")
 _WHO: Final = re.compile(r"@node|@client|[a-z0-9._-]{1,64}")
 _WHAT_MAX: Final = 1024
 
 
 class Rule(NamedTuple):
-    """One line.
+    """One access rule.
 
     Attributes:
         effect: `allow` or `deny`.
         who: A name, or `@` and a role.
         act: One of `ACTS`, or `all`.
-        what: A pattern.
+        what: A pattern of subjects.
     """
 
     effect: str
@@ -52,10 +55,10 @@ class Rule(NamedTuple):
 
     @classmethod
     def parse(cls, line: str) -> "Rule":
-        """Read one line. `fdn.keys.patterns` judges whether its pattern can match.
+        """Parse one line. `fdn.keys.patterns` checks whether its pattern can match anything.
 
         Raises:
-            ValueError: It is none; says what is expected.
+            ValueError: The line is not a rule. The message says what is expected.
         """
         words = split_comment(line)[0].split(None, 3)
         if len(words) != 4 or words[0].lower() not in _EFFECTS:
@@ -73,7 +76,7 @@ class Rule(NamedTuple):
         return rule
 
     def covers(self, act: str, what: str) -> bool:
-        """Whether all that `what` stands for is meant, which may be a pattern itself."""
+        """Return whether this rule matches every subject of `what`, which may itself be a pattern."""
         if self.act != act:
             return self.act == EVERYTHING
         asked, mine = what.split(ACTS[act]), self._parts()
@@ -85,7 +88,7 @@ class Rule(NamedTuple):
         return len(asked) == len(mine)
 
     def touches(self, act: str, what: str) -> bool:
-        """Whether anything that `what` stands for is meant."""
+        """Return whether this rule matches at least one subject of `what`, which may itself be a pattern."""
         if self.act != act:
             return self.act == EVERYTHING
         asked, mine = what.split(ACTS[act]), self._parts()
@@ -100,18 +103,18 @@ class Rule(NamedTuple):
         return self.what.split(ACTS.get(self.act, "."))
 
 
-DEFAULTS: Final = {  # for what no rule speaks of
+DEFAULTS: Final = {  # by role: the rule that applies if no other rule matches
     "node": Rule("allow", "@node", EVERYTHING, ">"),
     "client": Rule("deny", "@client", EVERYTHING, ">"),
 }
 
 
 class Rules:
-    """An immutable set of rules, whose order means nothing: a deny rule overrides every allow rule.
+    """An immutable set of rules. Their order is irrelevant: a deny rule overrides every allow rule.
 
     Attributes:
-        all: As they stand in the file.
-        denied: The names and roles that a deny rule names.
+        all: The rules in the order of the file.
+        denied: The names and roles that occur in a deny rule.
     """
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:
@@ -126,10 +129,10 @@ class Rules:
         """Return the rule that allows or denies an action. Its `effect` says which.
 
         Args:
-            role: Of the key: `node` or `client`.
-            name: Whose it is.
+            role: The role of the key: `node` or `client`.
+            name: The name of the key's owner.
             act: One of `ACTS`.
-            what: What it is to be done to. A pattern is allowed if all that it stands for is.
+            what: The subject of the act. A pattern is allowed only if all its subjects are.
         """
         rules = self.about(role, name)
         for rule in rules:
@@ -142,12 +145,12 @@ class Rules:
 
 
 def beginning(prefix: str) -> str:
-    """The pattern of all keys that begin so; wider where a prefix ends within a part."""
+    """Return a pattern for all keys with this prefix. It is wider if the prefix ends in the middle of a part."""
     return f"{prefix.rpartition('/')[0]}/>" if "/" in prefix else ">"
 
 
 def split_comment(line: str) -> tuple[str, str]:
-    """The content of a line, and its comment. In a rule about keys or locks, `issue #5` is content."""
+    """Split a line into content and comment. In a rule about keys or locks, `issue #5` is content."""
     line = trim(line)
     words = line.lower().split()
     has_blanks = len(words) > 2 and ACTS.get(words[2]) == "/"

@@ -1,4 +1,7 @@
-"""Marks the secrets in configuration data, so that code without the types can mask them. A seal is not encryption."""
+"""Marks ("seals") the secrets in configuration data, so that code without the types can mask them.
+
+A seal is not encryption: it is a wrapper `{"$secret": BASE64}`.
+"""
 
 import base64
 import re
@@ -60,7 +63,7 @@ def masked(value: Any) -> Any:
 
 
 def rows_in(answer: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the configuration's rows in the answer to an `fdn.kv.*` request."""
+    """Yield the configuration's entries in the reply to an `fdn.kv.*` request."""
     for rows in answer.get("rows") or [[each["now"], each["before"]] for each in answer.get("changes", ())]:
         for row in rows if isinstance(rows, list) else (rows,):
             if row is not None and row["key"].startswith(ROWS):
@@ -68,13 +71,13 @@ def rows_in(answer: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def mask_rows(answer: dict[str, Any]) -> None:
-    """Mask the secrets in the answer to an `fdn.kv.*` request, in place."""
+    """Mask the secrets in the reply to an `fdn.kv.*` request, in place."""
     for row in rows_in(answer):
         row["value"] = re.sub(rb'\{"\$secret":"[^"]*"\}', b'"***"', row["value"])
 
 
 def check_transaction(payload: Any) -> None:
-    """Refuse to write or compare the value of a configuration row. Comparisons would disclose its secrets.
+    """Refuse to write or compare the value of a configuration entry. Comparisons would disclose its secrets.
 
     Raises:
         Denied: The payload of `fdn.kv.txn` does either.

@@ -1,9 +1,10 @@
-"""Replicates the authorised set through consensus: one value in the key-value store, which every node follows.
+"""Replicates the authorised set through consensus: it is one value in the key-value store, which every node watches.
 
-Each node keeps a copy on disk, beside its key: it must know the accepted keys before it can ask any peer. The copy has
-the revision of the set, which never goes back. A node that is cut off from the majority goes by the copy that it has.
+Each node also keeps a copy on disk beside its key, because it must know the accepted keys before it can contact any
+peer. The copy carries the set's revision, which never decreases. A node that is cut off from the majority uses its own
+copy.
 
-Nothing is asked of consensus before the cluster has begun one for some reason.
+The watch starts only once the Raft group exists for another reason, so that the use of keys does not bootstrap it.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ __all__ = ("KEY", "Spreading", "reserved")
 
 KEY: Final = "fdn/authorized"
 _RESERVED: Final = "fdn/"
-_PAUSE_S: Final = 1.0  # between two checks whether the cluster has consensus
+_PAUSE_S: Final = 1.0  # the interval between two checks whether the Raft group exists
 
 
 def reserved(request: str, payload: Any) -> bool:
@@ -45,15 +46,15 @@ def _touches(operation: Mapping[str, Any]) -> bool:
 
 
 class Spreading:
-    """Follows and replaces the authorised set. It belongs to the control plane's loop.
+    """Watches and replaces the replicated authorised set. It runs on the control plane's loop.
 
     Args:
-        keyring: Takes over what was agreed on.
+        keyring: Adopts each agreed set.
         rows: The key-value store.
-        has_begun: Whether the cluster has consensus.
+        has_begun: Returns whether the Raft group has been bootstrapped.
         members: Returns the members, by node id.
-        loop: The control plane's.
-        on_changed: Called when another set is in force.
+        loop: The control plane's loop.
+        on_changed: Called when a different set comes into force.
     """
 
     def __init__(
@@ -75,18 +76,18 @@ class Spreading:
         self._timer = loop.call_later(_PAUSE_S, self._look)
 
     async def get(self, payload: Any = None) -> str:
-        """The set that is in force here, as text."""
+        """Return the set that is in force on this node, as text."""
         return str(self._keyring.authorized)
 
     async def put(self, text: Any) -> int:
-        """Have the cluster agree on another set; returns its revision.
+        """Replace the cluster's set by compare-and-swap, and return the new revision.
 
         Args:
-            text: As in the file `authorized`, with the revision that it was made from.
+            text: The new set in the format of the file `authorized`, with the revision on which it is based.
 
         Raises:
-            BadRequest: It cannot be read, or would cut off this node, or the majority of the voters.
-            Conflict: It was made from an older one than is in force.
+            BadRequest: The text is invalid, or the set would lock out this node or a majority of the voters.
+            Conflict: The set is based on an older revision than the one in force.
             NoQuorum: The cluster cannot agree now.
         """
         try:
@@ -107,6 +108,7 @@ class Spreading:
         return made.revision
 
     def _check_access(self, wanted: Authorized) -> None:
+        """Refuse a set that would lock out this node, or leave no living majority of the voters."""
         hint = "authorise the new keys first, and revoke the old keys once they are unused"
         if wanted.owner(self._keyring.public) is None:
             raise BadRequest("this set would exclude this node", hint=f"push through another node, or {hint}")
@@ -120,18 +122,19 @@ class Spreading:
             raise BadRequest(f"this set would exclude too many voters: {left} of {len(voters)} would remain", hint=hint)
 
     def close(self) -> None:
-        """Follow no more."""
+        """Stop watching."""
         self._timer.cancel()
         cancel(self._following)
 
     def _look(self) -> None:
+        """Start the watch if the Raft group exists, and otherwise check again later."""
         if self._has_begun():
             self._following = start_task(self._rows.follow(KEY, self._take_row), self._loop)
         else:
             self._timer = self._loop.call_later(_PAUSE_S, self._look)
 
     async def _take_row(self, row: "StoredRow") -> None:
-        with contextlib.suppress(ValueError):  # a member has written a value that is no set
+        with contextlib.suppress(ValueError):  # a member has written a value that is not a valid set
             if row.value is not None:
                 await self._take(Authorized.parse(row.value.decode()))
 

@@ -53,7 +53,7 @@ class CounterMetric:
         if amount is None:
             self._value += 1.0
         elif 0 <= amount < math.inf:
-            amount = float(amount)  # before the addition: threads switch only at calls
+            amount = float(amount)  # convert first: threads switch only at calls, so the addition is atomic
             self._value += amount
         else:
             raise BadRequest(
@@ -103,6 +103,7 @@ class GaugeMetric:
         return _plain(self._value)
 
     def _range(self, restart: bool) -> tuple[float, float]:
+        """Return the lowest and highest value of the current interval. `restart` begins a new interval."""
         low, high = self._low, self._high
         if restart and not math.isnan(self._value):
             self._low = self._high = self._value
@@ -176,6 +177,7 @@ class MetricFamily(Generic[M]):
 
 
 def _after_fork() -> None:
+    """In a forked child, make every inherited metric warn at its first change: see `fdn.metrics.forked`."""
     for family in list(_families):
         family._class = orphan_class(_CLASSES[family._kind])
         for metric in family._series.values():
@@ -195,7 +197,7 @@ class Metrics(Handle):
         self._run = run
         self._families: dict[str, MetricFamily[Any]] = {}
         self._exported: set[str] = set()
-        self._checked: set[tuple[str, ...]] = set()  # a label, and the names of its query
+        self._checked: set[tuple[str, ...]] = set()  # the checked labels, each followed by its query's metric names
         self._lock = threading.RLock()
 
     def __repr__(self) -> str:
@@ -349,4 +351,5 @@ def own_readings(metrics: Metrics, *, restart: bool = False) -> Readings:
 
 
 def _plain(value: float) -> float:
+    """Return a whole number as an int, if a float represents it exactly."""
     return int(value) if value.is_integer() and abs(value) <= 2**53 else value

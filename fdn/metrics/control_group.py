@@ -1,4 +1,4 @@
-"""The limits and the usage of this process's control group. Reading them blocks."""
+"""Reads the limits and the usage of this process's Linux control group (cgroup). The file reads block."""
 
 import contextlib
 import os
@@ -53,6 +53,7 @@ def _group_values(folder: str) -> Iterator[tuple[str, float]]:
 
 
 def _working_memory(folder: str) -> Iterator[tuple[str, float]]:
+    """Yield a group's working set: its charged memory without the file cache."""
     charged = read_words(f"{folder}/memory.current") or read_words(f"{folder}/memory.usage_in_bytes")
     stat = read_words(f"{folder}/memory.stat")
     prefix = "total_" if "total_inactive_file" in stat else ""  # version 1 counts the subgroups only under this prefix

@@ -15,12 +15,12 @@ __all__ = ("MAGNITUDE_MAX", "SCALE", "STEPS", "Distribution", "bound", "index_of
 
 SCALE: Final = 6
 STEPS: Final = 64  # buckets in one doubling
-MAGNITUDE_MAX: Final = 1e290  # neither a bucket's bound nor a sum overflows
+MAGNITUDE_MAX: Final = 1e290  # small enough that neither a bucket's bound nor a sum overflows
 _INDEXES: Final[dict[int, int]] = {}
 
 
 def shared_index(index: int) -> int:
-    """Return the process's one object for an index. An own object would nearly double the memory of a bucket."""
+    """Return the interned int for a bucket index. Separate int objects would nearly double the memory of a bucket."""
     return _INDEXES.setdefault(index, index)
 
 

@@ -1,13 +1,14 @@
-"""The one definition of a service's error share, for the overview, the list of problems, alerts and the healer.
+"""The one definition of a service's error rate ("share"), for the overview, problems, alerts and the healer.
 
-An error counts where it was caused. The classes of `CALLERS_FAULT` usually answer a wrong request, and do not count.
-They are the handler's fault if fdn refuses the handler's own request, or cannot send its result. An error that a
-callee's handler has raised stays an answer, however many handlers pass it on.
+An error counts against the service that caused it. The classes in `CALLERS_FAULT` are usually the reply to a wrong
+request, like HTTP 4xx, and do not count. They do count if fdn refused a request that the handler itself made, or could
+not send the handler's result. An error that a callee's handler raised on purpose never becomes a fault, however many
+handlers propagate it.
 
-The traceback tells which, so a message that succeeds pays nothing: an escaped error has passed through the
-application's code, which did not raise it. The code next to a handler judges, and the first verdict stays on the error.
-Further out, the traceback has lost the frames of a worker process or a client, and gained those of interceptors.
-The verdict travels with the error, and changes nothing that a caller's program sees.
+The traceback distinguishes the cases, so a successful message costs nothing. An error has *escaped* if it passed
+through application code that did not raise it. The code closest to the handler decides, and stores its verdict on the
+error. Further out, the traceback has lost the frames of a worker process or a client, and gained those of interceptors.
+The verdict travels with the error, and is invisible to the caller's program.
 """
 
 from typing import Final, TypeVar
@@ -28,14 +29,14 @@ __all__ = (
 E = TypeVar("E", bound=BaseException)
 
 CALLERS_FAULT: Final = ("BadRequest", "Conflict", "Denied", "NotFound")
-HANDLER_FAULTS: Final = "fdn_message_handler_faults_total"  # the errors of those classes that count
+HANDLER_FAULTS: Final = "fdn_message_handler_faults_total"  # the metric for errors of those classes that do count
 
 _CLASSES: Final[tuple[type[errors.Error], ...]] = tuple(getattr(errors, it) for it in CALLERS_FAULT)
 _VERDICT: Final = "_is_handlers_fault"  # set through `vars`, because a user's subclass may be frozen
 
 
 def judge_fault(error: BaseException) -> bool:
-    """Return whether an error that has left a handler counts against it, despite its class. Keep the verdict."""
+    """Return whether an error of a `CALLERS_FAULT` class is the handler's fault. The first verdict is kept."""
     if not isinstance(error, _CLASSES):
         return False
     if error._is_handlers_fault is None:
@@ -44,14 +45,14 @@ def judge_fault(error: BaseException) -> bool:
 
 
 def blame_handler(error: E) -> E:
-    """Mark the refusal of a handler's result, which fdn raises outside the handler. Returns `error`."""
+    """Count `error` against the handler, and return it. Use it when fdn refuses a handler's result."""
     if isinstance(error, _CLASSES):
         vars(error)[_VERDICT] = True
     return error
 
 
 def blame_caller(error: E) -> E:
-    """Mark an error of the caller's request stream, which fdn raises inside the handler. Returns `error`."""
+    """Count `error` against the caller, and return it. Use it for a request stream's error inside a handler."""
     if isinstance(error, _CLASSES):
         vars(error)[_VERDICT] = False
     return error
@@ -63,7 +64,7 @@ def is_in_share(metric: str, error: str) -> bool:
 
 
 def is_callers_fault(error: str) -> bool:
-    """Return whether an error's name is in `CALLERS_FAULT`, or is that of a subclass which this process has."""
+    """Return whether an error's name is in `CALLERS_FAULT`, or names a subclass that this process has loaded."""
     classes: list[type] = list(_CLASSES)
     while classes and classes[-1].__name__ != error:
         classes += classes.pop().__subclasses__()
@@ -80,10 +81,11 @@ def error_share(handled: float, handled_failed: float, sent: float, sent_failed:
 
 
 def _has_escaped(error: errors.Error) -> bool:
+    """Return whether an error is a refusal by fdn itself that has propagated through application code."""
     import traceback  # here, because it would add 3 ms to the import of a client
 
     names = error._subclass["names"] if error._subclass else [type(error).__module__]
     if not errors.is_refusal(error) or any(map(errors.is_application, names)):
-        return False  # the application's error is an answer for the first caller, such as "sold out"
+        return False  # the application's own error, such as "sold out", is a reply for the original caller
     modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
     return any(map(errors.is_application, modules))

@@ -1,8 +1,9 @@
-"""Forecasts of a regular series, each with a 90 % bound and its past accuracy. Pure, online and bounded.
+"""Forecasts of an evenly spaced time series, each with a 90 % upper bound and its past accuracy.
 
-Nine simple rules each make a guess, such as "as now", "as yesterday" and "the rise goes on". The forecast is the median
-of the guesses, weighted by the rules' recent errors. The bound adds a quantile of the forecast's own past errors, and
-adjusts that quantile after each miss (adaptive conformal inference).
+The code is pure and online, and its memory is bounded. It uses an ensemble of nine simple rules, such as "same as now",
+"same as yesterday" and "the trend continues". The forecast is the median of their guesses, weighted by each rule's
+recent error. The bound adds a quantile of the forecast's own past errors, and adjusts that quantile after each outcome
+(adaptive conformal inference).
 """
 # ruff: noqa: FURB136 - in the code of each step, a comparison is cheaper than a call of `min` or `max`
 
@@ -21,14 +22,14 @@ __all__ = ("DAY_S", "Forecast", "Forecaster", "SortedWindow", "forecast", "histo
 
 DAY_S: Final = 86_400
 
-_WEEK: Final = 7  # seasons
+_WEEK: Final = 7  # the seasons (days) in a week
 _RULES: Final = 9
 _SHARPNESS: Final = 8  # a rule with twice the error of the best has 2 ** -8 of its weight
-_SCALE_MAX: Final = 3.0  # by which the present level may stretch an earlier day
+_SCALE_MAX: Final = 3.0  # the largest factor by which the current level may scale an earlier day
 _COVER: Final = 0.9
 _COVER_GAIN: Final = 0.01
 _CHECKS_PER_HORIZON: Final = 3
-_CHECKS_MIN: Final = 5  # below this, the rules' disagreement widens the bound
+_CHECKS_MIN: Final = 5  # with fewer checked forecasts, the spread of the guesses widens the bound
 _CLOSE: Final = 0.2
 _TINY: Final = 1e-12
 
@@ -52,7 +53,7 @@ class Forecast(msgspec.Struct, frozen=True):
 
 
 class SortedWindow:
-    """The last `size` values, in the order of their size."""
+    """A sliding window of the last `size` values, kept sorted for quantiles."""
 
     __slots__ = ("_arrivals", "_size", "ordered")
 
@@ -95,7 +96,7 @@ class Forecaster:
         self._kept = max(self._days[-1], self._week) + ahead + 1
         self._count = 0
         self._levels: list[float] = []  # the values, smoothed
-        self._outcomes: list[float] = []  # for each step, what a forecast of that step should have said
+        self._outcomes: list[float] = []  # for each step, the true value of the forecast target
         self._recent: collections.deque[float] = collections.deque(maxlen=self._width)
         self._open: collections.deque[tuple[int, list[float], tuple[float, float]]] = collections.deque()
         self._losses = [0.0] * _RULES
@@ -131,6 +132,7 @@ class Forecaster:
         return Forecast(median, high, checked, self._close / checked, self._covered / checked)
 
     def _guesses(self) -> list[float]:
+        """Return each rule's guess for the horizon. A rule that lacks history falls back to the latest value."""
         levels, outcomes, ahead = self._levels, self._outcomes, self._ahead
         known, level, same = len(levels), levels[-1], outcomes[-1]
         yesterday = usual_day = last_week = last_week_scaled = same
@@ -145,7 +147,7 @@ class Forecaster:
         if self._week < known:
             last_week = outcomes[ahead - 1 - self._week]
             last_week_scaled = last_week * _scale(level, levels[-1 - self._week])
-        seen = known - self._width  # a history that is shorter than the horizon gives its rise in whole days
+        seen = known - self._width  # with less history than the horizon, measure the trend over whole days
         base = ahead if seen >= ahead else seen // self._season * self._season
         drift = same + (same - outcomes[-1 - base]) * ahead / base if base > 0 else same
         rises, typicals = self._rises.ordered, self._typical.ordered
@@ -154,6 +156,7 @@ class Forecaster:
         return [self._recent[-1], same, usual_rise, drift, typical, yesterday, usual_day, last_week, last_week_scaled]
 
     def _combine(self, guesses: list[float]) -> tuple[float, float]:
+        """Return the weighted median of the guesses, and its upper bound."""
         best = min(self._losses) + _TINY
         weights = [(best / (loss + _TINY)) ** _SHARPNESS for loss in self._losses]
         left = sum(weights) / 2
@@ -166,6 +169,7 @@ class Forecaster:
         return median, median + margin if margin > 0 else median
 
     def _check(self, outcome: float, guesses: list[float], median: float, high: float) -> None:
+        """Score a past forecast: update the rules' losses, the error windows and the coverage level."""
         self._checked = checked = self._checked + 1
         size, gain = abs(outcome) + _TINY, 1 / (checked if checked < self._memory else self._memory)
         losses = self._losses

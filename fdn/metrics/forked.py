@@ -1,4 +1,4 @@
-"""A metric in a forked child reaches no node. It says so once, instead of staying at zero in silence."""
+"""Warns once when a forked child changes an inherited metric, because no node reads the child's values."""
 
 import functools
 import logging
@@ -11,7 +11,10 @@ _log = logging.getLogger("fdn.metrics")
 
 @functools.cache
 def orphan_class(kind: type) -> type:
-    """Return the class that a child gives its inherited metrics of `kind`. The parent's metrics stay as fast."""
+    """Return a subclass of `kind` whose first change logs a warning, and then restores the class `kind`.
+
+    Only the child swaps the class of its metrics, so the parent's metrics pay for no check.
+    """
 
     def warning(name: str) -> Any:
         def method(self: Any, *arguments: Any, **options: Any) -> Any:

@@ -73,7 +73,7 @@ def _without_collection(read: Callable[[], _T]) -> _T:
         return read()
     steps: Any = map(operator.call, (gc.disable, read, gc.enable))
     try:
-        result: _T = list(steps)[1]  # no bytecode runs between the steps, so no other thread sees the switch
+        result: _T = list(steps)[1]  # no bytecode runs between the steps, so no other thread sees the GC off
     except BaseException:
         gc.enable()
         raise

@@ -1,7 +1,7 @@
-"""The histogram: a sample is appended to a list, and the list is folded into buckets in batches.
+"""`HistogramMetric`: it appends each sample to a list, and folds the list into buckets in batches.
 
-numpy folds five times as fast as Python, but its import costs about 10 MB and 0.1 s. A process imports it after Python
-has spent that much time on large batches.
+numpy folds five times as fast as Python, but its import costs about 10 MB and 0.1 s. So a process imports numpy only
+after Python has spent about that long on large batches.
 """
 
 import bisect
@@ -95,7 +95,7 @@ class _Stopwatch:
 
 
 class _Folder:
-    """Folds whole batches. There is one for the process."""
+    """Folds whole batches of samples into a `Distribution`, in Python or with numpy. The process has one instance."""
 
     def __init__(self) -> None:
         self._numpy: Any = None

@@ -1,7 +1,7 @@
-"""Pauses of the whole process: garbage collection, and C code that holds the interpreter lock (GIL).
+"""Measures pauses of the whole process: garbage collections, and C code that holds the interpreter lock (GIL).
 
-Neither watch has a thread or timer. A control plane's thread notices that it wakes late, and reads the holder's stack
-before the holder can move on.
+Neither watch has its own thread or timer. The control plane's thread notices that it has woken late, and reads the
+stack of the GIL's holder before that thread can move on.
 """
 
 import collections
@@ -31,9 +31,9 @@ _LATE_S: Final = 0.05  # ten switch intervals: Python code yields the lock soone
 _CALLBACKS_S: Final = 0.25  # allowed for one pass of the loop, which competes for the lock after each system call
 _BASELINE_S: Final = 0.02
 _THREAD_BASELINE_S: Final = 0.1
-_FEW_THREADS: Final = 16  # more threads are read less often
+_FEW_THREADS: Final = 16  # with more threads than this, their times are read less often
 _WARN_S: Final = 1.0
-_FREEZE_S: Final = 2.0  # from which the members may take the node for dead
+_FREEZE_S: Final = 2.0  # a hold this long is a freeze: the members may declare the node dead
 _WAKES_PER_S_MIN: Final = 50  # a thread that waits for the lock wakes once in each switch interval
 _FDN: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY: Final = (os.path.dirname(os.__file__) + os.sep, "<frozen ")
@@ -74,12 +74,12 @@ class GcWatch:
 
 
 class GilWatch:
-    """Holds of the interpreter lock.
+    """Records long holds of the GIL, and attributes each to a function.
 
     Attributes:
-        holds: Seconds of each hold, by `function (file:line)`.
-        freezes: The latest long holds, each as its end in monotonic time, its seconds, the application's function,
-            and whether its thread has used the processor.
+        holds: The histogram of the holds' seconds, by `function (file:line)`.
+        freezes: The latest holds of at least `_FREEZE_S`. Each has its end in monotonic time, its seconds, the
+            application's function, and whether the holding thread used the processor.
     """
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class GilWatch:
         self._threads_at = self._reported_at = 0.0  # both in processor time
 
     def on_run(self, name: str, began: float) -> None:
-        """Note the end of a call on a thread. A holder may return before the watch gets the lock."""
+        """Record the end of a long call on a thread. The GIL's holder may return before the watch can inspect it."""
         if (now := time.monotonic()) - began >= _FREEZE_S:
             self._long_runs.append((now, now - began, name))
 
@@ -105,7 +105,7 @@ class GilWatch:
         return found
 
     def mark(self, process_s: float) -> None:
-        """Keep a recent reading of each thread's processor time."""
+        """Refresh the baseline of each thread's processor time, unless it is recent."""
         if abs(process_s - self._threads_at) > _THREAD_BASELINE_S * max(1, len(self._threads) / _FEW_THREADS):
             self._threads_at, self._threads = process_s, _thread_times()
 
@@ -120,7 +120,11 @@ class GilWatch:
         main = threading.main_thread().ident
 
         def suspicion(thread: int) -> tuple[bool, int, float, bool]:
-            """A holder that has used no processor time stands in a call of the application, likeliest of a handler."""
+            """Rank a thread as the suspected holder, first by its use of the processor.
+
+            A holder that has used no processor time is blocked in a call from application code, most likely in a
+            handler.
+            """
             is_own = not frames[thread].f_code.co_filename.startswith((*_STANDARD_LIBRARY, _FDN))
             return (
                 used.get(thread, 0.0) > seconds / 4,
@@ -166,10 +170,10 @@ class WatchingSelector(selectors.DefaultSelector):
         wakes = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw if sys.platform == "linux" else 0
         late_s = elapsed_s - allowed_s
         if frames is not None and late_s >= _FREEZE_S and wakes - self._wakes > _WAKES_PER_S_MIN * late_s:
-            GIL.report(frames, elapsed_s, process_s)  # the holder may have slept, as in a foreign library's request
+            GIL.report(frames, elapsed_s, process_s)  # the holder may have blocked, as in a C library's network request
         elif frames is not None and others_s - self._others_s > allowed_s + _LATE_S:
             GIL.report(frames, min(elapsed_s, others_s - self._others_s), process_s)
-        del frames  # it holds this frame: the cycle would keep every thread's variables alive
+        del frames  # it holds this frame, and the cycle would keep every thread's variables alive
         GIL.mark(process_s)
         self._others_s: float = others_s
         self._wakes = wakes
@@ -188,7 +192,7 @@ def _thread_times() -> dict[int, float]:
 
 
 def _is_handler(innermost: FrameType) -> bool:
-    """Return whether fdn has called the function."""
+    """Return whether the stack has a frame of fdn, which means that fdn has called the function."""
     frame: FrameType | None = innermost
     while frame and not frame.f_code.co_filename.startswith(_FDN):
         frame = frame_attribute(frame, "f_back")

@@ -12,7 +12,7 @@ __all__ = ("DEPARTED", "QUERY", "READ", "MetricPoint", "MetricSeries", "MetricsQ
 
 QUERY: Final = "fdn.metrics.query"
 READ: Final = "fdn.metrics.read"
-DEPARTED: Final = "(departed)"  # a label with the id of the stopped member that has handed a series over
+DEPARTED: Final = "(departed)"  # the label with the id of the stopped member that handed a series over
 
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
 _Texts = Annotated[list[_Text], msgspec.Meta(max_length=64)]

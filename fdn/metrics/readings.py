@@ -15,7 +15,7 @@ Value: TypeAlias = int | float | Distribution
 
 
 class MetricValues(msgspec.Struct, array_like=True):
-    """The series of one metric. `ranges` has the lowest and highest value of each gauge that has moved."""
+    """The series of one metric. `ranges` has the lowest and highest value of each gauge that has changed."""
 
     kind: MetricKind
     series: dict[Labels, Value]
@@ -51,7 +51,7 @@ def change(now: Readings, earlier: Readings, *, keep_idle: bool) -> Readings:
         series = {labels: _minus(value, before.get(labels)) for labels, value in metric.series.items()}
         if metric.kind != "gauge" and not keep_idle:
             series = {labels: value for labels, value in series.items() if getattr(value, "count", value)}
-        if series or metric.kind == "gauge":  # an empty gauge ends the series of earlier intervals
+        if series or metric.kind == "gauge":  # an empty gauge is kept, because it ends the series of earlier intervals
             changed[name] = MetricValues(metric.kind, series, metric.help if keep_idle else "", metric.ranges)
     return changed
 

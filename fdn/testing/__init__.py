@@ -1,6 +1,6 @@
-"""Clusters for tests: of real processes, with network faults; or in one loop, in virtual time.
+"""Test clusters: real processes with network faults, or simulated nodes on one event loop in virtual time.
 
-Each name is imported when first used: the pytest plugin is loaded in every test run where fdn is installed.
+Each name is imported lazily, because pytest loads the plugin in every test run where fdn is installed.
 """
 
 import importlib
@@ -58,7 +58,7 @@ def __getattr__(name: str) -> object:
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name, obj=__name__)
     value: object = getattr(importlib.import_module(f"{__name__}.{home}"), name)
-    globals()[name] = value  # from now on found without this function
+    globals()[name] = value  # cached, so that later lookups skip `__getattr__`
     return value
 
 

@@ -1,8 +1,8 @@
-"""Virtual time: an event loop whose clock jumps over idle periods.
+"""Virtual time: a deterministic event loop whose clock jumps over idle periods.
 
-A minute of heartbeats takes milliseconds, and comes out the same each time. Only threads still take real time, and
-while one works for the loop the clock stands still. The library's own disk jobs run one after another.
-While a socket waits for a server outside the loop, the clock runs at real speed.
+A minute of heartbeats takes milliseconds, and gives the same result in every run. Only threads take real time, and the
+clock stops while the loop waits for one. fdn's own disk jobs run one after another. While a socket waits for a server
+outside the loop, the clock runs at real speed.
 """
 
 import asyncio
@@ -30,11 +30,11 @@ from fdn.values.entropy import use_sources
 
 __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 
-# A loop that never comes to rest would otherwise swallow whatever is meant to end the test. By processor time: how long
-# that takes depends on what else the machine does.
+# The budget of processor time for one test. Without it, a loop that is never idle would hang the test. It is not wall
+# time, which depends on the machine's other load.
 _BUSY_S_MAX: Final = 20.0
-_THREAD_S_MAX: Final = 120.0  # for a thread that the loop waits for
-_JOB_S_MAX: Final = 1.0  # for which the loop blocks on a job of the library
+_THREAD_S_MAX: Final = 120.0  # the longest real wait for a thread
+_JOB_S_MAX: Final = 1.0  # the longest time that the loop blocks on one of fdn's own disk jobs
 _RESOLUTION_S: Final = 1e-9  # the machine's own resolution would change the order of close timers
 _TURNS_PER_POLL: Final = 16
 _SAMPLES: Final = 3
@@ -46,14 +46,14 @@ _Ts = TypeVarTuple("_Ts")
 
 
 class _JumpingSelector(selectors.DefaultSelector):
-    """Instead of waiting, it lets the time pass."""
+    """A selector that advances the virtual clock by the timeout, instead of blocking for it."""
 
     def __init__(self, busy_s_max: float) -> None:
         super().__init__()
         self._busy_s_max = busy_s_max
         self.now = STARTS_AT
-        self.threads = 0  # calls in executors that the loop has not heard the end of
-        self.polls_rarely = False  # whether a busy loop saves most of its system calls
+        self.threads = 0  # the number of executor calls whose results the loop still awaits
+        self.polls_rarely = False  # whether a busy loop skips most of its `select` system calls
         self.outside = OutsideSockets()
         self._turns = itertools.count()
         self.needs_real_time: list[Callable[[], object]] = []
@@ -79,6 +79,13 @@ class _JumpingSelector(selectors.DefaultSelector):
         return ready
 
     def _wait_or_jump(self, timeout: float | None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Return the ready events.
+
+        If there are none, wait for a thread or an external server, or else advance the clock.
+
+        Raises:
+            RuntimeError: The budget of processor time is spent, a thread did not end, or the loop is deadlocked.
+        """
         if time.perf_counter() > self._checks_from and time.thread_time() > self.ends_at:
             passed = self.now - STARTS_AT
             raise RuntimeError(
@@ -108,13 +115,14 @@ class _JumpingSelector(selectors.DefaultSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop on a clock of its own.
+    """An event loop that runs on a virtual clock.
 
     Args:
-        busy_s_max: Seconds of processor time after which it gives up.
+        busy_s_max: Seconds of processor time after which the loop raises `RuntimeError`.
 
     Attributes:
-        machine: The machine whose work runs now, or None for the test's own work. New tasks and callbacks inherit it.
+        machine: The simulated machine whose work runs now, or None for the test's own work. New tasks and callbacks
+            inherit it.
         expose_to_faults: Wraps each task or step that runs off the loop, if `under_faults` has set it.
     """
 
@@ -136,7 +144,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def call_at(
         self, when: float, callback: Callable[[*_Ts], object], *args: *_Ts, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
-        """Schedule a callback. asyncio fires a timer up to a nanosecond early, so such a time arrives at once."""
+        """Schedule a callback. If `when` is at most a nanosecond away, first advance the clock to it.
+
+        asyncio fires a timer up to a nanosecond early.
+        """
         if 0 < when - self._jumping.now <= _RESOLUTION_S:
             self._jumping.now = when  # a callback that waits for this time would otherwise arm its timer for ever
         if self.machine is None:
@@ -165,7 +176,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             super()._write_to_self()  # type: ignore[misc]
 
     async def _create_connection_transport(self, sock: Any, *arguments: Any, **options: Any) -> Any:
-        """Connect a client's transport, and notice its requests. The selector sees no write that succeeds at once."""
+        """Create a client's transport, and record its writes. The selector sees no write that succeeds at once."""
         transport, protocol = await super()._create_connection_transport(sock, *arguments, **options)  # type: ignore[misc]
 
         def noticed(write: Callable[[Any], None], data: Any) -> None:
@@ -177,11 +188,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return transport, protocol
 
     def poll_rarely(self) -> None:
-        """Look at the sockets and pipes mostly when no callback is ready, which makes a long simulation faster."""
+        """Poll sockets and pipes only rarely while callbacks are ready, which makes a long simulation faster."""
         self._jumping.polls_rarely = True
 
     def create_future(self) -> "asyncio.Future[Any]":
-        """Return a future whose place in a set does not depend on its address."""
+        """Return a future whose hash, and hence its order in a set, does not depend on its memory address."""
         future: NumberedFuture = NumberedFuture(loop=self)
         future.number = next(self._numbers)
         return future
@@ -190,13 +201,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return OwnedTask(work, next(self._numbers), self.machine, loop=self, **options)
 
     def draw_ids(self, seed: object, wall: Callable[[], float]) -> None:
-        """Until this loop closes, derive fdn's ids from a wall clock and from all seeds given so far."""
+        """Make fdn's ids deterministic until this loop closes: they derive from `wall` and all seeds given so far."""
         self._ids = random.Random(f"{self._ids and self._ids.getrandbits(64)} {seed}")
         use_sources((self._ids.randbytes, wall))
         seed_ids(self._ids.getrandbits(128))
 
     def close(self) -> None:
-        """Close the loop, and let the system draw fdn's ids again."""
+        """Close the loop, and restore the system's randomness and clock as the source of fdn's ids."""
         if self._ids is not None:
             self._ids = None
             use_sources()
@@ -204,13 +215,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().close()
 
     def stand_still(self, seconds: float) -> None:
-        """Let time pass in which nothing runs: what the loop sees of a process that was stopped, or not scheduled."""
+        """Advance the clock without running anything, as if the process had been stopped or not scheduled."""
         self._jumping.now += seconds
 
     async def simulate(self, seconds: float) -> float:
-        """Sleep, unless the work of that span would exceed `busy_s_max`. Return the seconds that have not passed.
+        """Sleep for `seconds`, unless simulating that span would exceed the budget `busy_s_max`.
 
-        The cheapest of a few samples predicts the work. The work done here does not count towards `busy_s_max`.
+        The cheapest of a few samples predicts the processor time. After the samples, the sleep is not charged to the
+        budget.
+
+        Returns:
+            The seconds that were not simulated.
         """
         clock, rate = self._jumping, math.inf
         for _ in range(_SAMPLES):
@@ -248,9 +263,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts
     ) -> "asyncio.Future[_T]":
-        """Run a job on a thread. Time does not pass until its result has arrived.
+        """Run a job on a thread. Virtual time does not pass until its result has arrived.
 
-        The loop blocks for the library's own jobs, so that the speed of a thread cannot change the order of events.
+        The loop blocks on fdn's own jobs, so that the speed of a thread cannot change the order of events.
         """
         if executor is not None and (executor is EXECUTOR or isinstance(executor, DiskExecutor)):
             self._check_closed()  # type: ignore[attr-defined]
@@ -258,7 +273,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                 return disk.run(executor, functools.partial(func, *args))
             job = executor.submit(func, *args)
             self._slow_jobs = {each for each in self._slow_jobs if not each.done()}
-            if not self._slow_jobs:  # a test may hold a disk up, and this job may wait behind that one
+            if not self._slow_jobs:  # a test may block a disk job, and this job may be queued behind it
                 self._slow_jobs = concurrent.futures.wait([job], _JOB_S_MAX).not_done
             future = asyncio.wrap_future(job, loop=self)
         else:
@@ -269,7 +284,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return future
 
     async def shutdown_default_executor(self, *arguments: Any) -> None:
-        """As always: this, too, waits for a thread."""
+        """Shut down the default executor. Virtual time does not pass while the loop waits for its threads."""
         self._jumping.threads += 1
         try:
             await super().shutdown_default_executor(*arguments)

@@ -1,7 +1,10 @@
-"""Whole clusters in one event loop: real nodes on the in-memory network, without ports, threads or waiting.
+"""`Cluster`: real nodes on one event loop and an in-memory network, for deterministic simulation tests.
 
-Run it under `fdn.testing.virtual`, where the clock jumps: an hour of membership takes a moment. All randomness comes
-from one seed, so that a failure can be replayed.
+It uses no ports and no threads. Under `fdn.testing.virtual` the clock jumps over idle time, so an hour of membership
+traffic takes a moment. All randomness comes from one seed, so that a failure can be replayed.
+
+This module starts, stops and crashes nodes, and passes time. The faults of links, clocks and disks are in the base
+class `Hardware`.
 """
 
 import asyncio
@@ -35,23 +38,23 @@ from fdn.values.durations import Duration, to_seconds
 __all__ = ("Cluster", "Which")
 
 _log = logging.getLogger(__name__)
-_SEED_STRIDE: Final = 1_000_003  # apart, so that neighbouring seeds share no node's random sequence
+_SEED_STRIDE: Final = 1_000_003  # large, so that neighbouring seeds share no node's random sequence
 _SETTLE_S: Final = 60.0
-_MIDNIGHT: Final = 1_767_225_600.0  # of 1 January 2026, UTC: what the wall clock says when the virtual one starts
+_MIDNIGHT: Final = 1_767_225_600.0  # 1 January 2026, 00:00 UTC: the wall clock at the start of virtual time
 _ALWAYS_SIMULATED_S: Final = 2 * 3600.0
-_BEFORE_JUMP_S: Final = 30.0  # for elections and failovers that are under way
+_BEFORE_JUMP_S: Final = 30.0  # simulated in full, so that elections and failovers in progress can finish
 _USUAL_DELAYS_S: Final = (0.0001, 0.0005, 0.002, 0.01)
 _USUAL_SYNCS_S: Final = (0.0001, 0.001, 0.005, 0.02)
 _IDENTITY_FILE: Final = "identity.json"
 _TRUE_CLOCK: Final = SimulatedMachine("")
-_STEP_S: Final = 0.01  # between two jumps, for the messages that a timer has sent
+_STEP_S: Final = 0.01  # simulated between two jumps, so that the messages of a timer arrive
 
 
 class _Plug(MemoryTransport):
-    """A transport that can be cut off abruptly, as by SIGKILL."""
+    """An in-memory transport that can be cut off abruptly, as by SIGKILL."""
 
     def sever(self) -> None:
-        """What SIGKILL leaves of it on the network: nothing, at once, and no goodbye."""
+        """Close all listeners and connections at once, without any message to the peers."""
         self._closed = True
         for listener in list(self.listeners):
             listener.close()
@@ -123,7 +126,7 @@ class Cluster(Hardware):
         await self.close()
 
     async def close(self) -> None:
-        """Close the clients of `client`, and stop all nodes, the last first."""
+        """Close the clients that `client` has created, and stop all nodes in reverse order."""
         try:
             if self._nemesis is not None:
                 await self._nemesis.end()
@@ -170,7 +173,7 @@ class Cluster(Hardware):
         return client
 
     async def recover(self) -> None:
-        """End all faults, also those of `under_faults`. Start the nodes that are down, and wait until all have met."""
+        """End all faults, also those of `under_faults`. Restart the nodes that are down, and wait for `settle`."""
         for machine in self._machines.values():
             self.set_clock(machine.name)
         for node in self.nodes:
@@ -219,7 +222,7 @@ class Cluster(Hardware):
             **settings: Overrides of the cluster's settings.
         """
         former = self._former(which)
-        if former is None or former in self._running():  # which may be what is tested: two of one name
+        if former is None or former in self._running():  # a test may deliberately run two nodes with one name
             assert isinstance(which, str), f"{which!r} runs already"
             node = self.make(which, *apps, **settings)
         else:
@@ -250,14 +253,14 @@ class Cluster(Hardware):
         for plug in self._plugs[node]:
             plug.sever()
         if node._identity is not None:
-            node._identity.release()  # its data directory is free at once, as after the end of a process
+            node._identity.release()  # a real process's exit also unlocks its data directory at once
         self.resume(node)
         self._killed[node] = self._machine(node).call(_tear_down, node)
 
     def crash(self, which: Which) -> None:
-        """Emulate a power cut: `kill` the node, lose its unsynced writes, and perhaps tear the write under way.
+        """Emulate a power cut: `kill` the node, lose its unsynced writes, and perhaps tear the write in flight.
 
-        The node may be starting or stopping. A handler that sleeps never goes on. A node that is down stays down.
+        The node may be starting or stopping. A sleeping handler never wakes. A node that is down stays down.
         """
         machine = self._machine_in_virtual_time(which)
         if not self.is_up(which):
@@ -291,9 +294,9 @@ class Cluster(Hardware):
         return node not in self._killed and node._state not in ("new", "stopped")
 
     def use_latencies(self) -> None:
-        """Give all links and disks the small, seeded latencies of real ones. Call this before the first start.
+        """Give all links and disks small, seeded, realistic latencies. Call this before the first start.
 
-        Messages and writes are then under way when a fault hits. `under_faults` makes this call.
+        Messages and writes can then be in flight when a fault hits. `under_faults` makes this call.
         """
         if self.nodes:
             raise BadRequest("the cluster has nodes already", hint="call use_latencies() before `async with cluster`")
@@ -365,7 +368,7 @@ class Cluster(Hardware):
             step_s = _STEP_S if jump_s > 0 else min(2 * step_s, 1.0)
             await asyncio.sleep(step_s)
 
-    # -- how
+    # -- internals
 
     def _wall(self, loop: asyncio.AbstractEventLoop) -> float:
         return _MIDNIGHT + loop.time() - STARTS_AT + self._skipped_s
@@ -374,17 +377,21 @@ class Cluster(Hardware):
         return [node for node in self.nodes if node not in self._killed and node._state == "running"]
 
     def _address(self, node: Node) -> str:
-        """Return the node's address, which a node that is down or starting does not tell."""
+        """Return the node's address, also for a node that is down or starting, and so has no `endpoint`."""
         return node.endpoint or f"memory://{node.name}.coordination"
 
     def _make(self, name: str, place: int | None = None) -> Node:
+        """Create a node from the apps and settings saved for `name`.
+
+        A restart replaces the node at the index `place`.
+        """
         apps, given = self._recipes[name]
         settings: dict[str, Any] = {"bind": f"memory://{name}", **self._settings, **given}
         if settings["join"] is None:
             settings["join"] = tuple(node.endpoint for node in self._running())
         settings.setdefault("data_dir", self._identity(name))
         plugs: list[_Plug] = []
-        # A node at another address than its name's runs on another machine.
+        # A node that binds another address than `memory://NAME` gets a machine of its own.
         home = name if settings["bind"] == f"memory://{name}" else f"{name} at {settings['bind']}"
         machine = self._boot(home, str(settings["data_dir"] or ""))
 
@@ -399,7 +406,8 @@ class Cluster(Hardware):
                 loop.keep_real_time(self.network.blocking_links.__len__)
             if self._usual_delay_s:
                 loop.poll_rarely()
-            # The ids of a directory's former processes came from the same seed, perhaps in an earlier test.
+            # Mix the stored identity into the seed. Earlier processes on this directory, perhaps in an earlier test,
+            # drew their ids from the same seed.
             past = machine.disk and machine.disk.synced.get(machine.disk.folder / _IDENTITY_FILE)
             loop.draw_ids((self._seed, past), lambda: self._wall(loop) + (loop.machine or _TRUE_CLOCK).clock_offset_s)
         self._starts += 1
@@ -422,7 +430,7 @@ class Cluster(Hardware):
         return node
 
     def _boot(self, name: str, data_dir: str) -> SimulatedMachine:
-        """Return the machine of a node's next process, with the files that the last one has left."""
+        """Return the machine for a node's next process. Its disk holds the files that the previous process left."""
         machine = self._machines.setdefault(name, SimulatedMachine(name))
         machine.is_down = False
         if machine.is_paused:
@@ -438,8 +446,9 @@ class Cluster(Hardware):
         return machine
 
     def _identity(self, name: str) -> str:
-        """Create a data directory whose identity depends only on the seed, because the order of node ids is
-        random too.
+        """Return the node's data directory, created if necessary with a node id that depends only on the seed.
+
+        Random node ids would sort differently in each run.
         """
         if self._identities is None:
             self._identities = tempfile.TemporaryDirectory(prefix="fdn-")
@@ -458,7 +467,7 @@ def _tear_down(node: Node) -> "asyncio.Task[None]":
 
     async def release() -> None:
         if node._starting is not None:
-            await node.stop()  # gives the start up
+            await node.stop()  # aborts the start
         elif node._state == "stopping" and node._stopped is not None:
             await node._stopped.wait()
         elif node._state != "stopped":

@@ -1,7 +1,8 @@
-"""The simulated disk of a node: real files, with latency, errors, and the losses of a power cut.
+"""The simulated disk of a node: real files, with latency, I/O errors, and the data loss of a power cut.
 
-The stores reach it through `fdn.consensus.storage.device`, and through the jobs of their executors. A job happens at
-the end of its latency, so a crash before that loses it. A power cut keeps the names of all files, and loses content.
+The stores reach it in two ways: through `fdn.consensus.storage.device` for syncs and SQLite connections, and through
+the jobs of their executors. A job takes effect at the end of its latency, so a crash before then loses it. A power cut
+keeps all file names, and loses only content that was not synced.
 """
 
 import asyncio
@@ -48,14 +49,14 @@ _executors: "weakref.WeakKeyDictionary[concurrent.futures.Executor, SimulatedDis
 
 
 class SimulatedDisk:
-    """The disk under one `data_dir`.
+    """The simulated disk under one `data_dir`.
 
     Attributes:
         folder: The directory.
         condition: A full or failing disk refuses every commit and every sync.
         synced: The content of each file at its last sync.
-        latency_s: The mean duration of a job. Above 0, jobs run on the loop, and nothing is really synced.
-        torn_writes: The number of writes that a crash has left in part.
+        latency_s: The mean duration of a job. Above 0, jobs run on the loop, and no real `fsync` happens.
+        torn_writes: The number of writes that a crash has left incomplete.
     """
 
     def __init__(self, folder: Path, machine: "SimulatedMachine", rng: random.Random) -> None:
@@ -75,7 +76,7 @@ class SimulatedDisk:
         device.current = _MOUNTS
 
     def next_job(self) -> "asyncio.Future[None]":
-        """Return a future that ends when the next job begins."""
+        """Return a future that completes when the next job begins."""
         self._watchers.append(future := asyncio.get_running_loop().create_future())
         return future
 
@@ -108,7 +109,7 @@ class SimulatedDisk:
     def _finish(self, executor: concurrent.futures.Executor, due: _Job) -> None:
         queue = self._queues.get(executor)
         if not queue or queue[0] is not due:
-            return  # a crash has finished it
+            return  # `crash` has already finished this job
         job, future = due
         if not future.cancelled():
             try:
@@ -127,7 +128,7 @@ class SimulatedDisk:
     # -- a power cut
 
     def boot(self) -> None:
-        """Prepare for a new process. All that the directory holds counts as synced."""
+        """Prepare for a new process: apply the last crash, and count all files as synced."""
         self.settle()
         self.synced = self.read()
 
@@ -136,7 +137,8 @@ class SimulatedDisk:
         before = self.read()
         survivors = {path: self._after_cut(path, content) for path, content in before.items()}
         for executor, queue in list(self._queues.items()):
-            self._machine.call(self._finish, executor, queue[0])  # shows the write that the cut interrupts
+            # run the job in flight, to learn which write the power cut interrupts
+            self._machine.call(self._finish, executor, queue[0])
         after = self.read() if self.latency_s else before
         for path, old in before.items():
             database = path.with_name(path.name.removesuffix("-wal"))
@@ -146,13 +148,14 @@ class SimulatedDisk:
         self._survivors = survivors
 
     def settle(self) -> None:
-        """Leave only what has survived the last crash."""
+        """Apply the last crash, if any: replace the files by the content that survived it."""
         if self._survivors is None:
             return
         survivors, self._survivors = self._survivors, None
         while self._connections:
             self._connections.pop().close()
-        # A new file drops the locks of the former process. A `.origin` file must stay, or it would show a copy.
+        # Recreating a file drops the locks of the previous process. A `.origin` file is not recreated, or the node
+        # would take its directory for a copy.
         kept = {path for path in survivors if path.suffix == ".origin"}
         for path in self._paths():
             if path not in kept:
@@ -160,7 +163,7 @@ class SimulatedDisk:
         self._write({path: content for path, content in survivors.items() if path not in kept})
 
     def _note_renames(self) -> None:
-        """Keep synced content under its new name, because the next file may reuse the temporary name."""
+        """Record synced content under its new name after a rename, because the temporary name may be reused."""
         contents = list(self.synced.values())
         for path in {*self._paths()}.difference(self.synced, self._self_syncing):
             with contextlib.suppress(FileNotFoundError):  # another thread has renamed it
@@ -169,7 +172,7 @@ class SimulatedDisk:
         self._forget_deleted()
 
     def _forget_deleted(self) -> None:
-        """Free the content of deleted files. A file of the same size may be such a file under its new name."""
+        """Drop the synced content of deleted files, unless a file of the same size exists: it may have been renamed."""
         sizes = set()
         for path in self._paths():
             with contextlib.suppress(FileNotFoundError):
@@ -179,7 +182,7 @@ class SimulatedDisk:
                 self.synced.pop(path, None)
 
     def _after_cut(self, path: Path, content: bytes) -> bytes:
-        """Return a file after a power cut. Each sector that was written and not synced is old or new."""
+        """Return a file's content after a power cut. Each sector that was written but not synced is old or new."""
         if path in self._self_syncing or content in self.synced.values():  # a synced file may have been renamed
             return content
         old = self.synced.get(path, b"")
@@ -191,7 +194,7 @@ class SimulatedDisk:
         return b"".join(self._rng.choice(versions)[start : start + _SECTOR_BYTES] for start in starts)
 
     def _torn_log(self, old: bytes, new: bytes) -> bytes:
-        """Return SQLite's write-ahead log with only a part of its next commit, which is too short to count."""
+        """Return SQLite's write-ahead log with its next commit torn, so that recovery discards that commit."""
         if len(new) < _WAL_HEADER_BYTES or old[:_WAL_HEADER_BYTES] != new[:_WAL_HEADER_BYTES]:
             return old
         size = _FRAME_HEADER_BYTES + int.from_bytes(new[8:12], "big")
@@ -231,7 +234,7 @@ class SimulatedDisk:
             content[at] ^= 1 << self._rng.randrange(8)
             if self._survivors is None:
                 path.write_bytes(content)
-                if is_synced:  # damage is no write: a power cut does not undo it, nor the sync before it
+                if is_synced:  # corruption is not a write: a power cut undoes neither it nor the earlier sync
                     self.synced[path] = bytes(content)
             else:
                 self._survivors[path] = bytes(content)
@@ -285,7 +288,7 @@ class _Connection(sqlite3.Connection):
 
 
 class _Mounts(device.Device):
-    """Sends each request to the simulated disk of its path, or else to the real one."""
+    """The storage device that routes each operation to the simulated disk of its path, or else to the real disk."""
 
     def sync(self, descriptor: int) -> None:
         disk = _disk_at(path := _path_of(descriptor)) if _mounted else None
@@ -318,7 +321,8 @@ def disk_of(executor: concurrent.futures.Executor, machine: "SimulatedMachine | 
     if disk is None:
         return None
     if isinstance(executor, DiskExecutor):
-        _executors[executor] = disk  # its jobs keep their order, even if the test itself causes one
+        # pin the executor, so that its jobs stay in order even if the test itself submits one
+        _executors[executor] = disk
     return disk if disk.latency_s or executor in disk._queues else None
 
 

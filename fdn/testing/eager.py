@@ -1,4 +1,4 @@
-"""Tasks that run at once, without a node."""
+"""`eager_tasks`: runs submitted tasks immediately and without a node, for unit tests."""
 
 import contextlib
 

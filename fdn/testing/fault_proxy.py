@@ -1,11 +1,11 @@
 """A TCP proxy that injects network faults between named real nodes: cuts, delays, bandwidth limits and loss.
 
-Each node binds addresses that only the proxy knows and advertises the proxy's. The proxy reads the dialler's name from
-the connection's HELLO, so that every pair of nodes, either way, on every channel, can have a fault of its own. Any
-other peer, such as a client, is passed on untouched.
+Each node binds addresses that only the proxy knows, and advertises the proxy's addresses. The proxy reads the dialling
+node's name from the connection's HELLO. So each pair of nodes can have its own fault, for each direction and channel.
+The traffic of any other peer, such as a client, is forwarded untouched.
 
-One event loop in one thread, whatever the number of connections. What CURVE encrypts is passed on too, but its sender
-cannot be identified.
+One event loop in one thread serves all connections. CURVE-encrypted traffic is forwarded too, but its sender cannot be
+identified.
 """
 
 import asyncio
@@ -136,6 +136,7 @@ class FaultProxy:
     # -- on the loop
 
     def _match_stripes(self, token: bytes) -> None:
+        """Attach each stripe, an extra connection of a link, to the relay of the link that has the same token."""
         for link in [it for it in self._relays if it.stripe_token == token]:
             for stripe in [it for it in self._relays if it.joins_token == token]:
                 stripe.join_link(link)
@@ -187,5 +188,5 @@ class FaultProxy:
         await cancel_all(*self._dials)
         for relay in list(self._relays):
             relay.abort()
-        for _ in range(3):  # a transport tells of its end, and closes its socket, in the turns after `abort`
+        for _ in range(3):  # a transport reports its end, and closes its socket, in the loop iterations after `abort`
             await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""The machines, disks and links of a test cluster, and the methods of `Cluster` that make them fail."""
+"""The base class of the test `Cluster`: its simulated machines, disks and links, and fault injection for them."""
 
 import asyncio
 import itertools
@@ -19,14 +19,14 @@ from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Hardware", "Which")
 
-_RETRANSMISSION_S: Final = 0.2  # the lowest timeout of TCP on Linux; it doubles with each further loss
-_RETRANSMISSION_S_MAX: Final = 1.0  # the bound that a node sets on its connections
+_RETRANSMISSION_S: Final = 0.2  # Linux's minimum TCP retransmission timeout; it doubles with each further loss
+_RETRANSMISSION_S_MAX: Final = 1.0  # the upper bound that a node sets on its connections
 
-Which = int | str | Node  # a node by its place in `nodes`, or by its name
+Which = int | str | Node  # a node, its index in `nodes`, or its name
 
 
 class Hardware:
-    """The part of `Cluster` that lies below the nodes.
+    """The machines, disks and network under the nodes of a `Cluster`, with the methods that make them fail.
 
     Attributes:
         nodes: The nodes in start order. A killed node stays listed until its restart.
@@ -82,7 +82,7 @@ class Hardware:
         self.network.latency_s = self._latency_s
 
     def disconnect(self, one: Which | Client, other: Which | Client) -> None:
-        """Reset the connections on a link, which loses the messages under way."""
+        """Reset the connections on a link, which loses the messages in flight."""
         self.network.reset(self._machine(one).name, self._machine(other).name)
 
     def heal(self, one: Which | Client | None = None, other: Which | Client | None = None) -> None:
@@ -145,9 +145,10 @@ class Hardware:
         """Return a copy of the node's `data_dir`, for `put_back`. The node may run."""
         return self._disk(which).copy()
 
-    # -- how
+    # -- internals
 
     def _latency_s(self, sender: str, receiver: str) -> float:
+        """Draw the latency of one message: the link's jittered delay, plus a retransmission timeout for each loss."""
         link = frozenset((sender, receiver))
         latency_s = self._delays_s.get(link, self._usual_delay_s) * (0.5 + self._rng.random())
         if loss := self._losses.get(link):
@@ -192,6 +193,10 @@ class Hardware:
         return node
 
     def _former(self, which: Which) -> Node | None:
+        """Return the listed node for an index, a name or a `Node`, whether it runs or not.
+
+        An unknown name gives None.
+        """
         if isinstance(which, int):
             return self.nodes[which]
         return next((node for node in self.nodes if which in (node, node.name)), None)

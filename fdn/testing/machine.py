@@ -1,6 +1,7 @@
-"""One machine of a test cluster. All machines share one loop, so each task and callback knows its machine.
+"""A simulated machine of a test cluster, and the asyncio tasks, callbacks and timers that belong to one.
 
-Tasks and futures also carry a number as their hash. A set of them then has the same order in every run.
+All machines share one event loop. Each task and callback records its machine, so that a pause or a crash affects only
+that machine's work. Tasks and futures hash by a serial number, so a set of them has the same order in every run.
 """
 
 import asyncio
@@ -38,7 +39,7 @@ class SimulatedMachine(NetworkHost):
         return f"<SimulatedMachine {self.name}>"
 
     def call(self, function: Callable[..., _T], *arguments: Any) -> _T:
-        """Call a function as this machine, so that the tasks and timers that it makes are the machine's."""
+        """Call a function on behalf of this machine, so that the tasks and timers that it creates belong to it."""
         loop: Any = asyncio.get_running_loop()
         if not hasattr(loop, "machine"):  # a loop in real time
             return function(*arguments)
@@ -67,7 +68,7 @@ class SimulatedMachine(NetworkHost):
         self._held.clear()
 
     def run(self, handle: asyncio.Handle) -> None:
-        """Run a callback of this machine, or keep it for the end of the pause."""
+        """Run a callback of this machine. While the machine is paused, defer the callback until `resume`."""
         if self.is_paused:
             self._held.append(handle)
             return

@@ -1,6 +1,10 @@
-"""Draws a schedule of faults from a seed, causes them in a cluster, and repairs them as an operator does.
+"""The nemesis, as in Jepsen: it injects a seeded schedule of faults into a `Cluster`, and then repairs them.
 
-The schedule is fixed before the run, and each fault has its own random numbers. So a run can leave some faults out.
+`under_faults` uses it. The repairs are those of an operator: restart a node, free a disk, wipe a damaged directory.
+
+The schedule is fixed before the run, and each fault has its own random seed. So a run can omit some faults without
+changing the choices of the others. A fault that destroys stored data starts only if a majority of every replica set
+survives it.
 """
 
 import asyncio
@@ -43,10 +47,10 @@ USUAL_KINDS: Final = (
 KINDS: Final = (*USUAL_KINDS, "pause", "wrong_clock", "slow_disk")
 
 _DURATIONS_S: Final = (0.05, 0.5, 1.0, 2.0, 6.0, 15.0)  # around the timeouts of elections, heartbeats and leases
-_GAPS_S: Final = (0.7, 1.5, 3.0)  # the mean time between two faults
+_GAPS_S: Final = (0.7, 1.5, 3.0)  # choices for the mean time between two faults
 _CLOCK_ERRORS_S: Final = (5.0, 90.0, 86_400.0, 365 * 86_400.0)
 _RESTART_S: Final = 1.0
-_EXPOSED_S: Final = 2.0  # the virtual time that a function off the loop may seem to take
+_EXPOSED_S: Final = 2.0  # the virtual time by which the result of an off-loop function may be delayed
 _AIM_S: Final = 1.0
 _ASK_S: Final = 6.0
 _POLL_S: Final = 0.5
@@ -54,7 +58,8 @@ _SETTLE_S: Final = 4.0
 _REPAIR_S: Final = 20.0
 _COPIES_MIN: Final = 3
 _LOOP_CRASHES: Final = 4
-_UNREPAIRED: Final = ("consensus", "store_", "stream_", "partition_", "node_gone")  # the starts of problems' kinds
+# prefixes of the kinds of problems that concern stored data
+_UNREPAIRED: Final = ("consensus", "store_", "stream_", "partition_", "node_gone")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,11 +67,11 @@ class PlannedFault:
     """One entry of a schedule.
 
     Attributes:
-        number: Its place in the whole schedule.
+        number: The fault's index in the whole schedule.
         kind: One of `KINDS`.
-        at_s: The seconds from the beginning of the faults.
-        for_s: Its duration.
-        seed: The source of its choices, such as the node.
+        at_s: The seconds from the start of the schedule.
+        for_s: The fault's duration.
+        seed: The seed of the fault's random choices, such as its target node.
     """
 
     number: int
@@ -78,11 +83,12 @@ class PlannedFault:
 
 @dataclasses.dataclass(kw_only=True)
 class Injected:
-    """A fault that has happened, with the loop's times.
+    """The record of a fault that was injected. Its times are those of the loop's clock.
 
     Attributes:
-        lingers_s: The time after its end in which its last messages arrive.
-        peers: The machines at the other ends of the links that it has harmed.
+        names: The nodes or clients that the fault has hit.
+        lingers_s: The time after the fault's end in which the last messages that it delayed arrive.
+        peers: The machines at the other ends of the affected links.
     """
 
     number: int
@@ -100,7 +106,7 @@ class Injected:
 
 @dataclasses.dataclass(slots=True)
 class Trial:
-    """One run of `under_faults`. The test's first cluster takes its faults."""
+    """One run of `under_faults`. Its faults are injected into the first cluster that the test starts."""
 
     seed: int
     faults: Sequence[PlannedFault]
@@ -115,7 +121,7 @@ TRIAL: Final[contextvars.ContextVar[Trial | None]] = contextvars.ContextVar("fdn
 
 
 def draw_faults(seed: int, kinds: Sequence[str], duration_s: float) -> tuple[PlannedFault, ...]:
-    """Return a seed's schedule. It uses only some of the kinds, because faults that always occur hide each other."""
+    """Return a seed's schedule. It uses a random subset of `kinds`, because ever-present faults mask each other."""
     rng = random.Random(f"{seed} faults")
     chosen = rng.sample(kinds, rng.randint(min(2, len(kinds)), min(7, len(kinds))))
     gap_s = rng.choice(_GAPS_S)
@@ -130,12 +136,12 @@ def draw_faults(seed: int, kinds: Sequence[str], duration_s: float) -> tuple[Pla
 
 
 class Skipped(Exception):
-    """The cluster has nothing that this fault could hit now."""
+    """The fault has no possible target in the cluster's current state."""
 
 
 @dataclasses.dataclass(slots=True)
 class Blow:
-    """A fault under way. `undo` runs at its end, the last entry first."""
+    """A fault in progress. The callbacks in `undo` run at its end, in reverse order."""
 
     plan: PlannedFault
     rng: random.Random
@@ -144,11 +150,12 @@ class Blow:
     lingers_s: float = 0.0
 
     async def wait(self, seconds: float | None = None) -> None:
+        """Wait for `seconds`, by default the fault's duration, or until the fault is cut short."""
         await done_within(self.plan.for_s if seconds is None else seconds, self.cut_short.wait())
 
 
 class Nemesis:
-    """Causes the faults of a schedule. Each kind of fault is the method of that name.
+    """Injects the faults of a schedule. The method with the name of a fault's kind implements that fault.
 
     Attributes:
         injected: The faults so far.
@@ -161,8 +168,9 @@ class Nemesis:
         self._loop = asyncio.get_running_loop()
         self._scheduling: asyncio.Task[None] | None = None
         self._blows: dict[asyncio.Task[None], Blow] = {}
-        self._taken: collections.Counter[str] = collections.Counter()  # nodes whose process a fault controls
-        self._damaging: Blow | None = None  # no other fault begins meanwhile
+        # the nodes whose process an active fault controls
+        self._taken: collections.Counter[str] = collections.Counter()
+        self._damaging: Blow | None = None  # the active fault that destroys data; no other fault starts meanwhile
         self._flipped = ""  # the node whose files may still be damaged
         self._has_ended = False
 
@@ -171,7 +179,7 @@ class Nemesis:
         self._scheduling = asyncio.create_task(self._schedule(), name="nemesis")
 
     async def begin_on_founded_cluster(self) -> None:
-        """Start the schedule once consensus exists. Without `expect`, only the first process can found it."""
+        """Start the schedule once consensus is bootstrapped. Without `expect`, only the first process can do that."""
         if not self.cluster.nodes:
             raise BadRequest("under_faults needs a cluster that begins with nodes", hint="write Cluster(3, app=app)")
         await self._has_consensus(self._nodes()[0])
@@ -180,9 +188,10 @@ class Nemesis:
             self._loop.expose_to_faults = functools.partial(self._expose, self._loop.time())
 
     async def _expose(self, began_at: float, work: Awaitable[object]) -> object:
-        """Keep back the result of a thread or a worker process until the next fault has struck, if that fault is near.
+        """Delay the result of a thread or a worker process until the next fault has hit, if that fault is near.
 
-        The function has had its effects then, and no node has stored its end. Other runs are not delayed.
+        The fault then hits when the function has had its effects, but no node has stored its completion. Otherwise the
+        result is returned at once.
         """
         result = await work
         now_s = self._loop.time() - began_at
@@ -209,12 +218,13 @@ class Nemesis:
             await self.revive(name)
 
     async def revive(self, name: str, **settings: object) -> None:
-        """Start a node as a supervisor does: again and again, until it runs."""
+        """Restart a node as a supervisor does: retry until it runs. A node that refuses its damaged files is wiped."""
         for attempt in itertools.count():
             if name in self._nodes() and self.cluster.is_up(name):
                 return  # the test has started it
             try:
-                again = self.restart_settings(name)  # the first seeds may retire while the start fails
+                # read anew for each attempt: the seeds may retire while the start fails
+                again = self.restart_settings(name)
                 await self.cluster.start(name, **settings | again if attempt else again | settings)
             except Error as error:
                 if name == self._flipped and isinstance(error, ConfigError | Corrupt):
@@ -251,7 +261,7 @@ class Nemesis:
         await asyncio.gather(*map(self.revive, names))
 
     async def crash_loop(self, blow: Blow) -> None:
-        """Crash one node several times. Each of its processes meets the open requests of the one before."""
+        """Crash one node several times. Each new process meets the requests that were open at the previous crash."""
         name = self._take(blow, self._nodes())
         self._note(blow, name)
         for _ in range(_LOOP_CRASHES):
@@ -292,7 +302,7 @@ class Nemesis:
         await self.revive(name)
 
     async def restart(self, blow: Blow) -> None:
-        """Stop a node in order, and start it again."""
+        """Stop a node gracefully, and start it again."""
         name = self._take(blow, self._nodes())
         self._note(blow, name)
         await self.cluster.stop(name)
@@ -309,7 +319,7 @@ class Nemesis:
         self.cluster.resume(name)
 
     async def wrong_clock(self, blow: Blow) -> None:
-        """Step one clock, and correct it later. The right clocks stay a majority."""
+        """Step one wall clock, and correct it later. The correct clocks remain a majority."""
         if any(it.kind == "wrong_clock" and it.ended_at is None for it in self.injected):
             raise Skipped
         spared = self._stores() if len(self._stores()) < _COPIES_MIN else ()
@@ -347,7 +357,7 @@ class Nemesis:
         await self.revive(name, expect=0)
 
     async def older_copy(self, blow: Blow) -> None:
-        """Put an older copy of a directory back. The other nodes stay up, since only they can tell its age."""
+        """Restore an older copy of a node's directory. The other nodes stay up: only they can detect the rollback."""
         name = self._choose(blow, self._stores())
         copy, member = self.cluster.copy_directory(name), self.cluster[name].id
         await blow.wait()
@@ -385,7 +395,7 @@ class Nemesis:
         await self._break_links(blow, self.cluster.cut, [one], [other])
 
     async def one_way_cut(self, blow: Blow) -> None:
-        """Make a node mute or deaf."""
+        """Cut all outgoing or all incoming traffic of one node or client."""
         step = blow.rng.choice((1, -1))
 
         def cut(*link: str) -> None:
@@ -413,7 +423,7 @@ class Nemesis:
         await self._break_links(blow, functools.partial(self.cluster.slow, delay=delay_s), [one], others)
 
     async def reset(self, blow: Blow) -> None:
-        """Let requests pass and their answers wait, and then reset the connections. That loses the answers."""
+        """Deliver one host's requests, block their replies, and then reset its connections to lose the replies."""
         one = self._choose(blow, self._hosts())
         self._on_links(blow, lambda mine, other: self.cluster.cut(other, mine, one_way=True), [one], self._hosts())
         self._note(blow, one)
@@ -422,7 +432,7 @@ class Nemesis:
             if other != one:
                 self.cluster.disconnect(one, other)
 
-    # -- how
+    # -- internals
 
     async def _schedule(self) -> None:
         began_at = self._loop.time()
@@ -433,6 +443,7 @@ class Nemesis:
                 self._blows[asyncio.create_task(self._strike(blow), name=f"nemesis {plan.kind}")] = blow
 
     async def _strike(self, blow: Blow) -> None:
+        """Run one fault by the method of its kind, and undo it afterwards."""
         cause: Callable[[Blow], Awaitable[None]] = getattr(self, blow.plan.kind)
         with contextlib.suppress(Skipped):
             async with blow.undo:
@@ -441,6 +452,7 @@ class Nemesis:
             self._damaging = None
 
     async def _end_blows(self, spared: Blow | None = None) -> None:
+        """Cut all active faults short, except `spared`, and wait for their ends."""
         others = {task: blow for task, blow in self._blows.items() if blow is not spared}
         for blow in others.values():
             blow.cut_short.set()
@@ -473,12 +485,13 @@ class Nemesis:
         return name
 
     async def _aim(self, blow: Blow, *names: str) -> None:
-        """Half of the time, wait for a moment in which one of the nodes writes."""
+        """With a probability of one half, wait up to `_AIM_S` until one of the nodes starts a disk job."""
         disks = [self.cluster._disk(name) for name in names if name in self._stores()]
         if disks and blow.rng.random() < 0.5:
             await asyncio.wait([disk.next_job() for disk in disks], timeout=_AIM_S, return_when=asyncio.FIRST_COMPLETED)
 
     def _note(self, blow: Blow, *names: str, peers: Sequence[str] = ()) -> None:
+        """Add the fault to `injected`, and record its end time when it ends."""
         if not names:
             raise Skipped
         fault = Injected(number=blow.plan.number, kind=blow.plan.kind, names=names, began_at=self._loop.time())
@@ -522,7 +535,11 @@ class Nemesis:
         await self.revive(name)
 
     async def _take_spare_copy(self, blow: Blow, wanted: str = "") -> str:
-        """End the other faults, and return a node whose loss leaves a majority of every copy."""
+        """End the other faults, and reserve a node whose data can be lost while every replica set keeps a majority.
+
+        Raises:
+            Skipped: The cluster cannot safely lose a node's data now.
+        """
         if self._damaging is not None or self._flipped or self._has_ended or len(self._stores()) < _COPIES_MIN:
             raise Skipped
         since = self._loop.time() - _SETTLE_S  # a leader needs a moment to notice an older copy
@@ -538,7 +555,10 @@ class Nemesis:
         return name
 
     def _is_declaring(self) -> bool:
-        """Return whether a node is creating a log. A row that waits for consensus may list only one copy."""
+        """Return whether a node is creating a log.
+
+        A metadata record that still waits for consensus may list only one replica.
+        """
         hosts = [self.cluster[name]._parts for name in self._nodes() if self.cluster.is_up(name)]
         turns = [part._declarations._turn for it in hosts if (part := it.get("streaming"))]
         turns += [part._steward._turn for it in hosts if (part := it.get("partitions"))]
@@ -553,7 +573,7 @@ class Nemesis:
         return True
 
     async def _has_consensus(self, name: str) -> bool:
-        """Return whether a node reaches a leader of consensus. The first request founds the group."""
+        """Return whether a node reaches the Raft leader. The first request bootstraps the group."""
         try:
             await self.cluster[name].kv.get("fdn-testing", timeout=_ASK_S)
         except Error:
@@ -561,7 +581,7 @@ class Nemesis:
         return True
 
     async def _problems(self) -> list[str] | None:
-        """Return the ids of the problems of stored data, or None if a member gives no answer."""
+        """Return the ids of the problems that concern stored data, or None if a member does not reply."""
         name = next((it for it in self._nodes() if self.cluster.is_up(it) and it != self._flipped), self._flipped)
         if not await self._has_consensus(name) and not self._flipped:
             return None
@@ -572,7 +592,10 @@ class Nemesis:
         return None if problems.missing else [it.id for it in problems if it.kind.startswith(_UNREPAIRED)]
 
     def _has_spare_voter(self) -> bool:
-        """Return whether three running nodes vote, and no wiped node counts. No problem shows a lack at first."""
+        """Return whether there are at least three voters, and every voter and living member is a running node.
+
+        The list of problems does not show a missing voter at once.
+        """
         nodes = [node for node in self.cluster.nodes if self.cluster.is_up(node.name) and node._state == "running"]
         members = [member for node in nodes for member in node.members()]
         alive = {it.node for it in members if it.status in ("alive", "suspect")}

@@ -1,4 +1,8 @@
-"""One real node as a process: started on a leash, watched through its log, killed, paused, and started again."""
+"""`NodeProcess`: one real node of a `ProcessCluster`, as a child process that can be killed, paused and restarted.
+
+The node's readiness is read from its log file. The child exits when this process dies: see
+`fdn.hosting.processes.leash`. The module also has the polling functions `eventually` and `first_line`.
+"""
 
 import contextlib
 import json
@@ -22,7 +26,7 @@ from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("LaunchPlan", "NodeProcess", "audible_interrupts", "eventually", "first_line", "tail_of")
 
-_READY_S: Final = 60.0  # a busy machine starts a process slowly; nothing is asserted about it
+_READY_S: Final = 60.0  # generous, because a busy machine starts a process slowly
 _END_S: Final = 60.0
 _POLL_S: Final = 0.02
 _TAIL_LINES: Final = 40
@@ -59,16 +63,16 @@ def first_line(process: "subprocess.Popen[str]", timeout_s: Duration = _READY_S)
 
 @dataclass(frozen=True, slots=True)
 class LaunchPlan:
-    """How a node is started, every time.
+    """The parameters with which each process of one node is started.
 
     Attributes:
-        folder: Where it runs, and keeps its log and its data directory.
-        environment: All of it.
+        folder: The working directory, which also holds the node's log and data directory.
+        environment: The complete environment of the process.
         cluster: The cluster's name.
-        bind: Where it listens.
-        advertise: What it tells others, if that differs.
+        bind: The address on which the node listens.
+        advertise: The address that the node advertises, if it differs from `bind`.
         app: MODULE:APP, or empty.
-        arguments: Further ones for `fdn node run`.
+        arguments: Extra arguments for `fdn node run`.
     """
 
     folder: Path
@@ -94,14 +98,14 @@ class NodeProcess:
         self.ready: dict[str, Any] = {}
         self.log_file = plan.folder / f"{name}.log"
         self._plan = plan
-        self._seeds = seeds  # the seeds that it may join when it starts
-        self._log_begins_at = 0  # of the last process
+        self._seeds = seeds  # returns the seeds to join at each start
+        self._log_begins_at = 0  # the offset in `log_file` at which the latest process's output begins
         self._process: subprocess.Popen[bytes] | None = None
 
     def __repr__(self) -> str:
         return f"<node {self.name}, pid {self.pid}, {'runs' if self.runs else 'ended'}>"
 
-    # -- what it is
+    # -- properties
 
     @property
     def pid(self) -> int:
@@ -139,7 +143,7 @@ class NodeProcess:
         assert line is not None
         return line
 
-    # -- what it says
+    # -- queries
 
     def client(self, timeout_s: Duration = 20.0) -> Client:
         """Return a blocking client of this node. Use it in `with`."""
@@ -155,7 +159,7 @@ class NodeProcess:
         """Return the node's view of each member's status: `alive`, `suspect`, `dead` or `left`."""
         return {name: member["status"] for name, member in self.members().items()}
 
-    # -- what befalls it
+    # -- signals and restarts
 
     def kill(self) -> None:
         """Send SIGKILL, and wait for the process to exit."""
@@ -167,7 +171,7 @@ class NodeProcess:
         self.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """SIGCONT: end a pause."""
+        """Send SIGCONT, which ends a pause."""
         self.send_signal(signal.SIGCONT)
 
     def send_signal(self, number: int) -> None:
@@ -178,7 +182,7 @@ class NodeProcess:
     def stop(self, timeout_s: Duration = _END_S) -> int:
         """Send SIGTERM, wait for the node to drain and leave, and return its exit status."""
         self.send_signal(signal.SIGTERM)
-        self.send_signal(signal.SIGCONT)  # one that is paused would never hear of it
+        self.send_signal(signal.SIGCONT)  # a paused process would never handle the SIGTERM
         return self.wait(timeout_s)
 
     def wait(self, timeout_s: Duration = _END_S) -> int:
@@ -201,7 +205,7 @@ class NodeProcess:
         self.stop()
         self.start()
 
-    # -- how it starts
+    # -- launching
 
     def launch(self, seeds: Sequence[str]) -> None:
         """Start the process with `seeds`, without waiting. Call `wait_ready` next."""
@@ -221,7 +225,7 @@ class NodeProcess:
                 ),
                 cwd=plan.folder,
                 env=plan.environment,
-                stdin=subprocess.PIPE,  # the other end of the leash
+                stdin=subprocess.PIPE,  # the child exits when this pipe closes
                 log=self.log_file,
                 start_new_session=True,
             )
@@ -257,7 +261,10 @@ class NodeProcess:
 
 @contextlib.contextmanager
 def audible_interrupts() -> Iterator[None]:
-    """Start processes that can hear SIGINT, even if this one ignores it: that would be handed down."""
+    """Let child processes started in the block handle SIGINT, even if this process ignores it.
+
+    A child inherits an ignored signal, so the block temporarily installs the default handler.
+    """
     ignored = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     if not ignored or threading.current_thread() is not threading.main_thread():
         yield
@@ -270,6 +277,6 @@ def audible_interrupts() -> Iterator[None]:
 
 
 def tail_of(text: str, lines_max: int) -> str:
-    """The last lines of a text, and a sign that there are more before them."""
+    """Return the last `lines_max` lines of a text, preceded by `...` if lines were omitted."""
     lines = text.splitlines()
     return "\n".join([*(["..."] if len(lines) > lines_max else []), *lines[-lines_max:]])

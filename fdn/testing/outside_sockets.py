@@ -1,8 +1,9 @@
-"""Tells a virtual clock when its loop waits for a server outside the loop, such as a mock or a database.
+"""Detects when a virtual-time loop waits for an external server, such as a mock or a database.
 
-An idle connection must not slow the clock, and no protocol tells the loop when an answer is due. So a client's socket
-counts as waiting from a write, or from the moment at which the loop begins to watch it, until shortly after data has
-arrived. A silent server gets `_ANSWER_S` real seconds once.
+The virtual clock must run at real speed during such a wait, or timeouts would fire before the reply. But an idle
+connection must not slow the clock, and the loop cannot know when a reply is due. So a client's socket counts as waiting
+from a write, or from its registration with the selector, until shortly after data has arrived. A silent server gets
+`_ANSWER_S` real seconds, once.
 """
 
 import contextlib
@@ -14,11 +15,11 @@ from typing import Final
 __all__ = ("OutsideSockets",)
 
 _ANSWER_S: Final = 10.0
-_REST_S: Final = 0.1  # for the next part of an answer
+_REST_S: Final = 0.1  # the real wait for a further part of a reply
 
 
 class OutsideSockets:
-    """The sockets of one loop that wait for an answer."""
+    """Tracks which sockets of one loop await a reply from an external server."""
 
     def __init__(self) -> None:
         self._own_servers: set[object] = set()  # the ports and paths on which the loop listens
@@ -26,7 +27,7 @@ class OutsideSockets:
         self._answered: set[int] = set()
 
     def on_watched(self, descriptor: int, *, is_read: bool) -> None:
-        """The loop begins to watch a descriptor, which may be any kind of file."""
+        """Record that the loop has begun to watch a descriptor, which may be any kind of file."""
         self._waits_until.pop(descriptor, None)
         self._answered.discard(descriptor)
         with contextlib.suppress(OSError):
@@ -38,25 +39,29 @@ class OutsideSockets:
                 borrowed.detach()
 
     def on_written(self, descriptor: int) -> None:
-        """A request has left."""
+        """Record a write. After a reply, it counts as a new request and restarts the wait."""
         if descriptor in self._answered:
             self._answered.remove(descriptor)
             self._waits_until[descriptor] = time.monotonic() + _ANSWER_S
 
     def on_readable(self, descriptor: int) -> None:
-        """An answer has arrived."""
+        """Record that reply data has arrived, and shorten the wait to `_REST_S`."""
         if descriptor in self._waits_until:
             self._answered.add(descriptor)
             self._waits_until[descriptor] = time.monotonic() + _REST_S
 
     def wait_s(self, watched: Container[object]) -> float:
-        """Return the real seconds for which a watched socket may still get its answer."""
+        """Return the real seconds for which some socket in `watched` may still get a reply."""
         if not self._waits_until:
             return 0.0
         ends_at = max((at for it, at in self._waits_until.items() if it in watched), default=0.0)
         return max(0.0, ends_at - time.monotonic())
 
     def _leads_outside(self, connection: socket.socket, is_read: bool) -> bool:
+        """Return whether a stream socket connects to a server outside the loop.
+
+        Remember a listening socket's address.
+        """
         if connection.type != socket.SOCK_STREAM:
             return False
         own = _port_or_path(connection.getsockname())
@@ -65,7 +70,7 @@ class OutsideSockets:
         except OSError:
             if is_read:
                 self._own_servers.add(own)
-            return not is_read  # without a peer, a socket listens or connects
+            return not is_read  # a socket without a peer is either listening or still connecting
         return bool(peer) and self._own_servers.isdisjoint((own, peer))  # the ends of a socket pair have no names
 
 

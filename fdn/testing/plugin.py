@@ -17,9 +17,10 @@ _clusters: "pytest.StashKey[list[ProcessCluster]]" = pytest.StashKey()
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest, tmp_path: "Path") -> "Iterator[ProcessCluster]":
-    """Real nodes as processes, none of which outlives the test: an `fdn.testing.ProcessCluster`.
+    """An `fdn.testing.ProcessCluster`: real nodes as processes, which are all killed when the test ends.
 
-    `one, two, three = cluster(3, app="shop:app")`; with `faults=True` there are `cut`, `heal`, `slow` and `lossy` too.
+    Start nodes with `one, two, three = cluster(3, app="shop:app")`. `faults=True` enables `cut`, `heal`, `slow` and
+    `lossy`.
     """
     # Imported late: every test run loads this module where fdn is installed.
     from fdn.testing.processes import ProcessCluster
@@ -40,7 +41,7 @@ def eager_tasks() -> Iterator[list[Any]]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: "pytest.CallInfo[None]") -> Any:
-    """Show how the logs of a failed test's nodes end."""
+    """Add the end of each node's log to the report of a failed test."""
     report: pytest.TestReport = yield
     if report.failed and report.when != "teardown":
         for running in item.stash.get(_clusters, []):

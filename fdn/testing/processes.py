@@ -1,7 +1,7 @@
-"""Clusters of real nodes, each a process of this machine: on loopback, on ephemeral ports, ended with the test.
+"""`ProcessCluster`: a test cluster of real node processes on loopback, with ephemeral ports.
 
-`ProcessCluster` starts `fdn node run` in folders and with an environment of its own, kills, stops and starts again,
-and with `faults=True` puts a proxy between the nodes that makes a bad network of loopback.
+It runs `fdn node run` in its own folder and environment, and kills all processes when it closes. With `faults=True`, a
+`FaultProxy` between the nodes injects network faults.
 """
 
 import functools
@@ -28,9 +28,9 @@ from fdn.values.units import parse_size
 __all__ = ("ProcessCluster", "Which")
 
 _LOG_LINES: Final = 40
-_KNOWS_MS: Final = 1000  # for which a node may wait for a record before it answers
+_KNOWS_MS: Final = 1000  # how long a node may wait for a member's record before it replies
 
-Which = int | str | NodeProcess  # a node by its place in `nodes`, or by its name
+Which = int | str | NodeProcess  # a node, its index in `nodes`, or its name
 
 
 class ProcessCluster:
@@ -65,7 +65,7 @@ class ProcessCluster:
         environment: Mapping[str, str] | None = None,
         seed: int = 0,
     ) -> None:
-        # Short, because the path of a socket may have some 100 characters.
+        # Keep this path short: the path of a Unix socket is limited to about 100 characters.
         self._home = Path(tempfile.mkdtemp(prefix="fdn-"))
         self.folder = Path(folder or self._home / "cluster").absolute()
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -123,7 +123,7 @@ class ProcessCluster:
         for index in range(n):
             self._started += 1
             fresh.append(self._make(names[index] if names else f"n{self._started}", arguments, app or ""))
-        # The other nodes need a seed to join. They then start all at once.
+        # If there is no seed yet, start one node first. The remaining nodes then start together.
         waits = [] if join is not None or self._running() else fresh[:1]
         for group in (waits, fresh[len(waits) :]):
             for node in group:
@@ -134,7 +134,7 @@ class ProcessCluster:
         return fresh
 
     def settle(self, timeout_s: Duration = 60.0) -> None:
-        """Wait until each running node sees exactly the running nodes as alive and reachable, with what they offer."""
+        """Wait until each running node sees exactly the running nodes as alive and reachable, and has their records."""
         running = self._running()
         wanted = [node.id for node in running]
         for node in running:
@@ -151,7 +151,7 @@ class ProcessCluster:
     def __getitem__(self, which: int | str) -> NodeProcess:
         return self._find(which)
 
-    # -- a bad network
+    # -- network faults
 
     def cut(self, one: Iterable[Which], other: Iterable[Which] | None = None, *, reset: bool = False) -> None:
         """Partition two groups of nodes silently. Traffic is buffered until `heal`.
@@ -247,7 +247,7 @@ class ProcessCluster:
     def command(
         self, *arguments: str, timeout_s: Duration = 60.0, given: str = ""
     ) -> "subprocess.CompletedProcess[str]":
-        """Run one `fdn` command in `folder` to its end."""
+        """Run one `fdn` command in `folder`, with `given` as its standard input, and wait for its exit."""
         with audible_interrupts():
             return subprocess.run(
                 [sys.executable, "-m", "fdn.cli", *arguments],
@@ -263,7 +263,7 @@ class ProcessCluster:
     def spawn(
         self, *arguments: str, errors: Path | None = None, environment: Mapping[str, str] | None = None
     ) -> "subprocess.Popen[str]":
-        """Start one `fdn` command, its standard output a pipe; it is killed with the cluster."""
+        """Start one `fdn` command in the background, with a pipe as its standard output. `close` kills it."""
         with (errors or self.folder / "stderr").open("a") as stream, audible_interrupts():
             process = subprocess.Popen(
                 [sys.executable, "-m", "fdn.cli", *arguments],
@@ -278,7 +278,7 @@ class ProcessCluster:
         self._commands.append(process)
         return process
 
-    # -- the end
+    # -- shutdown
 
     def close(self) -> None:
         """Kill all started processes, and remove temporary files. Repeated calls are harmless."""
@@ -299,7 +299,7 @@ class ProcessCluster:
         for node in self._all_nodes:
             yield repr(node), tail_of(node.log, lines_max)
 
-    # -- how
+    # -- internals
 
     def with_faults(self) -> None:
         """Put a proxy between the nodes that are started from now on. Idempotent."""
@@ -338,7 +338,7 @@ class ProcessCluster:
     def _make(self, name: str, arguments: Sequence[str], app: str) -> NodeProcess:
         bind, advertise = "tcp://127.0.0.1:0", ""
         if self._proxy is not None:
-            # Only the proxy knows this path, and no other program can take it meanwhile, as it could a port.
+            # Use a socket path: only the proxy knows it, and unlike a port, no other program can take it meanwhile.
             base = Endpoint("ipc", str(self._home / f"s{len(self._all_nodes)}"))
             behind = {channel.value: str(base.for_channel(channel)) for channel in Channel}
             bind = str(base)
@@ -351,9 +351,9 @@ class ProcessCluster:
 
 
 def _own_environment(home: Path) -> dict[str, str]:
-    """Return this environment without the variables that could lead a process to another cluster or its settings."""
+    """Return this process's environment, without the variables that could select another cluster or its settings."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("FDN_") and key != "NO_COLOR"}
-    # What this process can import, its tests' apps among them, the nodes can.
+    # Pass on `sys.path`, so that the nodes can import the apps of the tests.
     path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path)
     if strictness:
         kept["FDN_STRICT"] = str(strictness["strict"]).lower()
@@ -366,13 +366,14 @@ def _rate(text: str | float) -> float:
 
 
 def _record_version(node: NodeProcess) -> list[int] | None:
-    """Return the version of the node's own record. A node of an earlier release does not tell it."""
+    """Return the version of the node's own record, or None if the node's release does not report it."""
     with node.client() as client:
         version: list[int] | None = client.call("fdn.node.stats", channel="coordination")["records"].get("version")
     return version
 
 
 def _knows(node: NodeProcess, versions: Mapping[str, list[int]]) -> bool:
+    """Return whether the node has each other node's record, at the version in `versions` or later."""
     with node.client() as client:
         others = ([other, version, _KNOWS_MS] for other, version in versions.items() if other != node.id)
         return all(client.call(KNOWS, question, channel="coordination") for question in others)

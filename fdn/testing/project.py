@@ -1,4 +1,4 @@
-"""Gives a project's tests the `strict` and `warnings_off` of its settings file."""
+"""`follow_project`: applies the `strict` and `warnings_off` of a project's settings file to its tests."""
 
 import os
 from pathlib import Path
@@ -10,10 +10,10 @@ strictness: Final[dict[str, Any]] = {}  # the defaults of all test clusters and 
 
 
 def follow_project(file: str | os.PathLike[str] | None = "fdn.toml") -> None:
-    """Let later tests refuse what the running project refuses. Call it in `conftest.py`.
+    """Make later tests as strict as the deployed project. Call it in `conftest.py`.
 
-    `Cluster`, `ProcessCluster` and `eager_tasks` then take `strict` and `warnings_off` from the project's settings.
-    The variables `FDN_STRICT` and `FDN_WARNINGS_OFF` override the file, and a cluster's own arguments override both.
+    `Cluster`, `ProcessCluster` and `eager_tasks` then take `strict` and `warnings_off` from the project's settings. The
+    variables `FDN_STRICT` and `FDN_WARNINGS_OFF` override the file, and a cluster's own arguments override both.
 
     Args:
         file: The project's settings file. None restores the defaults.

@@ -1,7 +1,11 @@
-"""One connection through the fault proxy: two sockets, and a pipe for each direction between them.
+"""One connection through the `FaultProxy`: two sockets, and a pipe for each direction that applies the faults.
 
-A pipe holds what is delayed or cut off, in order and never more than `HELD_BYTES_MAX`: then it reads no more, so that
-the sender feels it as it would on a network. Whole ZeroMQ messages may be dropped, half ones never.
+A pipe buffers delayed or blocked data in order. Above `HELD_BYTES_MAX` it stops reading, so the sender feels
+back-pressure as on a real network. Only whole ZeroMQ messages are dropped, because a partial one would corrupt the
+stream.
+
+A *stripe* is an extra connection of a link between two nodes. It begins with the link's token instead of a HELLO, and
+gets the link's faults.
 """
 
 import asyncio
@@ -30,10 +34,10 @@ __all__ = ("HELD_BYTES_MAX", "Fault", "Relay", "Switchboard", "Traffic")
 HELD_BYTES_MAX: Final = 1024 * 1024
 _HELLO_BYTES_MAX: Final = 64 * 1024
 _OFFER_BYTES_MAX: Final = TOKEN_BYTES + 4  # with the ZMTP header
-_LUMPS_PER_S: Final = 50  # how finely a limited rate is dealt out
+_LUMPS_PER_S: Final = 50  # the granularity at which a bandwidth limit releases data
 _LUMP_BYTES_MIN: Final = 512
-_OVERTAKEN_S_MAX: Final = 0.05  # for the message behind it to come
-_RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER
+_OVERTAKEN_S_MAX: Final = 0.05  # the longest wait of a held-back message for one that overtakes it
+_RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER with a zero timeout
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +87,7 @@ class Traffic:
 
 
 class Switchboard(Protocol):
-    """What a relay is part of."""
+    """The interface that a `Relay` needs from its `FaultProxy`."""
 
     rng: random.Random
 
@@ -97,17 +101,18 @@ class Switchboard(Protocol):
 
 
 class Relay:
-    """A connection dialled to the proxy, and the proxy's connection on to the node.
+    """One proxied connection: the socket that a peer has dialled, and the proxy's own socket to the target node.
 
     Args:
-        switchboard: Knows the faults.
-        listener: Name of the node that is dialled.
-        channel: The channel that it is dialled on.
+        switchboard: The proxy, which has the faults and the counters.
+        listener: The name of the target node.
+        channel: The channel of the connection.
 
     Attributes:
-        dialler: Name of the node that dialled, as its HELLO says; empty before, and for a peer that is no node.
-        stripe_token: What the stripes of this connection show instead of a HELLO; empty without an offer.
-        joins_token: The token of a stripe whose link is not known yet; otherwise empty.
+        dialler: The name of the dialling node, from its HELLO. It is empty before the HELLO, and for a peer that is not
+            a node.
+        stripe_token: The token that this link's stripes send instead of a HELLO; empty if no stripe was offered.
+        joins_token: If this connection is a stripe whose link is not known yet, its token; otherwise empty.
     """
 
     def __init__(self, switchboard: Switchboard, listener: str, channel: str) -> None:
@@ -127,11 +132,11 @@ class Relay:
         self._attribute()
 
     async def connect(self, dial: Callable[[asyncio.BaseProtocol], Any]) -> None:
-        """Dial on to the node; what comes in meanwhile is held."""
+        """Connect to the target node. Data that arrives meanwhile is buffered."""
         try:
             await dial(self.far)
         except OSError:
-            self.abort()  # the nearest to "connection refused" that is left
+            self.abort()  # the peer is already accepted, so a reset stands in for "connection refused"
 
     def faults_changed(self) -> None:
         """Look up the faults that apply to this connection from now on."""
@@ -144,14 +149,14 @@ class Relay:
         self._back.on_fault()
 
     def check_end(self) -> None:
-        """Close both sides when neither has anything more to say, or nothing of it could arrive."""
+        """Close both sockets if both senders have ended, and their data is either delivered or blocked by a cut."""
         if self._there.source_ended and self._back.source_ended:
             frozen = self._there.fault.cut or self._back.fault.cut
             if frozen or (self._there.is_empty and self._back.is_empty):
                 self.close()
 
     def close(self) -> None:
-        """Close both sides, once what was written has left."""
+        """Close both sockets gracefully, after their written data is flushed."""
         for end in (self.near, self.far):
             if end.transport is not None:
                 end.transport.close()
@@ -170,7 +175,7 @@ class Relay:
         self._switchboard.relay_ended(self)
 
     def _on_first_message(self, message: list[ZmtpSegment]) -> None:
-        """The dialler's HELLO: now we know whose connection this is."""
+        """Identify the dialler from its first message: a HELLO, or the join of a stripe."""
         frames = frames_of(message)
         self.joins_token = _token_in(frames, STRIPE_JOIN)
         if self.joins_token:
@@ -179,7 +184,10 @@ class Relay:
             self._dialled_by(_name_in_hello(frames))
 
     def _on_stripe_offer(self, token: bytes) -> None:
-        """A stripe's join travels on its own connection, so it may have overtaken this offer."""
+        """Record the token of a stripe offer, and match any stripe whose join has arrived first.
+
+        The join travels on the stripe's own connection, so it can overtake the offer.
+        """
         self.stripe_token = token
         self._switchboard._match_stripes(token)
 
@@ -189,7 +197,7 @@ class Relay:
         self._dialled_by(link.dialler)
         fault = self._there.fault
         if fault.bytes_per_s or fault.loss or fault.duplication or fault.reordering:
-            self.abort()  # a stripe would multiply the bandwidth, and relies on TCP's order; its link works without it
+            self.abort()  # a stripe would multiply the bandwidth and needs TCP's order; the link works without it
 
     def _dialled_by(self, dialler: str) -> None:
         self.dialler = dialler
@@ -197,13 +205,17 @@ class Relay:
         self._there.traffic.connections += 1
 
     def _attribute(self) -> None:
+        """Select the counters and the faults for the current pair of dialler and listener."""
         self._there.traffic = self._switchboard.traffic(self.dialler, self.listener, self.channel)
         self._back.traffic = self._switchboard.traffic(self.listener, self.dialler, self.channel)
         self.faults_changed()
 
 
 class _End(asyncio.Protocol):
-    """One of the two sockets."""
+    """One of a relay's two sockets.
+
+    It feeds received data to the pipe `out`, and writes the data of the pipe `into`.
+    """
 
     def __init__(self, out: "_Pipe", into: "_Pipe") -> None:
         self.transport: asyncio.Transport | None = None
@@ -222,7 +234,7 @@ class _End(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._out.source_over()
-        return True  # the other direction may go on
+        return True  # half-close: the other direction may continue
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_lost = True
@@ -244,14 +256,14 @@ class _End(asyncio.Protocol):
 
 
 class _Pipe:
-    """One direction.
+    """One direction of a relay: it applies the current fault to the data, and queues it until it is due.
 
     Attributes:
-        fault: What befalls it now.
-        traffic: Where it is counted.
-        is_blocked: Whether the receiver takes no more at the moment.
-        source_ended: Whether the sender has ended.
-        is_stopped: Whether the connection is over.
+        fault: The current fault of this direction.
+        traffic: The counters of this direction.
+        is_blocked: Whether the receiver's socket has paused writing.
+        source_ended: Whether the sender has closed its side.
+        is_stopped: Whether the connection has ended.
     """
 
     def __init__(self, relay: Relay, rng: random.Random, on_first: Callable[[list[ZmtpSegment]], None] | None) -> None:
@@ -268,10 +280,11 @@ class _Pipe:
         self._first: list[ZmtpSegment] = []
         self._short: list[ZmtpSegment] | None = None  # the current message, while it may be a stripe's offer
         self._is_dropping = False
-        self._partial: list[bytes] = []  # of a message that may come twice, or be overtaken
+        self._partial: list[bytes] = []  # the segments of a message that may be duplicated or reordered
         self._overtaken = b""
         self._overtaken_timer: asyncio.TimerHandle | None = None
-        self._queue: collections.deque[tuple[float, bytes]] = collections.deque()  # due when; empty bytes: the end
+        # The due time and the data. Empty data marks the end of the stream.
+        self._queue: collections.deque[tuple[float, bytes]] = collections.deque()
         self._held_bytes = 0
         self._line_free_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -285,11 +298,11 @@ class _Pipe:
         return not self._queue
 
     def feed(self, data: bytes) -> None:
-        """Take what the sender sent."""
+        """Apply the fault to data from the sender, and queue the rest for delivery."""
         if self.is_stopped:
             return
         kept = [self._mixed(piece) for piece in self._stream.feed(data) if not self._drops(piece)]
-        if self.is_stopped:  # by its first message, which told whose it is
+        if self.is_stopped:  # the first message identified the dialler, and a `reset` fault applies to it
             return
         data = kept[0] if len(kept) == 1 else b"".join(kept)
         if data:
@@ -297,7 +310,7 @@ class _Pipe:
             self.pump()
 
     def source_over(self) -> None:
-        """The sender has ended: so will we, after what it sent before."""
+        """Handle the sender's end of stream: queue it behind the data that was sent before."""
         if not (self.source_ended or self.is_stopped):
             self.source_ended = True
             self._let_overtaken_go()
@@ -306,7 +319,7 @@ class _Pipe:
             self._relay.check_end()
 
     def on_fault(self) -> None:
-        """`fault` has changed."""
+        """React to a change of `fault`. Without a bandwidth limit, queued data waits no longer than the new delay."""
         if not self.fault.bytes_per_s:
             latest = self._loop.time() + self.fault.delay_s + self.fault.jitter_s
             self._line_free_at = 0.0
@@ -315,7 +328,7 @@ class _Pipe:
         self._relay.check_end()
 
     def pump(self) -> None:
-        """Pass on what is due."""
+        """Write the queued data that is due, resume reading if the buffer has drained, and arm the next timer."""
         if self.is_stopped or self.fault.cut or self._sink.transport is None:
             return
         now = self._loop.time()
@@ -353,6 +366,10 @@ class _Pipe:
             self._relay.check_end()
 
     def _hold(self, data: bytes) -> None:
+        """Queue data with its due time, from the bandwidth limit, delay and jitter.
+
+        Pause reading if the buffer is full.
+        """
         fault, now = self.fault, self._loop.time()
         size = len(data)
         if fault.bytes_per_s:
@@ -371,8 +388,10 @@ class _Pipe:
             self._source.transport.pause_reading()
 
     def _mixed(self, piece: ZmtpSegment) -> bytes:
-        """What goes on now because of a piece: of a message that may come twice or be overtaken nothing before it is
-        whole; with it, perhaps, one that it has overtaken.
+        """Apply duplication and reordering to a segment, and return the bytes to forward now.
+
+        A message that may be duplicated or reordered is buffered until it is complete. The result may also include an
+        earlier message that this one has overtaken.
         """
         fault = self.fault
         if piece.kind is not PieceKind.MESSAGE or self._messages <= 1:
@@ -385,7 +404,7 @@ class _Pipe:
         whole = b"".join(self._partial)
         self._partial.clear()
         if not piece.last or len(whole) > HELD_BYTES_MAX:
-            return whole  # too large to be held: what is not here yet follows as it comes
+            return whole  # too large to buffer: the rest of the message is forwarded as it arrives
         if self._rng.random() < fault.duplication:
             self.traffic.duplicated += 1
             whole += whole
@@ -407,6 +426,7 @@ class _Pipe:
             self.pump()
 
     def _drops(self, piece: ZmtpSegment) -> bool:
+        """Count the segment's message, watch for the first message and stripe offers, and return whether to drop it."""
         if piece.kind is not PieceKind.MESSAGE:
             return False
         token = self._offered_token(piece)
@@ -414,7 +434,7 @@ class _Pipe:
             self._relay._on_stripe_offer(token)
         if piece.first:
             self._messages += 1
-            # HELLO and WELCOME come first: without them it would be no lossy connection, but none.
+            # Never drop the first message, HELLO or WELCOME: the connection would fail instead of being lossy.
             self._is_dropping = self._messages > 1 and not token and self._rng.random() < self.fault.loss
             if self._on_first is None:
                 self.traffic.messages += 1
@@ -429,7 +449,7 @@ class _Pipe:
         return self._is_dropping
 
     def _offered_token(self, piece: ZmtpSegment) -> bytes:
-        """Return the token of the offer that ends with this piece, if there is one. TCP may have split the offer."""
+        """Return the token of a stripe offer that ends with this segment, or empty bytes. TCP may split an offer."""
         if piece.first:
             self._short = []
         if self._short is None or sum(len(it.data) for it in (*self._short, piece)) > _OFFER_BYTES_MAX:
@@ -445,7 +465,7 @@ def _token_in(frames: list[bytes], mark: int) -> bytes:
 
 
 def _name_in_hello(frames: list[bytes]) -> str:
-    """Which node's HELLO it is; empty if it is none."""
+    """Return the name of the node that sent this HELLO; empty if it is not the HELLO of a node."""
     try:
         (envelope,), _ = decode_batch(frames[0])
         if envelope.kind != Kind.HELLO or envelope.body is None:

@@ -1,4 +1,4 @@
-"""Plays exported histories of workflows through the code under test."""
+"""`replay`: checks that a workflow's code is compatible with an exported history."""
 
 import asyncio
 import concurrent.futures

@@ -1,4 +1,7 @@
-"""Runs a test under the faults of many seeds, and shrinks a failure to the few faults that it takes."""
+"""`under_faults`: runs a test under the fault schedules of many seeds, and shrinks a failing schedule.
+
+`fdn.testing.nemesis` draws and injects the faults. Shrinking uses delta debugging.
+"""
 
 import asyncio
 import contextlib
@@ -87,6 +90,10 @@ def under_faults(
 
 
 def _try(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
+    """Run one trial.
+
+    If it fails, shrink its schedule if allowed, and raise the error with a note on how to replay it.
+    """
     error = _play(test, trial)
     if error is None:
         if trial.nemesis is None:
@@ -116,18 +123,20 @@ def _try(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
 
 
 def _origin(error: BaseException) -> object:
-    """Return what two failures share if they are the same: the class, and the lines outside fdn that they passed."""
+    """Return the signature that identifies a failure: its exception class, and its traceback lines outside fdn."""
     frames = traceback.extract_tb(error.__traceback__)
     return type(error), [(it.filename, it.lineno) for it in frames if not it.filename.startswith(fdn.__path__[0])]
 
 
 def _play(test: Callable[[], object], trial: Trial) -> BaseException | None:
+    """Run the test once under the trial's faults, and return its exception, or None if it passes."""
     token = TRIAL.set(trial)
     try:
         with repeatable(trial.seed):
             test()
     except BaseException as error:
-        if not isinstance(error, Exception) and type(error).__name__ != "Failed":  # as `pytest.raises` fails a test
+        # pytest's `Failed`, which `pytest.raises` raises, is not an `Exception`
+        if not isinstance(error, Exception) and type(error).__name__ != "Failed":
             raise
         return error
     finally:
@@ -153,15 +162,15 @@ def repeatable(seed: int) -> Iterator[None]:
 def shrink(
     faults: Sequence[_T], fails: Callable[[Sequence[_T]], bool], runs_max: int = 200
 ) -> tuple[tuple[int, ...], int]:
-    """Find a small part of a schedule that still makes the run fail. Delta debugging (Zeller and Hildebrandt, 2002).
+    """Find a small subset of a schedule that still fails, by delta debugging (Zeller and Hildebrandt, 2002).
 
     Args:
-        faults: With all of them it fails.
-        fails: Runs with some of them.
-        runs_max: No more runs than this; the best so far is returned then.
+        faults: A schedule with which the run fails.
+        fails: Runs the test with a subset of the faults, and returns whether it fails.
+        runs_max: The limit on runs. When it is reached, the smallest failing subset so far is returned.
 
     Returns:
-        The places in `faults` of those that remain, and how many runs that took.
+        The indexes in `faults` of the remaining faults, and the number of runs.
     """
     kept = [*range(len(faults))]
     runs = 0

@@ -1,8 +1,8 @@
-"""ZMTP, the protocol of ZeroMQ over TCP, read from outside: where its commands and messages begin and end.
+"""A passive parser of ZMTP, ZeroMQ's wire protocol, that finds the boundaries of commands and messages.
 
-It is for a proxy between two ZeroMQ sockets, which must not cut a message in half. Nothing is decrypted, answered or
-changed: the bytes of all pieces, joined, are the bytes that came in. ZMTP 3.0 and 3.1, rfc.zeromq.org/spec/23 and 37;
-of anything else only that it is something else is said.
+The fault proxy uses it so that it never drops half a message. The parser decrypts nothing and changes nothing: its
+segments, concatenated, are exactly the input. It knows ZMTP 3.0 and 3.1 (rfc.zeromq.org/spec/23 and 37), and reports
+any other data as opaque.
 """
 
 import enum
@@ -21,23 +21,23 @@ _RESERVED: Final = 0xFF ^ (_MORE | _LONG | _COMMAND)
 
 
 class PieceKind(enum.Enum):
-    """What a piece of the stream is part of."""
+    """The element of the protocol to which a segment belongs."""
 
     GREETING = "greeting"
     COMMAND = "command"  # READY, PING, PONG, ...
     MESSAGE = "message"  # what the application sent: one or more frames
-    OPAQUE = "opaque"  # not ZMTP 3, or not understood: everything from there on
+    OPAQUE = "opaque"  # not ZMTP 3, or malformed; applies to the whole rest of the stream
 
 
 @dataclass(frozen=True, slots=True)
 class ZmtpSegment:
-    """Some bytes of the stream that belong together.
+    """Consecutive bytes of one greeting, command or message.
 
     Attributes:
-        kind: What they are part of.
-        data: The bytes, headers included.
-        first: Whether the command or message begins here.
-        last: Whether it ends here.
+        kind: The element to which the bytes belong.
+        data: The bytes, including frame headers.
+        first: Whether the element begins in this segment.
+        last: Whether the element ends in this segment.
     """
 
     kind: PieceKind
@@ -47,25 +47,25 @@ class ZmtpSegment:
 
 
 class ZmtpStream:
-    """One direction of one connection.
+    """An incremental parser for one direction of one connection.
 
-    It holds back no more than the header of a frame: long messages are handed on as they come.
+    It buffers at most one frame header, so a long message is emitted in segments as it arrives.
 
     Attributes:
-        mechanism: The security mechanism that the greeting named (`NULL`, `CURVE`); empty before.
+        mechanism: The security mechanism that the greeting named (`NULL`, `CURVE`); empty before the greeting.
     """
 
     def __init__(self) -> None:
         self.mechanism = ""
         self._greeting = bytearray()
         self._is_opaque = False
-        self._header = bytearray()  # of a frame, as long as it is not whole
-        self._left = 0  # bytes of the frame's body that have not come yet
+        self._header = bytearray()  # the incomplete header of the next frame
+        self._left = 0  # the bytes of the current frame's body that have not arrived yet
         self._flags = 0
         self._in_message = False  # a message has begun, and more frames of it follow
 
     def feed(self, data: bytes) -> list[ZmtpSegment]:
-        """Take in what was received, and tell what it is."""
+        """Parse received bytes, and return them as segments."""
         pieces: list[ZmtpSegment] = []
         at = 0
         while at < len(data):
@@ -84,7 +84,10 @@ class ZmtpStream:
         return pieces
 
     def _greet(self, data: bytes, at: int, pieces: list[ZmtpSegment]) -> int:
-        """The greeting is passed on byte by byte if need be: the other side answers its first part."""
+        """Parse greeting bytes from the offset `at`, and return the next offset.
+
+        A partial greeting is emitted at once, because a peer waits for a reply to its first part.
+        """
         begun = len(self._greeting)
         end = min(len(data), at + _GREETING_BYTES - begun)
         self._greeting += data[at:end]
@@ -101,7 +104,7 @@ class ZmtpStream:
         return end
 
     def _begin_frame(self, data: bytes, at: int, pieces: list[ZmtpSegment]) -> int:
-        """Read a header, and with it whatever of the body is here."""
+        """Parse a frame header and the available part of its body, and return the next offset."""
         header = self._header
         flags = header[0] if header else data[at]
         size = 9 if flags & _LONG else 2
@@ -134,7 +137,7 @@ class ZmtpStream:
 
 
 def frames_of(message: Sequence[ZmtpSegment]) -> list[bytes]:
-    """The frames of one whole message, without their headers, from its pieces."""
+    """Return the frames of one complete message, without their headers."""
     data = b"".join(piece.data for piece in message)
     frames = []
     at = 0

@@ -1,3 +1,3 @@
-"""Nodes as processes of this machine, started, watched and ended by one parent: for `fdn up` and `fdn bench`."""
+"""Nodes as child processes that one parent starts, supervises and stops: for `fdn up`, `fdn run` and `fdn bench`."""
 
 __all__ = ()

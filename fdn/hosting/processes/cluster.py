@@ -1,7 +1,7 @@
-"""Nodes as processes of this machine: started, killed, started again and ended by one parent.
+"""`LocalCluster`: nodes as child processes on this machine, which one parent starts, kills, restarts and stops.
 
-Each is `fdn node run` in a session of its own, so that Ctrl-C in the terminal reaches the parent alone, which then
-drains them; and on a leash, so that none outlives the parent, however that ends.
+Each child runs `fdn node run` in its own session, so Ctrl-C in the terminal reaches only the parent, which then drains
+the nodes. No child outlives the parent, however the parent ends: see `fdn.hosting.processes.leash`.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ __all__ = ("DRIVER", "VIEWER", "ClusterPlan", "LocalCluster", "LocalNode", "desc
 
 HOST: Final = "127.0.0.1"
 DRIVER: Final = "driver"  # the demonstration's own node
-VIEWER: Final = "viewer"  # the client that watches the members, and that commands in other terminals use
+VIEWER: Final = "viewer"  # the client that watches the members; commands in other terminals use it too
 _START_S: Final = 20.0
 _END_S: Final = 20.0  # a node drains for up to 10 s and stops within 5
 _LOG_TAIL_BYTES: Final = 64 * 1024
@@ -32,15 +32,15 @@ _READY_BYTES_MAX: Final = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class ClusterPlan:
-    """What to start.
+    """The configuration of a local cluster.
 
     Attributes:
-        folder: Holds a data directory and a log file for each node; made if missing.
+        folder: Holds a data directory and a log file for each node. It is created if missing.
         cluster: The cluster's name.
-        base_port: Base port of the first node; the others follow in steps of four. 0 takes ephemeral ports.
-        search: Whether a group of ports that is taken means to try the next one.
-        apps: MODULE:APP that every node serves.
-        keys: Holds a key file for each node, and one for the viewing client; None uses no keys.
+        base_port: The base port of the first node; the others follow in steps of four. 0 uses ephemeral ports.
+        search: Whether a node tries the next group of ports if its own group is taken.
+        apps: The MODULE:APP names that every node serves.
+        keys: The folder with a key file for each node and for the viewer. None uses no keys.
     """
 
     folder: Path
@@ -51,29 +51,30 @@ class ClusterPlan:
     keys: Path | None = None
 
     def key_file(self, name: str = VIEWER) -> str:
-        """The key of a node or client; empty without keys."""
+        """Return the path of the key file of a node or client; empty if the cluster has no keys."""
         return "" if self.keys is None else str(self.keys / f"{name}.key")
 
     def bind(self, number: int) -> str:
-        """Where node `number`, from 0, listens."""
+        """Return the bind address of the node with the index `number`, which counts from 0."""
         if not self.base_port:
             return f"tcp://{HOST}:0"
         return f"tcp://{HOST}:{self.base_port + number * len(Channel)}{'+' * self.search}"
 
     def name(self, number: int) -> str:
-        """What node `number` is called."""
+        """Return the name of the node with the index `number`."""
         return f"n{number + 1}"
 
 
 class LocalNode:
-    """One node, in whichever process it lives now.
+    """One node of a `LocalCluster`, across restarts of its process.
 
     Attributes:
-        name: Its name.
-        folder: Its data directory.
-        log: What it and the processes before it wrote, in this run.
-        ready: What it said when it was ready; empty before.
-        starts: How many processes it has had.
+        name: The node's name.
+        folder: The node's data directory.
+        log: The file with the output of all the node's processes in this run.
+        ready: The start report that the node printed when it was ready; empty before.
+        starts: The number of processes started for the node.
+        pump: The task that copies the process's standard output to `log`.
     """
 
     def __init__(self, name: str, folder: Path, log: Path, bind: str) -> None:
@@ -88,7 +89,7 @@ class LocalNode:
 
     @property
     def pid(self) -> int:
-        """The process that it lives in, or lived in last."""
+        """The id of the current or last process; 0 before the first start."""
         return 0 if self.process is None else self.process.pid
 
     @property
@@ -97,7 +98,7 @@ class LocalNode:
 
     @property
     def endpoint(self) -> str:
-        """Its base address."""
+        """The node's base address."""
         return str(self.ready.get("endpoint", ""))
 
     @property
@@ -105,11 +106,11 @@ class LocalNode:
         return self.process is not None and self.process.returncode is None
 
     async def ended(self) -> int:
-        """Return when its process has ended: its exit status, or minus the signal."""
+        """Wait for the process to exit. Return its exit status, or the negated signal number."""
         return 0 if self.process is None else await self.process.wait()
 
     def describe(self) -> dict[str, Any]:
-        """What a program needs to know of it."""
+        """Return the node's name, pid, id, addresses and paths, for machine-readable output."""
         known = {key: self.ready.get(key) for key in ("node", "endpoint", "endpoints")}
         return {"name": self.name, "pid": self.pid, **known, "data_dir": str(self.folder), "log": str(self.log)}
 
@@ -123,11 +124,11 @@ class LocalCluster:
         self._spawner = NodeSpawner()
 
     async def start(self, count: int) -> None:
-        """Start `count` nodes and return when each is ready; they may not have met all others yet.
+        """Start `count` nodes, and return when each is ready. They may not all know each other yet.
 
         Raises:
             ConfigError: The folder cannot be used.
-            Error: As the node that could not start said it.
+            Error: A node failed to start. This is the error that the node reported.
         """
         for number in range(count):
             name = self.plan.name(number)
@@ -147,10 +148,10 @@ class LocalCluster:
             await run_all(self._start(node) for node in self.nodes[1:])
 
     async def restart(self, node: LocalNode) -> None:
-        """Start an ended node again, on its ports and with its data directory; return when it is ready.
+        """Restart an exited node with its ports and data directory, and return when it is ready.
 
         Raises:
-            Error: As the node said it.
+            Error: The node failed to start. This is the error that the node reported.
         """
         assert not node.runs
         if self.plan.base_port:
@@ -159,18 +160,18 @@ class LocalCluster:
         await self._start(node)
 
     def kill(self, node: LocalNode) -> None:
-        """Send SIGKILL: the node gets no chance to say goodbye."""
+        """Send SIGKILL, so that the node neither drains nor leaves."""
         send_signal(node.process, signal.SIGKILL)
 
     async def close(self, at_once: asyncio.Event) -> bool:
-        """End every node: SIGTERM drains it; SIGKILL follows when `at_once` is set, or after `_END_S`.
+        """Stop all nodes with SIGTERM, which drains them. SIGKILL follows when `at_once` is set, or after `_END_S`.
 
         Returns:
-            Whether all ended by themselves.
+            Whether all nodes exited without SIGKILL.
         """
         for node in self.nodes:
             send_signal(node.process, signal.SIGTERM)
-            send_signal(node.process, signal.SIGCONT)  # one that is stopped would never hear of it
+            send_signal(node.process, signal.SIGCONT)  # a stopped process would never handle the SIGTERM
         ends: asyncio.Future[Any] = asyncio.gather(*(node.ended() for node in self.nodes))
         hurry = start_task(at_once.wait())
         try:
@@ -196,7 +197,7 @@ class LocalCluster:
             async with asyncio.timeout(_START_S):
                 line = await node.process.stdout.readline()
         except TimeoutError:
-            self.kill(node)  # or it would be counted among those that run
+            self.kill(node)  # otherwise it would count as running
             raise DeadlineExceeded(
                 f"node {node.name} was not ready within {_START_S:g} s", hint=f"its log is {node.log}"
             ) from None
@@ -222,7 +223,7 @@ class LocalCluster:
 
 
 def describe_end(status: int) -> str:
-    """An exit status in words."""
+    """Describe an exit status in words, such as "ended with status 1"."""
     if status >= 0:
         return f"ended with status {status}"
     with contextlib.suppress(ValueError):
@@ -231,7 +232,10 @@ def describe_end(status: int) -> str:
 
 
 def start_error(name: str, status: int, written: str, log: Path, plan: ClusterPlan) -> Error:
-    """Why a node did not start, from what it wrote on standard error: its own error if it named one."""
+    """Return the error for a node that failed to start, from its standard error `written`.
+
+    If the node printed a JSON error, that error is used.
+    """
     for line in reversed(written.splitlines()):
         if not line.startswith('{"error": '):
             continue
@@ -249,12 +253,12 @@ def start_error(name: str, status: int, written: str, log: Path, plan: ClusterPl
 def send_signal(process: ChildProcess | None, number: signal.Signals) -> None:
     """Signal a node's process, unless it has not started or has ended."""
     if process is not None and process.returncode is None:
-        with contextlib.suppress(ProcessLookupError):  # it ended, and the loop has not heard yet
+        with contextlib.suppress(ProcessLookupError):  # it has exited, and the loop has not noticed yet
             os.kill(process.pid, number)  # `Process.send_signal` may reap the child, and asyncio then reports 255
 
 
 def _environment(env: Mapping[str, str]) -> dict[str, str]:
-    """Ours, but for the context: that one names the cluster which commands talk to, and may be another."""
+    """Return `env` without `FDN_CONTEXT`. That variable selects the cluster for commands, which may be another one."""
     return {key: value for key, value in env.items() if key != "FDN_CONTEXT"}
 
 

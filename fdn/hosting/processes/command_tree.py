@@ -1,11 +1,11 @@
-"""Runs a user's command, and finds all its descendants, also those whose parents have ended.
+"""Runs a user's command, and finds all its descendants, including those whose parents have exited.
 
-The command stays a direct child in this process's group, so it reads the terminal, and gets Ctrl-C and Ctrl-Z.
-A process group of its own would prevent that, and would miss a descendant that calls `setsid`.
+The command stays a direct child in this process's group, so it reads the terminal, and gets Ctrl-C and Ctrl-Z. A
+process group of its own would prevent that, and would miss a descendant that calls `setsid`.
 
-On Linux, this process adopts the orphans as a child subreaper. The command's environment also holds a mark, which
-finds the orphans on other systems, and after the death of this process. Run as a program, this module kills the
-processes that have a given mark.
+On Linux, this process adopts the orphans as a child subreaper. The command's environment also holds a unique marker
+variable, which identifies the orphans on other systems, and after this process has died. Run as a program, this module
+kills the processes that have a given marker.
 """
 
 import contextlib
@@ -23,7 +23,8 @@ from fdn.hosting.processes import leash
 
 __all__ = ("CommandTree", "run_tree", "send_signal")
 
-# Runs its arguments if its input ends without a line. A waiting shell costs far less than a waiting interpreter.
+# This shell runs its arguments if its input closes before a line arrives, as it does when the parent dies. A waiting
+# shell costs far less than a waiting interpreter.
 _WATCHDOG: Final = ("/bin/sh", "-c", 'read line || exec "$@"', "fdn-watchdog")
 
 
@@ -37,7 +38,8 @@ class CommandTree:
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], mark: str, is_adopting: bool) -> None:
         self._is_adopting = is_adopting
         self._mark = mark
-        self._strangers = set(psutil.Process().children(recursive=True))  # such as an earlier command's daemon
+        # unrelated, such as an earlier command's daemon
+        self._strangers = set(psutil.Process().children(recursive=True))
         words = leash.command("fdn.hosting.processes.execute", *command)
         self.root = subprocess.Popen(words, env={**environment, mark: "1"})
 
@@ -48,7 +50,7 @@ class CommandTree:
         return _with_descendants(children if self._is_adopting else [*children, *_marked(self._mark)])
 
     def reap(self) -> None:
-        """Collect the ended orphans, which would otherwise fill the process table during a long command."""
+        """Reap the exited orphans, which would otherwise fill the process table during a long command."""
         self.root.poll()
         with contextlib.suppress(ChildProcessError):
             while self._is_adopting and (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
@@ -61,11 +63,11 @@ class CommandTree:
 @contextlib.contextmanager
 def run_tree(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[CommandTree]:
     """Start a command. A watchdog kills the marked processes if the block raises, or if this process dies in it."""
-    mark = f"_FDN_COMMAND_{secrets.token_hex(8)}"  # a name and no value, so that nested commands keep each mark
+    mark = f"_FDN_COMMAND_{secrets.token_hex(8)}"  # in the name, not the value, so nested commands keep all markers
     words = [*_WATCHDOG, sys.executable, "-m", __name__, mark]
     with contextlib.ExitStack() as stack:
         watchdog = None
-        with contextlib.suppress(FileNotFoundError):  # an image without a shell has only the leash
+        with contextlib.suppress(FileNotFoundError):  # without a shell, only the parent-death signal remains
             watchdog = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=True))
         is_adopting = False
         if sys.platform == "linux":

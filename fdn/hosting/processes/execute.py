@@ -1,7 +1,7 @@
-"""Replaces this process with a command. `fdn.hosting.processes.leash` runs it, so that the command ends with its
-parent.
+"""A program that replaces itself with the command in its arguments.
 
-On Linux the leash survives the `exec`; elsewhere it does not.
+`fdn.hosting.processes.leash` runs it, so that the command dies with its parent. That works on Linux, where the
+parent-death signal survives `exec`, and not elsewhere.
 """
 
 import os
@@ -14,4 +14,4 @@ if __name__ == "__main__":
         os.execvp(sys.argv[1], sys.argv[1:])
     except OSError as error:
         sys.stderr.write(f"{sys.argv[1]}: {error.strerror}\n")
-        sys.exit(127)  # as a shell says it
+        sys.exit(127)  # the shell's status for a command that is not found

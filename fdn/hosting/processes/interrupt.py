@@ -1,4 +1,4 @@
-"""Ctrl-C in two steps: the first asks for an orderly end, the second for an end at once."""
+"""Two-stage Ctrl-C for a parent of nodes: the first signal requests a graceful stop, the second an immediate one."""
 
 import asyncio
 import contextlib
@@ -16,10 +16,10 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Interrupt:
-    """While used as a context manager, takes SIGINT, SIGTERM and SIGHUP of this process. For the main thread.
+    """A context manager that handles this process's SIGINT, SIGTERM and SIGHUP. Use it on the main thread.
 
     Attributes:
-        first: Set by the first of them.
+        first: Set by the first signal.
         second: Set by a further signal that is not a duplicate: see `fdn.hosting.stop_signals`.
     """
 
@@ -48,7 +48,7 @@ class Interrupt:
                 self.second.set()
 
     async def finishes(self, task: "asyncio.Task[Any]") -> bool:
-        """Wait for a task or for the first signal, whichever comes first. An interrupted task has been cancelled."""
+        """Return whether a task finishes before the first signal. Otherwise cancel the task, and wait for its end."""
         signalled = start_task(self.first.wait())
         try:
             await asyncio.wait({task, signalled}, return_when=asyncio.FIRST_COMPLETED)

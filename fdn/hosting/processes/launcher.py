@@ -19,7 +19,7 @@ __all__ = ("LaunchedProcess", "launch")
 
 
 class LaunchedProcess(subprocess.Popen[Any]):
-    """A process that its `with` block ends, instead of waiting for it."""
+    """A process that is killed, not awaited, at the end of its `with` block."""
 
     def __exit__(self, *exception: object) -> None:
         self.close()
@@ -56,7 +56,8 @@ def launch(
     defaults: dict[str, Any] = {"stdin": subprocess.DEVNULL}
     if not options.get("start_new_session"):
         defaults["process_group"] = 0
-    # The kernel signals the end of the launching thread, and another thread may end long before its process.
+    # The kernel sends the parent-death signal when the launching thread exits. Any thread but the main one may exit
+    # long before its process.
     prefix = _leash() if threading.current_thread() is threading.main_thread() else ()
     with contextlib.ExitStack() as files:
         if log is not None:
@@ -66,7 +67,7 @@ def launch(
 
 @functools.cache
 def _leash() -> tuple[str, ...]:
-    """Return the command prefix that ties a program to its parent; empty if `setpriv` or its option is absent."""
+    """Return the command prefix that sets a parent-death signal; empty if `setpriv` or its option is absent."""
     if (program := shutil.which("setpriv")) is None:
         return ()
     prefix = (program, "--pdeathsig", "KILL")

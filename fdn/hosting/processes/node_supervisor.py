@@ -1,8 +1,10 @@
-"""`fdn run --workers` and `--reload`: nodes as child processes that serve one app, kept alive by their parent.
+"""The supervisor behind `fdn run --workers` and `--reload`: it runs one app on several nodes as child processes.
 
-Each worker is a node with ports of its own, in a session of its own, so that Ctrl-C in the terminal reaches the parent
-alone, which then drains them; and on a leash, so that none outlives the parent, however that ends. One that dies is
-started again, after a pause that doubles; with `--reload` it waits for the next change of the source instead.
+Each worker is a node with its own ports and its own session. So Ctrl-C in the terminal reaches only the parent, which
+then drains the workers. No worker outlives the parent, however the parent ends: see `fdn.hosting.processes.leash`.
+
+A worker that dies is restarted with exponential backoff. With `--reload`, it is restarted at the next change of the
+source instead.
 """
 
 import asyncio
@@ -33,9 +35,9 @@ __all__ = ("INTERRUPTED", "WorkerOptions", "WorkerPlan", "WorkerProcesses", "Wor
 INTERRUPTED: Final = 130
 _START_S: Final = 60.0  # an app may have much to set up
 _BACKOFF: Final = Backoff(0.5, 30.0)
-_SETTLED_S: Final = 30.0  # a worker that has lived this long did not crash at its start
-_DEATHS_MAX: Final = 10  # one after the other, none of them settled
-_LAST_WORDS_S: Final = 1.0  # a process of its own that it left behind may hold its pipes for ever
+_SETTLED_S: Final = 30.0  # after this uptime, a worker's backoff and failure count are reset
+_DEATHS_MAX: Final = 10  # consecutive failures, each before `_SETTLED_S`, beyond which a worker is given up
+_LAST_WORDS_S: Final = 1.0  # the wait for a worker's last output: an orphaned child may keep its pipes open for ever
 _LINE_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -49,14 +51,14 @@ class WorkerPlan:
 
 @dataclass(frozen=True, slots=True)
 class WorkerOptions:
-    """What is wanted.
+    """The configuration of the supervisor.
 
     Attributes:
         plans: The workers.
-        seeds: The seeds that they join, beside one another.
-        looks: Whether they look for others by themselves, so that one without seeds is not alone.
-        end_s: How long a worker may take to end in good order.
-        watch: Folders of source; when something changes there, all workers are replaced. None watches nothing.
+        seeds: The seeds that the workers join, in addition to each other.
+        looks: Whether the workers use discovery, so that a worker without seeds must not start with `--alone`.
+        end_s: How long a worker may take to stop gracefully.
+        watch: Source folders. A change in one of them replaces all workers. None watches nothing.
     """
 
     plans: Sequence[WorkerPlan]
@@ -68,8 +70,11 @@ class WorkerOptions:
 
 @dataclass(frozen=True, slots=True)
 class WorkerReporter:
-    """The callbacks that report all running workers, at the start and after each reload, and print a line
-    for the user.
+    """The supervisor's output callbacks.
+
+    Attributes:
+        ready: Gets the start reports of all running workers, at the start and after each reload.
+        note: Prints one line for the user.
     """
 
     ready: Callable[[Sequence[Mapping[str, Any]]], None]
@@ -77,16 +82,17 @@ class WorkerReporter:
 
 
 class Worker:
-    """One worker, in whichever process it lives now.
+    """One supervised worker, across restarts of its process.
 
     Attributes:
-        ready: What it said when it was ready; empty before.
-        error: What it said when it could not start.
+        ready: The start report that the worker printed when it was ready; empty before.
+        error: The error that the worker printed if it could not start.
+        pumps: The tasks that copy the worker's standard output and error.
     """
 
     def __init__(self, plan: WorkerPlan, label: str) -> None:
         self.plan = plan
-        self.label = label  # before each of its lines
+        self.label = label  # the prefix of each line of the worker's standard error
         self.process: ChildProcess | None = None
         self.ready: Mapping[str, Any] = {}
         self.error: Error | None = None
@@ -103,18 +109,18 @@ class Worker:
         return self.process is not None and self.process.returncode is None
 
     async def ended(self) -> int:
-        """Return when its process has ended: its exit status, or minus the signal."""
+        """Wait for the process to exit. Return its exit status, or the negated signal number."""
         if self.process is None:
             return 0
         status = await self.process.wait()
         if self.watching is not None:
             await asyncio.wait([self.watching])
-        if self.pumps:  # what it said last comes before what is said of its end
+        if self.pumps:  # print the worker's last output before any note about its exit
             await asyncio.wait(self.pumps, timeout=_LAST_WORDS_S)
         return status
 
     def why(self, status: int) -> Error:
-        """Why it did not become ready."""
+        """Return the error that explains why the worker exited before it was ready."""
         return self.error or Error(f"worker {self.name} {describe_end(status)} before it was ready")
 
     def send(self, number: signal.Signals) -> None:
@@ -122,7 +128,7 @@ class Worker:
 
 
 class WorkerProcesses:
-    """The workers of one order. Its methods belong to one event loop, on the main thread."""
+    """The supervised workers. Call the methods on one event loop, on the main thread."""
 
     def __init__(self, order: WorkerOptions, note: Callable[[str], None]) -> None:
         self._order = order
@@ -132,10 +138,10 @@ class WorkerProcesses:
         self.workers = [Worker(plan, f"[{plan.name}] " if several else "") for plan in order.plans]
 
     async def start(self) -> None:
-        """Start all, and return when each is ready.
+        """Start all workers, and return when each is ready.
 
         Raises:
-            Error: As the worker that could not start said it.
+            Error: A worker failed to start. This is the error that the worker reported.
         """
         for worker in self.workers:
             worker.ready = {}
@@ -144,7 +150,7 @@ class WorkerProcesses:
             await run_all(self._start(worker) for worker in self.workers[1:])
 
     async def keep(self) -> int:
-        """Restart each worker that dies, except one that was told to leave. Return 1 when none is left."""
+        """Restart each worker that dies, unless it exits with status 0. Return the exit status 1 when none is left."""
         await run_all(self._tend(worker) for worker in self.workers)
         self._note("every worker has ended")
         return 1
@@ -177,15 +183,15 @@ class WorkerProcesses:
             reporter.cancel()
 
     async def stop(self, at_once: asyncio.Event) -> bool:
-        """End every worker: SIGTERM drains it; SIGKILL follows when `at_once` is set, or after `end_s`.
+        """Stop all workers with SIGTERM, which drains them. SIGKILL follows when `at_once` is set, or after `end_s`.
 
         Returns:
-            Whether every worker drained and ended by itself.
+            Whether every worker drained and exited by itself.
         """
         serving = [worker for worker in self.workers if worker.runs and worker.ready]
         for worker in self.workers:
             worker.send(signal.SIGTERM)
-            worker.send(signal.SIGCONT)  # one that is stopped would never hear of it
+            worker.send(signal.SIGCONT)  # a stopped process would never handle the SIGTERM
         ends: asyncio.Future[Any] = asyncio.gather(*(worker.ended() for worker in self.workers))
         hurry = start_task(at_once.wait())
         try:
@@ -205,10 +211,11 @@ class WorkerProcesses:
         return drained
 
     def rows(self) -> list[Mapping[str, Any]]:
-        """What each worker that runs said when it was ready."""
+        """Return the start reports of the running workers."""
         return [worker.ready for worker in self.workers if worker.runs]
 
     async def _tend(self, worker: Worker) -> None:
+        """Restart one worker after each exit, with backoff, until it exits with status 0 or fails too often."""
         pause, deaths = _BACKOFF.first_s, 0
         loop = asyncio.get_running_loop()
         since = loop.time()
@@ -243,7 +250,7 @@ class WorkerProcesses:
         worker.send(signal.SIGKILL)
 
     async def _report_ends(self) -> None:
-        """With `--reload`: say of each worker that it has ended by itself."""
+        """With `--reload`, report each worker that exits by itself."""
         waiting = {start_task(worker.ended()): worker for worker in self.workers if worker.ready}
         try:
             while waiting:
@@ -306,14 +313,14 @@ class WorkerProcesses:
 
 
 async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
-    """Run what was ordered until a signal, and end every process that was started. For the main thread.
+    """Run the workers until a signal arrives, and then stop every started process. Call it on the main thread.
 
     Returns:
-        The exit status: 0 after all have drained, 1 when none was left, `INTERRUPTED` when a signal gave up the start,
-        or a worker ended before it had drained.
+        The exit status: 0 after all workers have drained, and 1 when no worker was left. It is `INTERRUPTED` if a
+        signal aborted the start, or a worker ended before it had drained.
 
     Raises:
-        Error: A worker could not start, and nothing is watched that could change it.
+        Error: A worker could not start, and no source is watched for a change that could fix it.
     """
     feed_systemd()
     workers = WorkerProcesses(order, voice.note)
@@ -348,7 +355,10 @@ async def _start(workers: WorkerProcesses, watch: SourceWatch | None, voice: Wor
 
 
 async def _tell(stream: asyncio.StreamReader, worker: Worker) -> None:
-    """What a worker says on standard error goes to ours, line by line; its own error is kept, to be told once."""
+    """Copy a worker's standard error to this process's, line by line.
+
+    A JSON error line is stored in `worker.error` instead, so that it is reported only once.
+    """
     while True:
         try:
             line = await stream.readline()

@@ -1,4 +1,4 @@
-"""A program that imports fdn once, forks a spare process for each socket that it is given, and ends.
+"""A prefork server: it imports fdn once, forks a spare process for each socket that it is given, and exits.
 
 A spare process waits for a command line on its socket, and then runs it as a new interpreter would. Nothing of the
 user's app is imported before the fork. `fdn.hosting.processes.spares` is the parent's side.
@@ -29,11 +29,11 @@ _DESCRIPTORS_MAX: Final = 8
 
 
 def _fork_spares(sockets: list[socket.socket]) -> socket.socket:
-    """Send each spare's process id on its socket. Only a spare returns, with its socket."""
+    """Fork one spare for each socket, and send its pid on that socket. Only the spares return, each with its socket."""
     for name in MODULES:
         importlib.import_module(name)
     importlib.import_module("fdn.settings").Settings()  # compiles the methods and checks of every section
-    gc.freeze()  # a node's collector would write to the shared pages
+    gc.freeze()  # otherwise a node's collector would write to the copy-on-write pages
     while sockets:
         own = sockets.pop()
         if not (pid := os.fork()):
@@ -47,13 +47,13 @@ def _fork_spares(sockets: list[socket.socket]) -> socket.socket:
 
 
 def _obey(own: socket.socket) -> None:
-    """Take over the descriptors, environment and command line that the parent sends."""
+    """Receive descriptors, an environment and a command line from the parent, and run that command."""
     with own, own.makefile("rb") as rest:
         first, received, _, _ = socket.recv_fds(own, 1, _DESCRIPTORS_MAX)
         if not first:  # the parent needs no further node
             os._exit(0)
         command, environment, numbers = json.loads(first + rest.read())
-    moved = [fcntl.fcntl(it, fcntl.F_DUPFD, max(numbers) + 1) for it in received]  # out of the way of `numbers`
+    moved = [fcntl.fcntl(it, fcntl.F_DUPFD, max(numbers) + 1) for it in received]  # above every target in `numbers`
     for descriptor in received:
         os.close(descriptor)
     for descriptor, number in zip(moved, numbers, strict=True):

@@ -1,6 +1,8 @@
-"""Starts many nodes for the price of one import: `prefork` forks spare processes, and this process adopts them.
+"""`NodeSpawner`: starts nodes as child processes, and preforks a group of them so that fdn is imported only once.
 
-Only the first start of a group uses spares. A later start runs a new interpreter, and so the fdn installed by then.
+`fdn.hosting.processes.prefork` forks idle *spare* processes, and this process adopts them as a child subreaper. Only
+the first start of a group uses spares. A later start runs a new interpreter, and so uses the version of fdn that is
+installed by then.
 """
 
 import asyncio
@@ -19,11 +21,11 @@ from fdn.hosting.processes.spawning import end_group, spawn
 
 __all__ = ("ChildProcess", "NodeSpawner")
 
-_FORK_FROM: Final = 4  # nodes; fewer start as quickly side by side
+_FORK_FROM: Final = 4  # the smallest group that is preforked; fewer nodes start as quickly in parallel
 
 
 class _Spare:
-    """An adopted process, with what its users need of `asyncio.subprocess.Process`."""
+    """An adopted spare process, with the subset of `asyncio.subprocess.Process` that the callers use."""
 
     def __init__(self, pid: int, orders: socket.socket) -> None:
         self.pid = pid
@@ -44,6 +46,7 @@ class _Spare:
     async def run(
         self, command: list[str], env: Mapping[str, str], stderr: IO[bytes] | None, limit: int, pass_fds: Sequence[int]
     ) -> None:
+        """Send the spare its command line, environment and standard streams, which makes it run the command."""
         with self.orders, contextlib.ExitStack() as theirs:
             stdin, leash_end = os.pipe()
             theirs.callback(os.close, stdin)
@@ -88,7 +91,7 @@ class NodeSpawner:
         """Keep spare processes for the next `count` starts within the block, if this system allows it."""
         try:
             if count >= _FORK_FROM and sys.platform == "linux":
-                with contextlib.suppress(OSError):  # each node then meets the fault itself, and names it
+                with contextlib.suppress(OSError):  # each node then hits the same error itself, and reports it
                     await self._fork(count)
             yield
         finally:
@@ -104,7 +107,10 @@ class NodeSpawner:
         limit: int = 2**16,
         pass_fds: Sequence[int] = (),
     ) -> ChildProcess:
-        """Run `fdn` with `arguments` on a leash, which is its standard input. Its output is piped."""
+        """Run `fdn` with `arguments` as a child that dies with this process. Its output is piped.
+
+        Its standard input is the pipe of `fdn.hosting.processes.leash`.
+        """
         command = leash.command("fdn.cli", *arguments)
         if self._spares:
             spare = self._spares.pop()
@@ -116,10 +122,11 @@ class NodeSpawner:
         return await spawn(command, limit=limit, **options)
 
     async def _fork(self, count: int) -> None:
+        """Run the prefork program, and adopt the `count` spares that it leaves behind."""
         with contextlib.ExitStack() as stack:
             pairs = [tuple(map(stack.enter_context, socket.socketpair())) for _ in range(count)]
             numbers = [theirs.fileno() for _, theirs in pairs]
-            reading, writing = os.pipe()  # Python notes at its start that its standard streams are pipes
+            reading, writing = os.pipe()  # Python detects at startup whether its standard streams are pipes
             stack.callback(os.close, reading)
             stack.callback(os.close, writing)
             stack.enter_context(leash.adopting_orphans())

@@ -1,4 +1,8 @@
-"""Starts a node's process so that its end is seen, and its forked children end with it when it crashes."""
+"""Spawns a node's process in its own session, and cleans up after its exit.
+
+If the process crashes, its forked children are killed. Its pipes are closed shortly after any exit, because a surviving
+child could hold them open and so hide the exit from `Process.wait`.
+"""
 
 import asyncio
 import contextlib

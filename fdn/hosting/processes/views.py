@@ -1,7 +1,7 @@
-"""Polls each node for its view of the members.
+"""Polls nodes for their membership views, for tools that wait until a cluster converges.
 
-A node answers on its control plane, so that it answers while it is busy. Each is asked from a thread of its own: what
-one of them sees must not wait for another's answer.
+The request uses the control plane, so a busy node still replies. Each node is polled from its own thread, so that a
+slow node does not delay the observation of another.
 """
 
 import asyncio
@@ -19,21 +19,21 @@ __all__ = ("POLL_S", "Eye", "Row", "Rows", "changes", "is_whole", "until_seen")
 POLL_S: Final = 0.02
 _ANSWER_S: Final = 1.0
 
-Row = Mapping[str, Any]  # one member, as `fdn.node.members` gives it
+Row = Mapping[str, Any]  # one member, as `fdn.node.members` returns it
 Rows = Sequence[Row]
 
 
 class Eye:
-    """One node's view of all members, asked for over one connection. For one thread at a time."""
+    """Fetches one node's membership view over one connection. Only one thread may use it at a time."""
 
     def __init__(self, endpoint: str, cluster: str, key_file: str = "") -> None:
         self._client = Client(endpoint, cluster=cluster, timeout=_ANSWER_S, reconnect=False, key_file=key_file)
 
     def look(self) -> Rows:
-        """What the node believes now.
+        """Return the node's current view of the members.
 
         Raises:
-            Error: It did not answer. The next look dials anew.
+            Error: The node did not reply. The next call reconnects.
         """
         try:
             rows: Rows = self._client.call("fdn.node.members", channel="coordination")
@@ -47,12 +47,12 @@ class Eye:
 
 
 def is_whole(rows: Rows, nodes: Sequence[str]) -> bool:
-    """Whether a view holds exactly these nodes as alive, and has an open way to each."""
+    """Return whether exactly these nodes are alive and reachable in a view."""
     return {row["node"] for row in rows if row["status"] == "alive" and row["reachable"]} == set(nodes)
 
 
 def changes(before: Rows, after: Rows) -> list[str]:
-    """What has changed between two answers of one node, a line for each member."""
+    """Describe the differences between two views of one node, with one line for each changed member."""
     former = {row["node"]: row for row in before}
     lines = []
     for row in after:
@@ -75,21 +75,21 @@ async def until_seen(
     timeout_s: float,
     key_file: str = "",
 ) -> dict[str, float]:
-    """Ask every node until its own view satisfies `holds`.
+    """Poll every node until its own view satisfies `holds`.
 
     Args:
-        endpoints: Name to base address.
+        endpoints: The base address of each node, by name.
         cluster: The cluster's name.
-        holds: Looks at one view; called from other threads.
-        what: What is waited for, for the error.
-        timeout_s: For all of them.
-        key_file: To ask them with; empty without keys.
+        holds: The predicate on one view. It is called from other threads.
+        what: A description of the condition, for the error message.
+        timeout_s: The time limit for all nodes together.
+        key_file: The key file of the polling clients; empty without keys.
 
     Returns:
-        For each name when its view first did, in `time.monotonic` seconds; exact to `POLL_S`.
+        For each name, the `time.monotonic` time at which its view first satisfied `holds`, accurate to `POLL_S`.
 
     Raises:
-        DeadlineExceeded: Some views never did; names them.
+        DeadlineExceeded: Some views never satisfied `holds`. The message names their nodes.
     """
     stop = threading.Event()
     deadline_at = time.monotonic() + timeout_s
@@ -103,7 +103,7 @@ async def until_seen(
         seen = dict(zip(polls, await asyncio.gather(*polls.values()), strict=True))
     finally:
         stop.set()
-        threads.shutdown(wait=False)  # each sees `stop` within `_ANSWER_S`; the loop has other things to do
+        threads.shutdown(wait=False)  # do not block the loop; each thread sees `stop` within `_ANSWER_S`
     missing = {name: last for name, (at, last) in seen.items() if not at}
     if missing:
         shown = "; ".join(f"{name}: {last}" for name, last in missing.items())

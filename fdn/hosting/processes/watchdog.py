@@ -1,8 +1,10 @@
-"""A parent's watch over the heartbeats of one worker. A frozen worker cannot ask for its own restart.
+"""The supervisor's watchdog for one worker: it reads heartbeats from a pipe, and kills a frozen worker.
 
-A worker beats only while the healer watches. Each beat says which members to ask, and with which request. When the
-beats end, the parent reports that to a member, and kills the worker only if the answer orders it.
-While the parent starts a successor, it reports that too, so that the healer does not replace a node that is returning.
+A frozen worker cannot request its own restart. A worker sends heartbeats only while the healer, fdn's self-healing
+part, watches it. Each heartbeat names the members to contact, and the request to send. When the heartbeats stop, the
+parent reports that to a member, and kills the worker only if the reply tells it to.
+
+While the parent starts a successor, it reports that too, so that the healer does not replace a returning node.
 """
 
 import asyncio
@@ -25,10 +27,10 @@ _READ_BYTES: Final = 65_536
 
 
 class WorkerWatchdog:
-    """The pipe of one process's heartbeats. Pass `descriptor` to the child, and then call `begin`.
+    """Watches the heartbeat pipe of one process. Pass `descriptor` to the child, and then call `begin`.
 
     Args:
-        kill: Ends the worker.
+        kill: Kills the worker.
     """
 
     def __init__(self, kill: Callable[[], None]) -> None:
@@ -54,11 +56,12 @@ class WorkerWatchdog:
 
     @contextlib.contextmanager
     def reporting_start(self) -> Iterator[None]:
-        """Tell the members of the last beat that a successor of the ended process is starting."""
+        """During the block, keep reporting to the last heartbeat's members that a successor process is starting."""
 
         async def repeat() -> None:
             while self._beat.get("seeds"):
-                await self._report(process="", is_starting=True)  # an earlier release finds no such process
+                # with an empty process, an earlier release finds no match
+                await self._report(process="", is_starting=True)
                 await asyncio.sleep(_REPORT_EVERY_S)
 
         reporting = start_task(repeat(), self._loop)
@@ -94,7 +97,7 @@ class WorkerWatchdog:
         return self._loop.time() - self._beat_at
 
     async def _report(self, **fields: object) -> bool:
-        """Return whether the first member that answers orders the kill."""
+        """Report the silence to the first member that replies, and return whether it wants the worker killed."""
         from fdn.client.client import Client
 
         beat = self._beat

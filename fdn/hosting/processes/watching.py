@@ -1,4 +1,7 @@
-"""Detects changed source files by polling. A few hundred files cost a millisecond, and it needs no dependency."""
+"""Detects changed source files for `fdn run --reload`, by polling.
+
+Polling a few hundred files costs a millisecond, and needs no dependency.
+"""
 
 import asyncio
 import os
@@ -18,17 +21,17 @@ _FOLDERS_MAX: Final = 2_000
 _SUFFIXES: Final = (".py", ".toml")
 _NOT_SOURCE: Final = frozenset({"__pycache__", "node_modules", "build", "dist"})
 
-_Snapshot = Mapping[str, tuple[int, int]]  # path -> when it was written, and its size
+_Snapshot = Mapping[str, tuple[int, int]]  # by path: the modification time and the size
 
 
 class SourceWatch:
-    """Looks at the source in some folders, and below them.
+    """Polls the source files in some folders, recursively.
 
-    Folders whose name begins with a dot, virtual environments and what is built are left out.
+    Hidden folders, virtual environments and build output are skipped.
 
     Args:
-        folders: Where to look.
-        poll_s: How often.
+        folders: The folders to watch.
+        poll_s: The interval between two scans.
     """
 
     def __init__(self, folders: Sequence[Path], poll_s: float = POLL_S) -> None:
@@ -38,17 +41,17 @@ class SourceWatch:
 
     @property
     def count(self) -> int:
-        """How many files are watched."""
+        """The number of watched files."""
         return len(self._seen)
 
     def look(self) -> list[Path]:
-        """What was written, made or deleted since the last look, or since the making of this object."""
+        """Return the files that were written, created or deleted since the previous scan, or since construction."""
         before, self._seen = self._seen, _snapshot(self._folders)
         names = before.keys() | self._seen.keys()
         return sorted(Path(name) for name in names if before.get(name) != self._seen.get(name))
 
     async def changed(self) -> list[Path]:
-        """Return when something has changed, and nothing more does: an editor or a checkout writes many files."""
+        """Wait for changes, and return them once a scan finds no more. An editor or a checkout writes many files."""
         changed: set[Path] = set()
         while True:
             now = await offload(self.look)
@@ -59,7 +62,7 @@ class SourceWatch:
 
 
 def syntax_errors(files: Iterable[Path]) -> list[str]:
-    """What Python would say of each of these files that it cannot read. Nothing is run."""
+    """Return the syntax error of each Python file that does not compile. Nothing is run."""
     errors = []
     for file in files:
         if file.suffix != ".py":
@@ -69,7 +72,7 @@ def syntax_errors(files: Iterable[Path]) -> list[str]:
         except (SyntaxError, ValueError) as error:
             errors.append("".join(traceback.format_exception_only(error)).rstrip())
         except OSError:
-            pass  # it is gone, which is a change like any other
+            pass  # the file was deleted, which is an ordinary change
     return errors
 
 
@@ -79,7 +82,7 @@ def _snapshot(folders: Sequence[Path]) -> _Snapshot:
     for folder in folders:
         for directory, names, files in os.walk(folder):
             walked += 1
-            # In place, so that `walk` does not go there.
+            # Change the list in place, so that `walk` skips the other folders.
             names[:] = sorted(name for name in names if _is_source(directory, name))
             for name in files:
                 if name.endswith(_SUFFIXES) and len(found) < FILES_MAX:
@@ -87,7 +90,7 @@ def _snapshot(folders: Sequence[Path]) -> _Snapshot:
                     try:
                         status = os.stat(path)
                     except OSError:
-                        continue  # deleted just now, or a link to nowhere
+                        continue  # deleted meanwhile, or a dangling link
                     found[path] = (status.st_mtime_ns, status.st_size)
             if len(found) >= FILES_MAX or walked >= _FOLDERS_MAX:
                 return found
