@@ -1,7 +1,7 @@
-"""The verbs of `python3 -m tools`, and the switch into the environment that they run in.
+"""The subcommands of `python3 -m tools`, and the switch into their virtual environment.
 
-A verb runs inside `.venv`. Started by any other Python, this module first ensures that `.venv` is there and complete,
-then becomes that interpreter (`exec`: signals, exit status and the terminal are then the verb's own).
+A subcommand runs inside `.venv`. Under any other Python, this module first creates or completes `.venv`, and then
+replaces the process with that interpreter (`exec`). So signals, exit status and the terminal belong to the subcommand.
 """
 
 import argparse
@@ -30,10 +30,10 @@ INTERRUPTED: Final = 130
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verb:
-    """One chore: what it does, what must be installed for it, and the function that does it.
+    """One subcommand: its summary, the extras that it needs installed, and the function that runs it.
 
     Attributes:
-        options: The text of `--help`. None leaves `--help` to the verb's own parser, which needs `.venv`.
+        options: The text of `--help`. None leaves `--help` to the subcommand's own parser, which needs `.venv`.
     """
 
     summary: str
@@ -113,7 +113,7 @@ def sim(root: Path, arguments: Sequence[str]) -> int:
 
 
 def soak(root: Path, arguments: Sequence[str]) -> int:
-    """Many real nodes on this machine."""
+    """Run the named soak, by default `nodes`, or the long tests."""
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
     from fdn.cli.benching import name_ignored_settings  # here, because fdn is only in .venv
@@ -246,6 +246,6 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _end(number: int, frame: object) -> NoReturn:
-    """Leave through the `finally`s, so that the command at work is ended too."""
+    """Exit through SystemExit, so that clean-up code also terminates the running command."""
     del frame
     sys.exit(128 + number)

@@ -1,8 +1,8 @@
-"""The `.venv` of the checkout: made when missing, completed when out of date, remade when its making was broken off.
+"""Manages the checkout's `.venv`: creates it, updates it, and recreates it after an interrupted installation.
 
-A stamp inside it says what it holds. It is written as "not ready" before anything is done and as "ready" after all is
-done, so that an installation that was interrupted never looks finished. A `.venv` without a stamp belongs to the user:
-we install into it, and never delete it.
+A stamp file inside it records its contents. The stamp is "not ready" during an installation and "ready" afterwards, so
+an interrupted installation never looks finished. A `.venv` without a stamp belongs to the user: this module installs
+into it, and never deletes it.
 """
 
 import contextlib
@@ -57,7 +57,7 @@ class Stamp:
             return None
 
     def write(self, venv: Path) -> None:
-        """Put the stamp in place, whole or not at all."""
+        """Write the stamp atomically."""
         draft = venv / f"{_STAMP_NAME}.new"
         draft.write_text(json.dumps(dataclasses.asdict(self), indent=1) + "\n", encoding="utf-8")
         draft.replace(venv / _STAMP_NAME)
@@ -106,13 +106,13 @@ def is_complete(root: Path, extras: Collection[str]) -> bool:
 
 
 def ensure(root: Path, extras: Collection[str], interpreter: str = "") -> Path:
-    """See to it that `.venv` holds fdn with these extras. Another `interpreter` gets a folder inside `.venv`.
+    """Make sure that `.venv` has fdn with these extras. Another `interpreter` gets a folder inside `.venv`.
 
     Returns:
-        Its interpreter.
+        The environment's interpreter.
 
     Raises:
-        StepFailedError: It could not be made, or is the user's own and broken.
+        StepFailedError: The environment could not be made, or is the user's own and broken.
     """
     venv = root / ".venv"
     wanted = Stamp.wanted(root, extras)
@@ -160,8 +160,8 @@ def _make(root: Path, venv: Path, wanted: Stamp, interpreter: str) -> None:
     if venv.exists():
         shutil.rmtree(venv)
     venv.mkdir()
-    dataclasses.replace(wanted, ready=False).write(venv)  # first of all: from now on a broken-off making shows
-    # Inside the .venv just deleted, sys.executable is gone; the one it was made from is not.
+    dataclasses.replace(wanted, ready=False).write(venv)  # first, so that an interruption is detected
+    # sys.executable may have been inside the deleted .venv; its base interpreter still exists.
     base = interpreter or getattr(sys, "_base_executable", None) or sys.executable
     _must(f"making {venv.relative_to(root)} (Python {wanted.python})", [base, "-m", "venv", str(venv)], root)
 

@@ -1,4 +1,4 @@
-"""Steps that take a while: one line each with its seconds, and a command's output only when it failed."""
+"""Progress display for slow steps: one line each with its seconds, and a command's output only on failure."""
 
 import shlex
 import subprocess
@@ -14,7 +14,7 @@ _LINE_WIDTH: Final = 100
 
 
 class StepFailedError(Exception):
-    """A step that the verb cannot do without has failed. The text is for the person at the terminal."""
+    """A required step of a subcommand has failed. The message is for the user at the terminal."""
 
 
 class Step:
@@ -31,14 +31,14 @@ class Step:
         self.news("")
 
     def news(self, line: str) -> None:
-        """Redraw with what the command said last."""
+        """Redraw the line with the command's latest output."""
         if self._live:
             text = f"{self._title} … {time.monotonic() - self._begun:.0f} s  {line.strip()}"
             self._stream.write(f"\r\x1b[K{text[:_LINE_WIDTH]}")
             self._stream.flush()
 
     def over(self, outcome: str) -> None:
-        """Write the line for good."""
+        """Write the final line, with the outcome."""
         start = "\r\x1b[K" if self._live else ""
         self._stream.write(f"{start}{self._title:<44} {outcome:<6} {time.monotonic() - self._begun:6.1f} s\n")
         self._stream.flush()
@@ -74,7 +74,7 @@ def run_quietly(title: str, command: Sequence[str | Path], cwd: Path, stream: Te
                 step.news(line)
             good = process.wait() == 0
         except BaseException:
-            # Ctrl-C reaches the command too, SIGTERM does not; none may go on writing behind our back.
+            # Ctrl-C reaches the command too, but SIGTERM does not. The command must not keep writing files.
             process.terminate()
             step.over("broken off")
             raise

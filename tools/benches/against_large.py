@@ -1,6 +1,7 @@
 """The two nodes of `bench --against` for large payloads.
 
-This file runs against each source tree, so it uses only the public API. It speaks the lines of `BenchProcess`.
+This file runs against each source tree, so it uses only the public API. It speaks the JSON-lines protocol of
+`BenchProcess`.
 """
 
 import asyncio
@@ -58,7 +59,7 @@ async def settle(expected: int) -> float:
 
 
 async def _exchange(answer: dict[str, Any]) -> Any:
-    """Print an answer, and return the next order. None means that there are no more orders."""
+    """Print a reply, and return the next command, or None at the end of the input."""
     print(json.dumps(answer), flush=True)
     return json.loads(await asyncio.to_thread(sys.stdin.readline) or "null")
 
@@ -70,7 +71,7 @@ async def _receiver(bind: str) -> None:
 
 
 async def _sender(bind: str, join: str, shares: bool) -> None:
-    """Answer each order with the microseconds of one message by figure, and the processor time of both nodes."""
+    """Reply to each command with the microseconds of one message by figure, and both nodes' processor time."""
     settings = Settings(shared=SharedSettings(enabled=shares))
     async with fdn.Node(settings=settings, bind=bind, join=[join], stateless=True) as node:
         payloads = {name: _payload(node, memory, size) for name, (_, memory, size) in CASES.items()}

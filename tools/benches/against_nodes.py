@@ -1,6 +1,7 @@
 """The nodes of `bench --against` for keys, tasks, workflows and actors.
 
-This file runs against each source tree, so it uses only the public API. It speaks the lines of `BenchProcess`.
+This file runs against each source tree, so it uses only the public API. It speaks the JSON-lines protocol of
+`BenchProcess`.
 """
 
 import asyncio
@@ -56,7 +57,7 @@ class Counter:
 
 
 async def _exchange(answer: dict[str, Any]) -> Any:
-    """Print an answer, and return the next order. None means that there are no more orders."""
+    """Print a reply, and return the next command, or None at the end of the input."""
     print(json.dumps(answer), flush=True)
     return json.loads(await asyncio.to_thread(sys.stdin.readline) or "null")
 

@@ -102,7 +102,7 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
 
 
 def table(kind: str, result: Mapping[str, Any]) -> list[str]:
-    """Lay out one result: each of its numbers, the same of bare pyzmq (`raw`) where there is one, and their ratio."""
+    """Format one result: each number, bare pyzmq's number (`raw`) if there is one, and their ratio."""
     raw = result.get("raw", {})
     beside_title = f"{'bare pyzmq':>14}{'ratio':>9}" if raw else ""
     lines = [f"{kind:<22}{'fdn':>14}{beside_title}"]

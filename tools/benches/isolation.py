@@ -20,7 +20,7 @@ __all__ = ("healthy", "hung", "run", "verdict")
 
 _ORDER: Final = bytes(64)
 _TICK: Final = bytes(50_000)
-_FULL_S: Final = 1.0  # without an accepted tick, after which every queue is full
+_FULL_S: Final = 1.0  # if no tick is accepted for this long, every queue is full
 _PATIENCE_S: Final = 10.0
 
 verdict: Final = Targets({"alone_per_s": SOME, "waiting_ticks": SOME, "ratio": at_least(0.8)})

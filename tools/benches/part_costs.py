@@ -133,7 +133,7 @@ async def _observer_costs(observer: object) -> dict[str, float]:
 
 
 def _two_empty_calls_ns(observer: Any) -> float:
-    """What the interpreter takes for `begin` and `end` in a tight loop: no observer in Python costs less."""
+    """Return the time of `begin` and `end` in a tight loop: the lower bound for an observer in Python."""
 
     def turn() -> float:
         began = time.thread_time_ns()

@@ -11,7 +11,7 @@ import fdn
 
 __all__ = ("alarms", "derive")
 
-_SUPPORT_MIN: Final = 20  # normal sessions that must bear a pattern of two event types out
+_SUPPORT_MIN: Final = 20  # normal sessions that must support a pattern of two event types
 _WINDOW_S: Final = 86400
 
 

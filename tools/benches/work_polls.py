@@ -33,7 +33,7 @@ def measure(quick: bool = False) -> dict[str, Any]:
                 client.submit(poll, polls).result(timeout=_RUN_S_MAX)
                 return float(sum(psutil.Process(node.pid).cpu_times()[:2]) - before)
 
-            cpu_s(10)  # the node imports and founds what it needs
+            cpu_s(10)  # warm-up: the node imports and bootstraps what it needs
             few_s, many_s = cpu_s(count), cpu_s(10 * count)
     if not quick and many_s > _RATIO_MAX * few_s:
         raise AssertionError(f"{count} polls have cost {few_s:.2f} s, and ten times as many {many_s:.2f} s")

@@ -1,4 +1,4 @@
-"""Generates `fdn/face_types.pyi`: the types of the members that the four faces get at run time.
+"""Generates `fdn/face_types.pyi`: the types of the members that the four API variants get at run time.
 
 The members come from the running classes, and their signatures from the source, so overloads and type variables stay.
 """

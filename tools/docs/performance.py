@@ -1,7 +1,7 @@
-"""The figures in docs/explanation/performance.md, made from the results of the runs that measured them.
+"""Generates the tables in docs/explanation/performance.md from recorded benchmark results.
 
-The page is written by hand around its tables: what stands between `<!-- figures: NAME -->` and `<!-- end -->` is made
-here, from the JSON files beside it, and a test holds both together.
+The page's prose is written by hand. The text between `<!-- figures: NAME -->` and `<!-- end -->` is generated from the
+JSON files in `RESULTS`. A test checks that the page matches these files.
 """
 
 import difflib
@@ -28,7 +28,7 @@ _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.D
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
 
-Results = Mapping[str, Any]  # by the name of the file: what it holds
+Results = Mapping[str, Any]  # the parsed JSON of each result file, by the file's stem
 
 
 def load(root: Path) -> dict[str, Any]:
@@ -37,10 +37,10 @@ def load(root: Path) -> dict[str, Any]:
 
 
 def filled(text: str, results: Results) -> str:
-    """A page with its figures made anew.
+    """Return the page with its tables regenerated.
 
     Raises:
-        KeyError: It asks for figures that there are not.
+        KeyError: The page names an unknown table, or a result is missing.
     """
 
     def block(found: re.Match[str]) -> str:

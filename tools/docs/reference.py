@@ -1,7 +1,7 @@
-"""The reference pages, made from the code: the API, settings, commands, errors, warnings, facts, counters.
+"""Generates the reference pages from the code: API, settings, commands, errors, warnings, facts, counters.
 
-What a page says of a setting or a counter is the comment that stands beside it in the source, so that there is one
-place to write it. Imports fdn, and so is itself imported only inside `.venv`, by the verb `docs`.
+The description of a setting or a counter is its comment in the source, so that it is written only once. This module
+imports fdn, so `tools docs` imports it only inside `.venv`.
 """
 
 import ast
@@ -55,7 +55,7 @@ _KINDS: Final[dict[Any, str]] = {
 
 @functools.cache
 def pages() -> Mapping[str, str]:
-    """Return every page, and the stub of the faces, by its path from the root of the checkout."""
+    """Return every page and type stub, by its path from the root of the checkout."""
     made = {
         "api": api_reference.page(),
         "settings": _settings(),
@@ -248,7 +248,7 @@ def _is_error(value: object) -> bool:
 
 
 def _cell(text: str) -> str:
-    """Text in a cell of a table, taken literally, but for code between backticks."""
+    """Escape text for a Markdown table cell, and keep its code spans."""
     parts = text.replace("\n", " ").split("`")
     if len(parts) % 2 == 0:
         parts = ["'".join(parts)]

@@ -33,7 +33,7 @@ __all__ = ("faults", "run", "slope", "verdict")
 _CALM_S: Final = 10.0  # of measuring before the attack, and after
 _PAUSE_S: Final = 0.02  # between two calls of the honest peer
 _LOOK_S: Final = 1.0
-_WARM: Final = 0.25  # of the time, in which caches and tables fill: no part of the slope
+_WARM: Final = 0.25  # share of the run in which caches and tables fill; the slope leaves it out
 _MIB: Final = 2**20
 _TRACEBACK: Final = re.compile(r"^Traceback \(most recent call last\):\n((?:[ \t].*\n|\n)*)(\S.*)$", re.MULTILINE)
 
@@ -57,7 +57,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("--out", type=Path, metavar="FILE", help="write the JSON there too")
     options = parser.parse_args(arguments)
     with ProcessCluster(options.folder) as cluster:
-        # The second node is the honest peer: what it asks of the first goes from node to node.
+        # The second node is the honest peer: its calls to the first node travel from node to node.
         [target] = cluster.start(1, app="tools.fuzzing.victim:app")
         [peer] = cluster.start(1)
         result = _Run(cluster.name, target, peer, options.minutes * 60, options.seed, options.rate).measure()
@@ -78,7 +78,7 @@ def faults(log: str) -> dict[str, int]:
 
 
 def slope(samples: Sequence[tuple[float, float]]) -> float:
-    """By how much the second grows with the first: least squares."""
+    """Return the least-squares slope of (x, y) samples."""
     if len(samples) < 2:
         return 0.0
     mean_x = sum(x for x, _ in samples) / len(samples)
@@ -101,7 +101,7 @@ class _Honest:
         self._thread.start()
 
     def take(self) -> dict[str, Any]:
-        """The figures since the last time."""
+        """Return the figures since the previous call, and reset them."""
         with self._lock:
             took, self._took = sorted(self._took), []
             failed, self._failed = self._failed, collections.Counter()
@@ -208,7 +208,7 @@ class _Run:
 
 @contextlib.contextmanager
 def _attacker(plan: Plan, said: Callable[[Mapping[str, int]], object]) -> Iterator[Callable[[], bool]]:
-    """The hostile peer, in a process of its own; gives whether it is still at it."""
+    """Run the hostile peer in its own process, and yield a function that returns whether it still runs."""
     command = [sys.executable, "-m", "tools.fuzzing.hostile", msgspec.json.encode(plan).decode()]
     with launch(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None

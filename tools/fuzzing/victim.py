@@ -11,7 +11,7 @@ app = fdn.App("victim")
 
 @app.service("echo")
 def echo(data: object) -> object:
-    """Answer with what came."""
+    """Return the payload."""
     return data
 
 

@@ -1,4 +1,4 @@
-"""One process of `soak cluster`: runs some nodes, and prints a line of JSON whenever they see something else."""
+"""One process of `soak cluster`: runs some nodes, and prints a JSON line when their membership views change."""
 
 import asyncio
 import collections

@@ -1,7 +1,7 @@
-"""`soak cuts`: real nodes whose connections are cut, and how long after the cut they all see each other again.
+"""`soak cuts`: partitions real nodes, and measures how soon all see each other again after the partition heals.
 
-Each node is a process, with a proxy between them that lets nothing pass and tells nobody (as a pulled cable), or closes
-connections and refuses new ones (as a firewall).
+Each node is a process. A proxy between them either drops all traffic silently (like a pulled cable), or closes
+connections and refuses new ones (like a firewall).
 """
 
 import time
@@ -23,7 +23,7 @@ verdict: Final = Targets({"nodes": at_least(2), "rows.*.recovery_s": at_most(_PR
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Cut and mend, and print how long it took; 1 if it took longer than promised."""
+    """Run the soak and print the recovery times. Returns 1 if one exceeds the documented limit."""
     parser = RunParser("soak cuts", __doc__)
     parser.option("--nodes", 6, "number of nodes")
     parser.option("--topology", "full-mesh", "of the cluster")
@@ -66,7 +66,7 @@ def cut(cluster: ProcessCluster, count: int, lasts_s: Sequence[float]) -> dict[s
 
 
 def table(result: Mapping[str, Any]) -> list[str]:
-    """The result in lines, for people."""
+    """Format the result as text lines."""
     lines = [f"{result['nodes']} real nodes, {result['topology']}, seconds until all see all again:"]
     for row in result["rows"]:
         how = "refused" if row["reset"] else "silent"

@@ -1,6 +1,6 @@
-"""`soak founding`: 3 to 7 processes that share their settings start at one moment, again and again.
+"""`soak founding`: tests Raft bootstrap by starting 3 to 7 processes with shared settings at once, repeatedly.
 
-Each start must end in one consensus group: one founder, one cluster id, and a write that every node reads.
+Each start must end in one consensus group: one bootstrapper, one cluster id, and a write that every node reads.
 """
 
 import contextlib
@@ -53,7 +53,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def start_together(count: int, expect: int, listed: int, rng: random.Random) -> dict[str, Any]:
-    """Start `count` nodes with one `expect`, and a `join` that lists `listed` of them. Returns what they founded."""
+    """Start `count` nodes with one `expect`, and a `join` that lists `listed` of them. Return the outcome."""
     row: dict[str, Any] = {"nodes": count, "expect": expect, "listed": listed, "error": ""}
     addresses = [f"tcp://127.0.0.1:{free_port(4)}" for _ in range(count)]
     join = rng.sample(addresses, listed)

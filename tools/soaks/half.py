@@ -1,8 +1,8 @@
-"""`soak half`: half of all members are killed at once, or cut off, most voters among them, while everything is used;
-then they come back.
+"""`soak half`: kills or cuts off half of the members at once under mixed traffic, and then brings them back.
 
-It reports what went on meanwhile, what was refused and how, how long it took until what was written everywhere was seen
-everywhere, and whether anything that had been acknowledged is lost.
+The lost half includes a majority of the voters. The soak reports which operations continued meanwhile, and the error of
+those that were refused. It also reports how long all writes took to become visible on all nodes, and whether an
+acknowledged write is lost.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ __all__ = ("lose_half", "run", "verdict")
 _APP: Final = "import fdn\n\napp = fdn.App('half')\n\n\n@app.service('echo')\ndef echo(value):\n    return value\n"
 _VOTERS: Final = 5
 _REPLICAS: Final = 3
-_PAUSE_S: Final = 0.05  # between two operations of one client: this is about what goes on, not about speed
+_PAUSE_S: Final = 0.05  # between two operations of one client; the soak measures availability, not speed
 _TIMEOUT_S: Final = 2.0
 _LOOK_S: Final = 0.1
 _READY_S: Final = 120.0
@@ -46,7 +46,7 @@ verdict: Final = Targets(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Lose half, and print what came of it; 1 if anything acknowledged was lost, or the nodes are not equal."""
+    """Run the soak and print its figures. Returns 1 if an acknowledged write is lost, or the nodes differ."""
     parser = RunParser("soak half", __doc__)
     parser.option("--nodes", 10, "number of processes")
     parser.option("--seconds", 10.0, "for which half of the nodes are gone")
@@ -61,10 +61,10 @@ def lose_half(cluster: ProcessCluster, count: int, seconds: float, *, cut: bool 
     """Start `count` nodes, kill half under traffic, restart them after `seconds`, and compare their data.
 
     Returns:
-        `meanwhile`: of each kind of use how often it was `ok` with half of the nodes gone, and the longest `gap_s`;
-        `refused`: what writes to the consistent store were told; `visible_s`: from when all were back until 99.9 % of
-        what had been acknowledged was seen by all, and `all_visible_s` for the rest; `lost`, by kind; `equal`: whether
-        all nodes hold the same in the end, by root and by comparing everything.
+        `meanwhile`: for each kind of operation, its successes (`ok`) and longest `gap_s` during the outage. `refused`:
+        the error of writes to the consistent store. `visible_s`: from the nodes' return until 99.9 % of the
+        acknowledged writes were visible on all nodes; `all_visible_s` for 100 %. `lost`: by kind. `equal`: whether all
+        nodes end with the same data, by root hash and by full comparison.
     """
     (cluster.folder / "half.py").write_text(_APP, encoding="utf-8")
     nodes = cluster(count, "--expect", str(count), app="half:app")
@@ -121,7 +121,7 @@ def _start(nodes: Sequence[NodeProcess], seed: NodeProcess) -> None:
 
 
 def _halves(nodes: Sequence[NodeProcess], voting: set[str]) -> tuple[list[NodeProcess], list[NodeProcess]]:
-    """Half of them, with most of the voters; and the others."""
+    """Return the victims, which are half of the nodes with a majority of the voters, and the survivors."""
     ranked = sorted(nodes, key=lambda node: node.name not in voting)
     most = len(voting) // 2 + 1
     rest = ranked[len(voting) :] + ranked[most : len(voting)]
@@ -131,29 +131,30 @@ def _halves(nodes: Sequence[NodeProcess], voting: set[str]) -> tuple[list[NodePr
 
 
 class Use:
-    """Clients of all nodes, each doing one kind of thing again and again, on a loop in a thread of their own.
+    """The traffic: one client per node and kind of operation, all on an event loop in a separate thread.
 
     Attributes:
-        acknowledged: By kind what was acknowledged, and when: elements of a set, or the last number of each key.
-        refused: What the consistent store said when it could not write.
+        acknowledged: By kind: the time at which each set element was acknowledged, or each key's last number.
+        refused: The error message of a failed write to the consistent store.
     """
 
     def __init__(self, nodes: Sequence[NodeProcess], survivors: Sequence[NodeProcess], replicas: Sequence[str]) -> None:
         self.acknowledged: dict[str, dict[str, float]] = collections.defaultdict(dict)
         self.refused = ""
         self._replicas = replicas
-        self._done: dict[str, list[float]] = collections.defaultdict(list)  # when, of those whose nodes live on
+        # by kind: the times of successes on surviving nodes
+        self._done: dict[str, list[float]] = collections.defaultdict(list)
         self._stopping = False
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run(nodes, survivors)), name="use")
         self._thread.start()
 
     def stop(self) -> None:
-        """Let each finish what it does."""
+        """Stop the clients after their current operations."""
         self._stopping = True
         self._thread.join()
 
     def since(self, at: float) -> dict[str, dict[str, float]]:
-        """What was done since then, by kind."""
+        """Return each kind's number of successes and longest gap since the time `at`."""
         now, found = time.monotonic(), {}
         for kind, times in self._done.items():
             later = [at, *(time for time in times if time > at), now]
@@ -162,7 +163,7 @@ class Use:
         return found
 
     def goes_on(self, at: float) -> bool:
-        """Whether all that needs no majority was done since then."""
+        """Return whether each kind of operation that needs no majority has succeeded since the time `at`."""
         return all(done["ok"] for kind, done in self.since(at).items() if kind != "consistent")
 
     async def _run(self, nodes: Sequence[NodeProcess], survivors: Sequence[NodeProcess]) -> None:
@@ -226,7 +227,7 @@ class Use:
 
 
 def _wait_visible(nodes: Sequence[NodeProcess], wanted: set[str], since: float) -> tuple[float, float]:
-    """How long it took until 99.9 % of all pairs of a write and a node were there, and until all were."""
+    """Return the seconds until 99.9 %, and until all, of the (write, node) pairs were visible."""
     times: dict[float, float] = {}
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(node.client(_READY_S)) for node in nodes]
@@ -247,7 +248,7 @@ def _elements(client: Any) -> list[str]:
 
 
 def _compare(nodes: Sequence[NodeProcess], use: Use, replicas: Sequence[str]) -> dict[str, Any]:
-    """After quiet: what is lost, and whether all hold the same."""
+    """Wait for convergence. Return the lost writes, and whether all nodes hold the same set."""
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(node.client(_READY_S)) for node in nodes]
         eventually("all roots are equal", lambda: len({ask(it, "fdn.eventual.root") for it in clients}) == 1, _READY_S)

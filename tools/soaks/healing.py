@@ -227,7 +227,7 @@ class _Trials:
                 kinds = {it["kind"] for it in listed["problems"]}
                 seen.update(kinds)
                 return "store_damaged" in seen - kinds and not listed["missing"]
-            if kind == "slow_instance":  # chance can spare one instance of four for 2 s
+            if kind == "slow_instance":  # random routing can miss one instance of four for 2 s
                 return all(it.is_good for it in cluster.requests[-60:])
             return True
 

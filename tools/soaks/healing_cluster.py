@@ -73,7 +73,7 @@ async def until(probe: Callable[[], Awaitable[object]], limit_s: float) -> bool:
 
 
 async def insist(step: Callable[[], Awaitable[_T]]) -> _T:
-    """Repeat a step of the soak itself through an election or a lost connection. Raises the last `fdn.Error`."""
+    """Retry a step of the soak itself across an election or a lost connection. Raises the last `fdn.Error`."""
     ends_at = time.monotonic() + _INSIST_S
     while time.monotonic() < ends_at:
         with contextlib.suppress(fdn.Error):

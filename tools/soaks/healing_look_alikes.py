@@ -1,6 +1,7 @@
-"""The innocent look-alikes of `soak healing`. Each raises the problem of a guilty fault, and no remedy is right for it.
+"""The look-alikes of `soak healing`: harmless events that test the healer for false positives.
 
-A look-alike ends by itself. Its function returns when it has ended.
+Each raises the same problem as a real fault, but needs no remedy, because it ends by itself. Its function returns when
+it has ended.
 """
 
 import asyncio
@@ -153,7 +154,7 @@ async def _override(scene: Scene) -> None:
     await asyncio.sleep(30)
 
 
-# The look-alikes of each guilty fault. The first of each was written from the list of problems alone.
+# The look-alikes of each real fault. The first of each was written from the list of problems alone.
 LOOK_ALIKES: Final[dict[str, dict[str, Callable[[Scene], Awaitable[None]]]]] = {
     "kill": {"quick_reboot": _quick_reboot, "maintenance": _maintenance},
     "leak": {"filled_pool": _filled_pool, "batch_of_files": _batch_of_files},

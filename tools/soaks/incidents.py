@@ -31,7 +31,7 @@ __all__ = ("FAULTS", "Fault", "ShopCluster", "lanes_of", "run", "summary", "verd
 _ROOT: Final = Path(__file__).parents[2]
 _SHOPS: Final = ("n1", "n2", "n3")
 _LOOK_S: Final = 2.0
-_LOOKS_MIN: Final = 2  # in a row, for a headline to count as false or wrong
+_LOOKS_MIN: Final = 2  # consecutive polls, for a headline to count as false or wrong
 _PATIENCE_S: Final = 180.0
 _IDLE_S: Final = 60.0
 _STEADY_S: Final = 12.0  # after the start of a fault, from which the headline's figure is compared
@@ -326,7 +326,7 @@ class ShopCluster:
             time.sleep(min(0.2, wait_s))
             self._read_sent()
         self._looked_at = time.monotonic()
-        with contextlib.suppress(fdn.Unreachable, fdn.DeadlineExceeded):  # a busy machine can cost one look
+        with contextlib.suppress(fdn.Unreachable, fdn.DeadlineExceeded):  # on a busy machine, one poll may fail
             return self._ask("fdn.dashboard.overview", {})
         return self._ask("fdn.dashboard.overview", {})
 
@@ -459,7 +459,7 @@ def _run_cluster(names: list[str]) -> dict[str, Any]:
     with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
         shop = ShopCluster(cluster, stack, has_work=any(map(_needs_work, names)))
         _say("idling under load")
-        idle = shop.stay_quiet([], _IDLE_S)  # also the past against which "slow" and "stopped" are judged
+        idle = shop.stay_quiet([], _IDLE_S)  # also the baseline against which "slow" and "stopped" are judged
         for name in names:
             if name in FAULTS:
                 shop.await_resolved(f"{FAULTS[name].problem}|{FAULTS[name].also}")

@@ -1,4 +1,4 @@
-"""The apps of `soak incidents`: a shop with faults to plant, and an edge that loads it and keeps the truth."""
+"""The apps of `soak incidents`: a shop with injectable faults, and a load generator that records outcomes."""
 
 import asyncio
 import collections

@@ -29,7 +29,7 @@ KINDS: Final = {
 
 
 def start(module: str, role: str, **arguments: Any) -> BenchProcess:
-    """Start a function of a module of `tools` as a process that takes orders."""
+    """Start a role of a module of `tools` as a process that takes commands from the soak."""
     return BenchProcess(role, (sys.executable, "-m", module), **arguments)
 
 

@@ -1,7 +1,8 @@
-"""`soak mesh`: calls while nodes join, leave, are killed and hang. How many reach an instance that lives and can do it?
+"""`soak mesh`: the share of calls that reach a live, capable instance while nodes join, leave, die and hang.
 
-Each node is a process of this machine. Half of those that offer the work can do it (`gpu`), and only these are asked
-for. One kind of call is made once, and shows how well calls are routed; the other may run twice, and is tried again.
+Each node is a process of this machine. Half of the service's instances have the capability `gpu`, and every call
+requires it. One kind of call is never retried, and shows the quality of routing. The other kind is idempotent, and is
+retried.
 """
 
 import dataclasses
@@ -19,22 +20,22 @@ __all__ = ("MeshPlan", "measure_mesh", "run", "verdict")
 
 _APPS: Final = {"able": "tools.soaks.mesh_app:able", "plain": "tools.soaks.mesh_app:plain"}
 _FAILURES_SHOWN: Final = 30  # of each kind
-_ANSWER_S: Final = 30.0  # for calls that are under way when all have been made
+_ANSWER_S: Final = 30.0  # for calls that are still in flight after the last one was sent
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class MeshPlan:
-    """What is done.
+    """The parameters of one run.
 
     Attributes:
-        calls: Of each kind.
-        rate: Of each kind, a second.
-        nodes: That offer the work; every other one can do it.
+        calls: The number of calls of each kind.
+        rate: Calls a second of each kind.
+        nodes: The number of nodes that offer the service; half of them have the capability.
         every_s: Seconds between two faults.
         hang_s: Seconds for which a process that hangs is stopped.
-        balance: Whose turn it is, as in a policy.
-        patience_s: For each call. What may run twice is tried again every half second.
-        seed: Of whom it befalls.
+        balance: The load balancing, as in `fdn.Policy`.
+        patience_s: The timeout of each call. Each attempt of an idempotent call gets half a second.
+        seed: Selects the victims.
     """
 
     calls: int = 10_000
@@ -53,7 +54,7 @@ verdict: Final = Targets(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Measure, and print the figures; 1 if fewer than 99 % were routed well, or 0.1 % of the others failed."""
+    """Print the figures. Returns 1 if under 99 % were routed well, or 0.1 % of the idempotent calls failed."""
     parser = RunParser("soak mesh", __doc__)
     parser.option("--calls", 10_000, "of each kind", least=1)
     parser.option("--rate", 100.0, "calls of each kind a second")
@@ -80,9 +81,9 @@ def measure_mesh(plan: MeshPlan) -> dict[str, Any]:
     """Carry out the plan.
 
     Returns:
-        `faults` by kind; `routed_well`, the share of calls made once that an able instance has answered;
-        `idempotent_failed`, the share of the others that failed for good; `by_unable`, answers by nodes that cannot do
-        the work; and the first `failures` of both kinds, each with the last fault before it.
+        `faults` by kind; `routed_well`, the share of unretried calls that a capable instance answered;
+        `idempotent_failed`, the share of idempotent calls that failed despite retries; `by_unable`, replies from nodes
+        without the capability; and the first `failures` of both kinds, each with the last fault before it.
     """
     with ProcessCluster(seed=plan.seed) as cluster:
         (caller,) = cluster(1, app="tools.soaks.mesh_app:caller", names=["caller"])
@@ -99,14 +100,14 @@ def measure_mesh(plan: MeshPlan) -> dict[str, Any]:
 
 
 class _World:
-    """The nodes that offer the work, and what befalls them."""
+    """The nodes that offer the service, and the faults that are injected into them."""
 
     def __init__(self, cluster: ProcessCluster, plan: MeshPlan) -> None:
         self._cluster = cluster
         self._plan = plan
         self._rng = random.Random(plan.seed)
         self._number = 0
-        self._kinds = itertools.cycle(("hang", "kill", "leave"))  # first what takes no new process
+        self._kinds = itertools.cycle(("hang", "kill", "leave"))  # first the fault that needs no new process
         self._nodes: dict[str, list[NodeProcess]] = {kind: [] for kind in _APPS}
         self.able: set[str] = set()
         self.faults: list[tuple[float, str, str]] = []
@@ -118,7 +119,7 @@ class _World:
         self._due_at = time.monotonic() + plan.every_s
 
     def go_on(self) -> None:
-        """Do what is due, if calls are still made."""
+        """Inject the next fault if it is due and calls are still being sent. Otherwise sleep briefly."""
         now = time.monotonic()
         if now < self._due_at or now > self.ends_at:
             time.sleep(0.05)

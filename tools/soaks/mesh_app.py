@@ -1,4 +1,4 @@
-"""What the nodes of `soak mesh` and `soak propagation` serve."""
+"""The apps of `soak mesh` and `soak propagation`."""
 
 import asyncio
 import collections
@@ -11,14 +11,14 @@ import fdn
 
 __all__ = ("able", "app", "caller", "plain", "words")
 
-# -- soak propagation: each node notes when it sees what of the registry
+# -- soak propagation: each node records when it first sees each change of the registry
 
 app: Final = fdn.App("propagation")
-_seen: Final[dict[str, dict[str, float]]] = {}  # by node: what was seen, and when by the clock of its loop
+_seen: Final[dict[str, dict[str, float]]] = {}  # by node: the loop time at which each state was first seen
 
 
 def words(instance: fdn.Instance) -> str:
-    """How an instance is, in few words."""
+    """Describe an instance's state: its service, health and readiness."""
     return f"{instance.service} {instance.health} {'ready' if instance.ready else 'held'}"
 
 
@@ -40,56 +40,56 @@ async def follow(node: fdn.Node) -> AsyncIterator[None]:
 
 @app.service("mesh")
 class Mesh:
-    """Changes what this node says of itself, and tells when it did: the clock is that of the whole machine."""
+    """Changes this node's registrations, and returns the time of each change on the machine-wide clock."""
 
     def __init__(self, node: fdn.Node) -> None:
         self._node = node
         self._ill: set[str] = set()
 
     def seen(self) -> dict[str, float]:
-        """What this node has seen, and when."""
+        """Return the time at which this node first saw each instance state."""
         return _seen[self._node.name]
 
     async def begin(self, service: str) -> float:
-        """Serve one more."""
+        """Register a new service."""
         began_at = asyncio.get_running_loop().time()
         check = fdn.Check(lambda: service not in self._ill, every=3600, fall=1, name="well")
         self._node.serve(service, lambda: None, checks=[check])
         return began_at
 
     async def fail(self, service: str) -> float:
-        """It is not well any more, and its check finds out."""
+        """Make the service's health check fail, and trigger the check."""
         self._ill.add(service)
         self._node.registry.look(service)
         return asyncio.get_running_loop().time()
 
     async def hold(self, service: str) -> float:
-        """It takes no more calls."""
+        """Mark the service as not ready, so that it gets no more calls."""
         began_at = asyncio.get_running_loop().time()
         self._node.registry.hold(service)
         return began_at
 
 
-# -- soak mesh: nodes that can do the work, nodes that offer it and cannot, and one that asks for it
+# -- soak mesh: instances with the capability, instances without it, and the caller
 
 able: Final = fdn.App("able")
 plain: Final = fdn.App("plain")
 
 
 class Work:
-    """Says who did it."""
+    """The service under test. Each method returns the name of its node."""
 
     def __init__(self, node: fdn.Node) -> None:
         self._node = node
 
     async def once(self, number: int) -> str:
-        """What nobody may repeat."""
+        """Handle a call that must not be retried."""
         await asyncio.sleep(0.002)
         return self._node.name
 
     @fdn.idempotent
     async def again(self, number: int) -> str:
-        """What may run twice."""
+        """Handle a call that may be retried."""
         await asyncio.sleep(0.002)
         return self._node.name
 
@@ -105,7 +105,7 @@ _RETRIES_MAX: Final = 16  # of a policy
 
 @caller.service("caller")
 class Caller:
-    """Calls `work` steadily, and keeps account of what became of it."""
+    """Calls `work` at a steady rate, and records the outcomes."""
 
     def __init__(self, node: fdn.Node) -> None:
         self._node = node
@@ -114,18 +114,18 @@ class Caller:
         self._done = 0
 
     def done(self) -> int:
-        """Calls that are over."""
+        """Return the number of finished calls."""
         return self._done
 
     def outcome(self) -> dict[str, Any]:
-        """Of each kind: how often each node answered, and each failure."""
+        """Return, for each kind of call, the number of replies by node, and each failure."""
         return {kind: {"answered": dict(self._answered[kind]), "failed": self._failed[kind]} for kind in _KINDS}
 
     async def begin(self, count: int, rate: float, match: str, balance: str, patience_s: float) -> None:
         """Make `count` calls of each kind, `rate` of them a second."""
         self._answered = {kind: collections.Counter() for kind in _KINDS}
         self._failed = {kind: [] for kind in _KINDS}
-        # In a context of its own: this call's deadline is not that of the work which it begins.
+        # A new context, so that the background calls do not inherit this call's deadline.
         calling = self._call_all(count, rate, match, balance, patience_s)
         self._calling = asyncio.create_task(calling, context=contextvars.Context())
 

@@ -1,7 +1,8 @@
 """`soak`, or `soak nodes`: a cluster of many real nodes, several in each process, on real sockets of this machine.
 
-It measures the formation, the cost of an idle node, the spread of news, and the recovery from a stopped and from a
-killed process. It fails if the cluster does not form or recover in time, or if news does not reach every node.
+It measures the formation, the cost of an idle node, the spread of updates (`news`), and the recovery from a stopped and
+from a killed process. It fails if the cluster does not form or recover in time, or if an update does not reach every
+node.
 """
 
 import argparse
@@ -58,7 +59,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def table(result: Mapping[str, Any]) -> list[str]:
-    """The result in lines, for people."""
+    """Format the result as text lines."""
     formed = result["formation_s"]
     head = (
         f"{result['nodes']} nodes in {result['processes']} processes, {result['topology']} over {result['transport']}"

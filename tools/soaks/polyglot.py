@@ -37,7 +37,7 @@ _SLOTS: Final = 2
 _CONCURRENCY: Final = 4
 _FAULTS: Final = (("block", "worker"), *itertools.product(("kill", "freeze", "stop"), ("worker", "node", "go_worker")))
 _SUBMIT_PAUSE_S: Final = 0.15
-_FROZEN_S: Final = 9.0  # longer than the heartbeats' patience
+_FROZEN_S: Final = 9.0  # longer than the heartbeat timeout
 _RUNS_BETWEEN: Final = 30  # that must end between two faults
 _STALL_S: Final = 120.0
 

@@ -1,6 +1,6 @@
-"""`soak power-cuts`: all members of a cluster are killed at once while it is written to, again and again.
+"""`soak power-cuts`: repeatedly kills all members of a cluster at once, during writes.
 
-What was acknowledged before must be there afterwards; what was under way may be.
+Every acknowledged write must survive. A write that was in flight may or may not survive.
 """
 
 import contextlib
@@ -26,7 +26,7 @@ verdict: Final = Targets({"rounds": SOME, "writes": SOME, "lost": NONE})
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Cut, and print what was lost; 1 if anything was."""
+    """Run the soak and print its figures. Returns 1 if an acknowledged write was lost."""
     parser = RunParser("soak power-cuts", __doc__)
     parser.option("--rounds", 50, "number of power cuts")
     options = parser.parse_args(arguments)
@@ -64,11 +64,11 @@ def lost(acknowledged: Mapping[str, int], node: NodeProcess) -> int:
 
 
 class Load:
-    """Writers that go on until they are told to stop; each counts up a key of its own.
+    """Writer threads that each increment a key of their own, until `stop` is called.
 
     Attributes:
-        acknowledged: The last number of each key that was answered.
-        gap_s: The longest time in which none was, since the first.
+        acknowledged: The last acknowledged number of each key.
+        gap_s: The longest time between two acknowledgements.
     """
 
     def __init__(self, nodes: Sequence[NodeProcess], prefix: str = "writer") -> None:
@@ -77,7 +77,7 @@ class Load:
         self._answered_at = math.inf
         self._stop = threading.Event()
         self._threads = [
-            # A daemon: who fails without stopping it must still end.
+            # Daemon threads, so that the process still exits if the caller fails before `stop`.
             threading.Thread(target=self._write, args=(nodes[number % len(nodes)], f"{prefix}/{number}"), daemon=True)
             for number in range(_WRITERS)
         ]
@@ -85,7 +85,7 @@ class Load:
             thread.start()
 
     def stop(self) -> dict[str, int]:
-        """End them, and return what was acknowledged."""
+        """Stop the writers, and return the last acknowledged number of each key."""
         self._stop.set()
         for thread in self._threads:
             thread.join()
@@ -121,20 +121,20 @@ def rows(node: NodeProcess) -> dict[str, str]:
 
 
 def voters(node: NodeProcess) -> set[str]:
-    """The names of the living who vote, as a node has heard."""
+    """Return the names of the live voters, according to the membership view of `node`."""
     standings = {name: member["standing"] for name, member in node.members().items() if member["status"] == "alive"}
     return {name for name, standing in standings.items() if standing and standing.get("role") in ("leader", "voter")}
 
 
 def three_voters(cluster: ProcessCluster) -> list[NodeProcess]:
-    """Three nodes that begin together."""
+    """Start three nodes, and wait until all are voters."""
     nodes = cluster(3, "--expect", "3")
     eventually("three vote", lambda: len(voters(nodes[0])) == 3, 60.0)
     return nodes
 
 
 def _start(nodes: Sequence[NodeProcess]) -> None:
-    """All at once, but for the first, which the others join."""
+    """Start the first node, and then all other nodes at once, with the first as their seed."""
     nodes[0].start()
     for node in nodes[1:]:
         node.launch([nodes[0].endpoint])

@@ -1,7 +1,7 @@
-"""`soak propagation`: how long it takes until others know of a new instance, of its health, and that it drains.
+"""`soak propagation`: how soon other nodes see a new instance, a change of its health, and its draining.
 
-Of many nodes in virtual time, where a message takes a given time and work takes none; and of a few real ones, each a
-process of this machine.
+It measures many nodes in virtual time, where a message has a fixed delay and computation takes no time. It also
+measures a few real nodes, each a process of this machine.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from tools.soaks.mesh_app import app
 __all__ = ("run", "verdict")
 
 _BUSY_S_MAX: Final = 3600.0  # of processor time for the virtual cluster
-_SHARE: Final = 0.99  # of the nodes have to know
+_SHARE: Final = 0.99  # of the nodes must have seen a change
 _STEPS: Final = {
     "new": ("begin", "passing ready"),
     "health": ("fail", "critical ready"),
@@ -79,7 +79,7 @@ async def _virtual(count: int, delay_s: float, topology: str, rounds: int) -> di
 
 
 def _noted(node: str) -> Mapping[str, float]:
-    from tools.soaks import mesh_app  # all of them share its table
+    from tools.soaks import mesh_app  # all simulated nodes share this module's table
 
     return mesh_app._seen[node]
 
@@ -116,7 +116,7 @@ async def _measure(
     call: Callable[..., Awaitable[Any]],
     seen: Callable[[Callable[[_Seen], bool]], Awaitable[_Seen]],
 ) -> dict[str, Any]:
-    """Of each step the time from its beginning until `_SHARE` of the nodes knew, in milliseconds."""
+    """Return each step's milliseconds until `_SHARE` of the nodes have seen it: the median and the worst."""
     took: dict[str, list[float]] = {step: [] for step in _STEPS}
     for number in range(rounds):
         service, owner = f"fresh-{number}", nodes[number % len(nodes)]

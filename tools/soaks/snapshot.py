@@ -1,8 +1,8 @@
-"""`soak snapshot`: three voters with much data take in a spare, which needs all of it, while they are written to.
+"""`soak snapshot`: three voters transfer a large Raft snapshot to a new learner, during writes.
 
-The data is made beforehand, as a snapshot in each voter's directory, and is larger than a cluster may write itself.
-Measured are single writes, and the way to the spare and back on `coordination`, before and while the snapshot travels;
-and whether leadership was lost.
+The data is prepared as a snapshot in each voter's directory, and is larger than a cluster may write itself. The soak
+measures single writes, and round trips to the learner on `coordination`, before and during the transfer. It also checks
+whether leadership was lost.
 """
 
 import json
@@ -45,7 +45,7 @@ verdict: Final = Targets({"mib": SOME, "before.*.count": SOME, "during.*.count":
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Have one installed, and print how that went; 1 if leadership was lost."""
+    """Run the soak and print its figures. Returns 1 if leadership was lost."""
     parser = RunParser("soak snapshot", __doc__)
     parser.option("--mib", 1024, "the size of the snapshot")
     options = parser.parse_args(arguments)
@@ -56,7 +56,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def prepare(folder: Path, mib: int) -> None:
-    """Make the data directories of three voters that have agreed on so much."""
+    """Create the data directories of three voters, each with the same snapshot of `mib` MiB."""
     machine = Machine(MachineLimits(bytes_max=2 * mib * _MIB))
     session = LogIndex(1)
     _apply(machine, encode_command(OpenSession("soak", 60.0)))
@@ -80,18 +80,18 @@ def prepare(folder: Path, mib: int) -> None:
 
 
 def install(cluster: ProcessCluster) -> dict[str, Any]:
-    """Start the three, and then a spare.
+    """Start the three voters, and then a learner that must install their snapshot.
 
     Returns:
-        How large the snapshot is, how long the spare took to hold all, `elections` meanwhile, and milliseconds `before`
-        and `during`: of a write, and of a round trip on `coordination` to a voter and to the spare.
+        The snapshot's size, the duration of the transfer, the `elections` meanwhile, and milliseconds `before` and
+        `during` it: of a write, and of a round trip on `coordination` to a voter and to the learner.
     """
     nodes = cluster(len(_NAMES))
     eventually("three vote", lambda: len(voters(nodes[0])) == len(_NAMES), _READY_S)
     spare = cluster(1, names=["spare"])[0]
-    _ask(spare, "fdn.raft.aside", True)  # not yet
+    _ask(spare, "fdn.raft.aside", True)  # delays the transfer until the baseline is measured
     term = _term(nodes[0])
-    # A write that adds nothing: there is more already than may be added to.
+    # The write adds no data, because the store is already over its size limit.
     samplers = {
         "write": _Sampler(nodes[0], "fdn.kv.txn", {"then": [{"op": "delete", "key": "none"}]}),
         "voter": _Sampler(nodes[1], "fdn.node.ping"),
@@ -118,7 +118,7 @@ def install(cluster: ProcessCluster) -> dict[str, Any]:
 
 
 class _Sampler:
-    """Asks a node the same thing again and again, and takes the time."""
+    """Sends one request to a node repeatedly, on a thread, and records the latencies."""
 
     def __init__(self, node: NodeProcess, request: str, payload: Any = None) -> None:
         self._durations_ms: list[float] = []
@@ -127,7 +127,7 @@ class _Sampler:
         self._thread.start()
 
     def take(self) -> dict[str, float]:
-        """What was measured since the last time."""
+        """Return the count and the percentiles of the latencies since the previous call."""
         taken, self._durations_ms = sorted(self._durations_ms), []
         return {
             "count": len(taken),
@@ -138,7 +138,7 @@ class _Sampler:
         }
 
     def close(self) -> None:
-        """End it."""
+        """Stop the thread."""
         self._stop.set()
         self._thread.join()
 

@@ -1,4 +1,4 @@
-"""`soak topologies`: a cluster is written to while its topology changes, again and again; nothing may be lost.
+"""`soak topologies`: switches a cluster's topology repeatedly during writes. No acknowledged write may be lost.
 
 With `--virtual` the nodes run in this process, in virtual time, on a network in memory.
 """
@@ -16,7 +16,7 @@ from tools.soaks.power_cuts import Load, lost, voters
 
 __all__ = ("run", "switch", "switch_virtual", "verdict")
 
-_TOPOLOGIES: Final = ("client-server", "hyparview", "full-mesh", "hyparview")  # from HyParView on
+_TOPOLOGIES: Final = ("client-server", "hyparview", "full-mesh", "hyparview")  # the cluster starts with HyParView
 _SERVERS: Final = 3
 _VOTERS: Final = 5
 _LOADED_S: Final = 2.0  # of writing before each switch
@@ -28,7 +28,7 @@ verdict: Final = Targets({"writes": SOME, "gaps_s": SOME, "lost": NONE})
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Switch, and print what came of it; 1 if anything was lost."""
+    """Run the soak and print its figures. Returns 1 if an acknowledged write was lost."""
     parser = RunParser("soak topologies", __doc__)
     parser.option("--nodes", 10, "number of nodes")
     parser.option("--virtual", False, "run in virtual time")
@@ -44,7 +44,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def switch(cluster: ProcessCluster, count: int) -> dict[str, Any]:
-    """With real nodes, of which three are servers."""
+    """Switch topologies under writes on `count` real nodes, of which three are servers."""
     cluster.environment |= {"FDN_CLUSTER": cluster.name, "FDN_TOPOLOGY": "hyparview"}
     cluster.environment["FDN_TAGS"] = "server"
     nodes = cluster(_SERVERS, "--expect", str(_VOTERS))
@@ -65,7 +65,7 @@ def switch(cluster: ProcessCluster, count: int) -> dict[str, Any]:
 
 
 async def switch_virtual(count: int, seed: int) -> dict[str, Any]:
-    """The same in virtual time."""
+    """Switch topologies under writes on `count` nodes in virtual time."""
     loop = asyncio.get_running_loop()
     async with Cluster(seed=seed, topology="hyparview", expect=_VOTERS) as cluster:
         for number in range(count):

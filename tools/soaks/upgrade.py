@@ -31,7 +31,7 @@ _KINDS: Final = ("calls", "keys", "jobs", "events", "tasks", "workflows", "actor
 _ORDERS: Final = 4  # that begin to wait before each direction; half of them wait until the end
 _WAIT_S: Final = 90.0
 _PLANTED: Final = "task_failures:order"
-# The operator's command asks this process, which owns the nodes, and waits until the node runs again.
+# The restart command signals this process, which owns the nodes, and waits until the node runs again.
 _RESTART: Final = "echo {node} > asked && mv asked restart && while [ -e restart ]; do sleep 0.1; done"
 
 

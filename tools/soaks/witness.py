@@ -1,6 +1,6 @@
-"""`soak witness`: of four voters with data, beside a witness, every two are killed at one moment, under load.
+"""`soak witness`: kills each pair of four data voters at once, under load, in a cluster with a witness.
 
-What was acknowledged must be there afterwards, and writes must go on soon.
+Every acknowledged write must survive, and writes must resume soon.
 """
 
 import itertools
@@ -23,7 +23,7 @@ verdict: Final = Targets({"rows.*.writes": SOME, "lost": NONE})
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Kill all pairs in turn, and print what came of it; 1 if anything was lost."""
+    """Kill each pair in turn, and print the figures. Returns 1 if an acknowledged write was lost."""
     parser = RunParser("soak witness", __doc__)
     parser.option("--rounds", 1, "times that each pair is killed")
     options = parser.parse_args(arguments)
@@ -51,11 +51,11 @@ def with_witness(cluster: ProcessCluster) -> list[NodeProcess]:
 
 
 def kill_pairs(nodes: Sequence[NodeProcess], pairs: Sequence[tuple[NodeProcess, NodeProcess]]) -> list[dict[str, Any]]:
-    """Kill both of a pair at once, and start them again, one pair after the other.
+    """Kill both nodes of a pair at once, and restart them, one pair after the other.
 
     Returns:
-        Of each: their names, whether one of them `led`, `writes` that were acknowledged, how many of them were `lost`,
-        and `gap_s`, the longest time without a write that was.
+        For each pair: the names, whether one was the leader (`led`), the acknowledged `writes`, the `lost` ones among
+        them, and `gap_s`, the longest time between two acknowledgements.
     """
     rows = []
     for number, pair in enumerate(pairs):

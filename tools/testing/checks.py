@@ -1,4 +1,4 @@
-"""`check`, a line for each kind, and `test`, which begins with it."""
+"""The subcommands `check`, which runs the static checks, and `test`, which runs them and then pytest."""
 
 import contextlib
 import os

@@ -1,6 +1,6 @@
 """Finds or installs the programs that some tests need besides Python, or reports why they are missing.
 
-Nothing fails for want of it: the tests that need it are skipped, and say why.
+A missing program fails no test: the tests that need it are skipped, with the reason.
 """
 
 import json
@@ -62,9 +62,9 @@ class Program(NamedTuple):
     """A program that tests run beside fdn.
 
     Attributes:
-        source: Who packages it: Debian or conda-forge.
-        package: What it is called there.
-        is_service: Its package would have it run on this machine from now on, so that it is unpacked, not installed.
+        source: The package's origin: Debian or conda-forge.
+        package: The package's name.
+        is_service: Whether installing the package would start a system service. Such a package is only unpacked.
     """
 
     source: str
@@ -102,10 +102,10 @@ class Script(NamedTuple):
     """A language that needs no more than a few Debian packages.
 
     Attributes:
-        title: What it is called, with what it needs.
-        program: Runs it.
-        probe: Succeeds when the program finds all that it needs.
-        packages: Debian's: the language, and what else its program needs.
+        title: The display name, with the libraries that it needs.
+        program: The language's interpreter or compiler.
+        probe: A command that succeeds when the program finds all that it needs.
+        packages: The Debian packages of the language and of its libraries.
     """
 
     title: str
@@ -132,7 +132,7 @@ SCRIPTS: Final = {
 
 
 def missing_node(root: Path, place: Path = NODE_FOLDER) -> str:
-    """What the Node.js program lacks; nothing when it can run."""
+    """Return what the Node.js program lacks, or an empty text."""
     if shutil.which("node") is None:
         return "Node.js is not installed"
     folder = root / place
@@ -154,7 +154,7 @@ def missing_typescript(root: Path) -> str:
 
 
 def missing_c(root: Path) -> str:
-    """What the C program lacks; nothing when it can be built."""
+    """Return what the build of the C program lacks, or an empty text."""
     lacking = _lacking_for_c(root)
     return _missing(lacking)
 
@@ -172,12 +172,12 @@ def program(name: str, root: Path) -> str:
 
 
 def own_path(root: Path) -> str:
-    """Where the programs are that only the tests have, as in PATH."""
+    """Return the folders of the programs that are installed only for tests, in the format of PATH."""
     return ":".join(str(root / _OWN / name / inner) for name in PROGRAMS for inner in ("bin", "usr/bin", "usr/sbin"))
 
 
 def missing_program(name: str, root: Path) -> str:
-    """Why one of `PROGRAMS` cannot be run; nothing when it can."""
+    """Return why one of `PROGRAMS` cannot be run, or an empty text."""
     if program(name, root):
         return ""
     source, package, _ = PROGRAMS[name]
@@ -198,7 +198,7 @@ def ensure_library(name: str, root: Path) -> str:
 
 
 def missing_script(name: str, root: Path) -> str:
-    """What the program of one of `SCRIPTS` lacks; nothing when it can run."""
+    """Return what the program of one of `SCRIPTS` lacks, or an empty text."""
     script = SCRIPTS[name]
     if shutil.which(script.program) is None:
         return f"{script.program} is not installed (Debian: {' '.join(script.packages)})"
@@ -281,7 +281,7 @@ def install_node(root: Path, place: Path) -> None:
     """Install the npm packages of the folder `place`."""
     if shutil.which("npm") is None:
         return
-    # The addon comes ready made inside its package, so nothing of a package has to be run.
+    # The addon is prebuilt inside its package, so no install script has to run.
     options = ["--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline", "--fetch-retries=1"]
     run_quietly(f"npm packages of {place}", ["npm", "ci", *options], root / place)
 
@@ -291,7 +291,7 @@ def _install_debian(root: Path, packages: list[str]) -> None:
     title = f"Debian packages {' '.join(packages)}"
     if run_quietly(title, install, root)[0]:
         return
-    # A machine that never asked for the list of packages, or long ago.
+    # The machine's package list may be missing or stale.
     if run_quietly("list of Debian packages", ["apt-get", "update"], root)[0]:
         run_quietly(title, install, root)
 

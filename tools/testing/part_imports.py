@@ -1,4 +1,4 @@
-"""Checks that no part imports another part's inside. `fdn.parts` says which modules a part owns and exports.
+"""Checks that no part imports another part's internals. `fdn.parts` lists what each part owns and exports.
 
 Imports inside functions and imports for type checking count, too.
 """

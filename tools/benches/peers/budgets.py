@@ -17,12 +17,12 @@ _MIB: Final = 1024 * _KIB
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Row:
-    """One promise.
+    """One target, and the run's result against it.
 
     Attributes:
-        work: What is done.
-        budget: What was promised.
-        measured: What this run says, for people.
+        work: The workload.
+        budget: The target.
+        measured: The measured value, as text.
         verdict: `pass`, `fail` or `not shown`.
     """
 
@@ -37,7 +37,7 @@ class _Missing(Exception):
 
 
 class _Figures:
-    """A result, by what is looked up in it."""
+    """Looks figures up in a run's result, and raises `_Missing` for an absent one."""
 
     def __init__(self, result: Mapping[str, Any]) -> None:
         self._result = result
@@ -183,7 +183,7 @@ def _goodput(figures: _Figures) -> tuple[str, bool]:
     return ", ".join(f"{ratio:.0%} ({name})" for name, ratio in ratios.items()), min(ratios.values()) >= 0.9
 
 
-_GROWTH_MAX: Final = 0.05  # of what a process held, by the slope, while it was watched
+_GROWTH_MAX: Final = 0.05  # growth during the run, from the fitted slope, as a share of the process's initial memory
 
 
 def _memory(figures: _Figures) -> tuple[str, bool]:
@@ -256,7 +256,7 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
 
 
 def judge(result: Mapping[str, Any]) -> list[Row]:
-    """One row for each promise, in order."""
+    """Return one row for each target, in the order of `BUDGETS`."""
     figures = _Figures(result)
     rows = []
     for work, budget, look in BUDGETS:
@@ -269,7 +269,7 @@ def judge(result: Mapping[str, Any]) -> list[Row]:
 
 
 def lines(rows: Sequence[Mapping[str, Any]]) -> list[str]:
-    """The rows for people, and how many of each verdict there are."""
+    """Format the rows as a table, followed by the count of each verdict."""
     widths = [max(len(row[key]) for row in rows) for key in ("work", "budget", "measured")]
     table = [
         "  ".join(row[key].ljust(width) for key, width in zip(("work", "budget", "measured"), widths, strict=True))

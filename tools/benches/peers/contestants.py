@@ -1,8 +1,7 @@
-"""The libraries that are measured side by side, each behind the same functions: one-way, round trip and concurrent
-calls.
+"""Adapters that give each benchmarked library the same operations: one-way, round trip, concurrent calls.
 
-Each is used in the way that its own makers recommend for speed, and what a figure includes is said beside it: what the
-sender waits for, and what the receiver is handed.
+Each library is used as its makers recommend for speed. Each adapter states what its figures include: what the sender
+waits for, and what the receiver is handed.
 """
 
 import contextlib
@@ -21,7 +20,7 @@ from tools.benches.peers import servers
 __all__ = ("PEERS", "Contestant", "Work", "everyone")
 
 PEERS: Final = ("pyzmq", "pyzmq-asyncio", "erlang", "zenoh", "nats", "redis")
-_FOR_EVER_S: Final = 3600.0  # what is counted ends by its count
+_FOR_EVER_S: Final = 3600.0  # a time limit that is never reached, so that the message count ends a run
 
 Work = Callable[[int, int], dict[str, Any]]
 
@@ -31,14 +30,14 @@ class Contestant:
     """One way of using one library.
 
     Attributes:
-        library: Whose it is, of `PEERS` or `fdn`.
+        library: `fdn`, or a name from `PEERS`.
         awaits: What the sender waits for with each message.
         reads: What the receiver is handed.
-        cast: Sends the given number of messages of that size; `sent`, `received`, `elapsed_s`.
-        latency: Makes the given number of round trips one after the other; `p50_us`, `p99_us`.
-        calls: Makes round trips with 256 in flight; `calls`, `elapsed_s`.
+        cast: Sends the given number of messages of that size; returns `sent`, `received`, `elapsed_s`.
+        latency: Makes the given number of sequential round trips; returns `p50_us`, `p99_us`.
+        calls: Makes round trips with 256 in flight; returns `calls`, `elapsed_s`.
         large: As `cast`, for large messages.
-        version: Of the library, where it says so itself.
+        version: The library's version, if its process reports one.
     """
 
     library: str
@@ -53,7 +52,7 @@ class Contestant:
 
 @contextlib.contextmanager
 def everyone(peers: Sequence[str], python: Path | None, in_flight: int) -> Iterator[dict[str, Contestant]]:
-    """Fdn and these peers, by the names under which they are reported; their processes are ended with the block."""
+    """Start fdn and `peers`, and yield the contestants by name. Their processes end with the block."""
     with contextlib.ExitStack() as stack:
         made = stack.enter_context(pairs(Plan()))
         nodes, raw = made["def"], made["raw"]
@@ -174,7 +173,7 @@ _ERLANG: Final = Contestant("erlang", "`Pid ! Binary`, held up while the connect
 _ZENOH: Final = Contestant("zenoh", "`put`, held up when the network is (BLOCK)", "a sample, its payload not looked at")
 _NATS: Final = Contestant("nats", "`await publish(...)` or `request(...)` singly", "bytes, in an `async def` callback")
 _REDIS: Final = Contestant("redis", "pipelines of 100 `PUBLISH`", "bytes, from `listen()` in a thread")
-_CALLS: Final = frozenset({"erlang", "nats"})  # the others have no calls, or none that many can be under way of
+_CALLS: Final = frozenset({"erlang", "nats"})  # the other libraries have no calls, or no concurrent calls
 _LARGE: Final = frozenset({"erlang", "zenoh"})
 
 

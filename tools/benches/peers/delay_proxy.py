@@ -1,10 +1,10 @@
 """A TCP proxy that adds latency between two ends, in a process of its own.
 
-Each connection passes whole and in order, so much later, and holds no more than one window of bytes on the way in each
-direction: then it reads no more, as a sender's TCP stops when the receiver's window is full. That window is why one
-connection carries less the longer the way is, and several carry more.
+The proxy forwards all bytes in order, after a fixed delay. It buffers at most one window per connection and direction,
+and then stops reading, like TCP flow control. So one connection's throughput falls as the delay grows, and parallel
+connections carry more.
 
-Timers of asyncio wake up to a millisecond late, because epoll counts in milliseconds; `select` does not.
+The event loop uses `select`: epoll counts in milliseconds, so asyncio's timers would fire up to a millisecond late.
 
 Run as a worker of the bench: `python -m tools.benches.peers.delay_proxy proxy ARGUMENTS`.
 """
@@ -25,10 +25,10 @@ _HOST: Final = "127.0.0.1"
 
 
 class DelayProxy:
-    """Listens for connections and passes them on to another program's port. Belongs to one event loop.
+    """Listens for connections and forwards them to another program's port. Belongs to one event loop.
 
     Attributes:
-        delay_s: What is read from now on passes so much later.
+        delay_s: The one-way delay. A change applies to bytes that are read afterwards.
     """
 
     def __init__(self, delay_s: float = 0.0) -> None:
@@ -38,7 +38,7 @@ class DelayProxy:
         self._transports: set[asyncio.Transport] = set()
 
     async def listen(self, target: int) -> int:
-        """Stand before a port of the loopback, which need not be open yet; returns ours."""
+        """Proxy the loopback port `target`, which need not be open yet. Return the proxy's port."""
         loop = asyncio.get_running_loop()
 
         def accept() -> asyncio.Protocol:
@@ -56,7 +56,7 @@ class DelayProxy:
         return port
 
     async def close(self) -> None:
-        """Listen no more, and end every connection at once."""
+        """Stop listening, and abort every connection."""
         for server in self._servers:
             server.close()
         dials = list(self._dials)
@@ -69,11 +69,11 @@ class DelayProxy:
             await asyncio.sleep(0)
 
     def opened(self, transport: asyncio.Transport) -> None:
-        """A connection of ours is there."""
+        """Track a new transport, so that `close` can abort it."""
         self._transports.add(transport)
 
     def closed(self, transport: asyncio.Transport | None) -> None:
-        """It is over."""
+        """Forget a closed transport."""
         if transport is not None:
             self._transports.discard(transport)
 
@@ -125,12 +125,12 @@ class _End(asyncio.Protocol):
         self.peer.pump()
 
     def close(self) -> None:
-        """End this one; the other side hears of it after what is on the way."""
+        """Close this socket after its buffered writes are flushed."""
         if self._transport is not None:
             self._transport.close()
 
     def pump(self) -> None:
-        """Pass on what has been on the way for long enough."""
+        """Forward the bytes whose delay has elapsed."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -170,7 +170,7 @@ async def _work() -> None:
 
 
 def main() -> None:
-    """It takes neither role nor arguments, but has them, as every worker."""
+    """Run the proxy. It parses a role and arguments like every worker, and ignores them."""
     arguments()
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selectors.SelectSelector())) as runner:
         runner.run(_work())

@@ -1,6 +1,7 @@
-"""Installs the peers' dependencies: Python packages in `.venv/peers`, beside fdn's environment, and Debian's packages.
+"""Installs the peers' dependencies: Python packages in `.venv/peers`, and Debian's packages.
 
-What it holds is never installed into fdn's. A peer that cannot be had is left out by its name, with the reason.
+Nothing is installed into fdn's own environment. A peer that cannot be installed is skipped, and reported with the
+reason.
 """
 
 import json
@@ -47,10 +48,10 @@ _STAMP: Final = "requirements"
 
 
 def ensure(root: Path, *names: str) -> Path:
-    """See to it that the Python packages of these peers are installed; returns their interpreter.
+    """Install the missing Python packages of these peers, and return their interpreter.
 
     Raises:
-        StepFailedError: They cannot be.
+        StepFailedError: The installation failed.
     """
     folder = root / ".venv" / "peers"
     python, stamp = folder / "bin" / "python", folder / _STAMP
@@ -70,7 +71,7 @@ def ensure_all(root: Path, names: Collection[str]) -> tuple[Path | None, dict[st
     """Like `ensure`, for several peers and their programs.
 
     Returns:
-        The peers' interpreter, None if it could not be made; and for each that cannot be had the reason.
+        The peers' interpreter, or None if it could not be made; and the reason for each unavailable peer.
     """
     python, reasons = None, {}
     for name in names:
@@ -110,7 +111,7 @@ def server_program(root: Path, name: str) -> str:
 
 
 def versions(python: Path) -> dict[str, str]:
-    """What is installed there, by name."""
+    """Return the versions of the peers' packages in the environment of `python`, by name."""
     names = [requirement.partition(">")[0] for of in REQUIREMENTS.values() for requirement in of]
     program = (
         f"import importlib.metadata as m\nheld = {{d.metadata['Name'].lower() for d in m.distributions()}}\n"
@@ -152,7 +153,7 @@ def _ensure_programs(root: Path, name: str) -> str:
     if lacking and os.geteuid() == 0 and shutil.which("apt-get"):
         install = ["apt-get", "install", "--yes", "--no-install-recommends", package]
         if not run_quietly(f"Debian package {package}", install, root)[0]:
-            # A machine that never asked for the list of packages, or long ago.
+            # The machine's package list may be missing or stale.
             run_quietly("list of Debian packages", ["apt-get", "update"], root)
             run_quietly(f"Debian package {package}", install, root)
         lacking = [program for program in programs if shutil.which(program) is None]

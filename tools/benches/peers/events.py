@@ -1,9 +1,8 @@
 """`python3 -m tools bench events`: fdn beside nats-py with nats-server, in turns within one run.
 
-The same processes on both sides: one publishes, some subscribe, and the subscriptions are spread over these in the same
-way. NATS has its server as one process more; that is how it works. Both publish a number of events that is found out
-first, so that a round takes about as long for both, and so that NATS, which does not hold a publisher up, is not made
-to queue more than it would by itself.
+Both sides have one publishing process, and the same spread of subscriptions over subscribing processes. NATS also has
+its server process. A calibration first finds each side's number of events per round. So a round takes about as long for
+both, and NATS, which has no back-pressure on publishers, is not forced to queue more than usual.
 """
 
 import dataclasses
@@ -70,9 +69,7 @@ def run(root: Path, out: Path, subscribers: tuple[int, ...], duration_s: float) 
 def measure(
     contestants: Mapping[str, EventContestant], plan: EventPlan, one_round: Callable[..., Figure] = one_round
 ) -> dict[str, dict[tuple[int, str], list[Figure]]]:
-    """All rounds: for each number of subscribers and form one library after the other, so that a machine that is busy
-    for a while is so for all of them.
-    """
+    """Run all rounds. The libraries alternate in each case, so that other load affects them equally."""
     seconds = plan.duration_s / ROUNDS
     work = [(n, form, name) for n in plan.subscribers for form in plan.forms for name in contestants]
     figures: dict[str, dict[tuple[int, str], list[Figure]]] = {
@@ -100,7 +97,7 @@ def calibrated(figure: Figure, n: int, seconds: float) -> int:
 
 
 def table(result: Mapping[str, Any]) -> list[str]:
-    """The result for people: one line for each number of subscribers and form, the libraries beside one another."""
+    """Format the result: one line for each number of subscribers and form, one column for each library."""
     versions = result["versions"]
     names = list(dict.fromkeys(row["library"] for row in result["rows"]))
     found = {(row["library"], row["subscribers"], row["form"]): row for row in result["rows"]}
@@ -132,7 +129,7 @@ def _ratio(beside: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _amount(name: str, count: int) -> dict[str, Any]:
-    # fdn's own worker may also be told to stop by the clock; NATS's only knows a number.
+    # fdn's worker also takes a time limit; the NATS worker takes only a count.
     return {"count": count, "seconds": 3600.0} if name == "fdn" else {"count": count}
 
 

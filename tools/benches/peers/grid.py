@@ -1,8 +1,8 @@
-"""`python3 -m tools bench --grid`: the grid of Partisan's paper, through a proxy that makes the way longer.
+"""`python3 -m tools bench --grid`: the benchmark grid of the Partisan paper, through a latency proxy.
 
 Meiklejohn, Miller and Alvaro, "PARTISAN: Scaling the Distributed Actor Runtime" (USENIX ATC 2019), section 5: many
-senders, each with one message under way, a payload there and a short answer back, at 1 and 20 ms of round trip. Here
-between two processes on one machine; every cell is published, those where fdn is behind too.
+senders each have one request in flight and get a short reply, at 1 and 20 ms of round trip. Here it runs between two
+processes on one machine. Every cell is published, including those where fdn is slower.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ _MIB: Final = 1024 * _KIB
 _HOST: Final = "127.0.0.1"
 _WARM_UP_S: Final = 0.2
 _LANES: Final = 4
-_TICKS: Final = 1.0  # round trips a second that B0's worker makes besides
+_TICKS: Final = 1.0  # round trips a second that B0's worker makes beside its bulk traffic
 _CHANNELS: Final = ("coordination", "gossip", "data", "events")
 
 Puts = Callable[[int, int, float], dict[str, Any]]  # size, senders, seconds -> received, elapsed_s
@@ -38,15 +38,15 @@ Puts = Callable[[int, int, float], dict[str, Any]]  # size, senders, seconds -> 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GridPlan:
-    """One run.
+    """The parameters of one grid run.
 
     Attributes:
-        round_trips_s: By how much the way is longer, there and back.
+        round_trips_s: The round-trip delays that the proxy adds.
         sizes: Bytes of a payload.
-        senders: How many send at once.
-        seconds: How long each cell begins new messages; it ends with the last answer.
-        rounds: How many of each cell.
-        say: Told what begins.
+        senders: The numbers of concurrent senders.
+        seconds: How long each cell starts new messages; it ends with the last reply.
+        rounds: Runs of each cell.
+        say: Receives progress messages.
     """
 
     round_trips_s: tuple[float, ...] = (0.001, 0.020)
@@ -58,7 +58,7 @@ class GridPlan:
 
     @classmethod
     def quick(cls, **fields: Any) -> "GridPlan":
-        """Its corners, roughly."""
+        """Return a plan for rough figures: one short round, with the fewest and the most senders."""
         return cls(**{"senders": (1, 128), "seconds": 0.3, "rounds": 1, **fields})
 
 
@@ -87,7 +87,7 @@ def measure(plan: GridPlan, skipped: Mapping[str, str]) -> dict[str, Any]:
     """
     cells: list[dict[str, Any]] = []
     for round_trip_s in plan.round_trips_s:
-        # New processes for each round trip: congestion control takes a path that grows longer for a queue.
+        # New processes for each round trip: congestion control mistakes a rising delay for queueing.
         with contextlib.ExitStack() as stack:
             proxy = stack.enter_context(
                 BenchProcess("proxy", (sys.executable, "-m", "tools.benches.peers.delay_proxy"))

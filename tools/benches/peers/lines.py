@@ -1,7 +1,7 @@
-"""The lines that a peer's worker exchanges with the bench: one JSON object each way, as `fdn.bench.worker` has them.
+"""The JSON-lines protocol between the bench and a peer's worker, as in `fdn.bench.worker`.
 
-Its programs run in the peers' own environment, where there is no fdn: `python -m tools.benches.peers.NAME_pair ROLE
-ARGUMENTS`.
+The bench sends one command per line, and the worker replies with one line. Workers run in the peers' environment, which
+has no fdn: `python -m tools.benches.peers.NAME_pair ROLE ARGUMENTS`.
 """
 
 import asyncio
@@ -20,14 +20,14 @@ Answer = dict[str, Any]
 
 
 class Count:
-    """What has come. A receiver adds to `messages` and `bytes`, and nothing else."""
+    """Counts received messages. A receiver only adds to `messages` and `bytes`."""
 
     def __init__(self) -> None:
         self.messages = 0
         self.bytes = 0
 
     def wait(self, expected: int) -> Answer:
-        """Return when all have come, or no more come. For receivers whose messages come on another thread."""
+        """Block until `expected` messages have arrived, or arrivals stop. Another thread must do the counting."""
         last, last_at = self.messages, time.monotonic()
         while self.messages < expected and time.monotonic() - last_at < _STILL_S:
             time.sleep(_LOOK_S)
@@ -55,14 +55,14 @@ def arguments() -> tuple[str, dict[str, Any]]:
 
 
 def serve(first: Mapping[str, Any], work: Mapping[str, Callable[..., Answer]]) -> None:
-    """Carry out orders until there are no more."""
+    """Execute commands from standard input until it ends. `first` is the worker's ready message."""
     answer: Mapping[str, Any] = first
     while (order := _exchange(answer)) is not None:
         answer = work[order.pop("order")](**order)
 
 
 async def serve_on_loop(first: Mapping[str, Any], work: Mapping[str, Callable[..., Awaitable[Answer]]]) -> None:
-    """Like `serve`, while the event loop keeps running between orders."""
+    """Like `serve`, while the event loop keeps running between commands."""
     answer: Mapping[str, Any] = first
     while (order := await asyncio.to_thread(_exchange, answer)) is not None:
         answer = await work[order.pop("order")](**order)

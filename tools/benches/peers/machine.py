@@ -15,8 +15,10 @@ __all__ = ("watched",)
 
 @contextlib.contextmanager
 def watched() -> Iterator[dict[str, Any]]:
-    """`cores` and `system`; when the block has ended, also `elapsed_s`, and `others_cores`: how many cores were busy
-    with processes that are not ours, on the average.
+    """Yield a description of the machine, with `cores` and `system`.
+
+    After the block it also has `elapsed_s`, and `others_cores`: the mean number of cores that other processes kept
+    busy.
     """
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     machine: dict[str, Any] = {"cores": cores, "system": f"{platform.system()} {platform.machine()}"}

@@ -1,7 +1,7 @@
-"""A client of NATS that sends, or receives: nats-py as its own examples use it, with its defaults.
+"""The NATS sender and receiver of `bench --peers`: nats-py with its defaults, used as in its examples.
 
-One way: `await client.publish(...)` each, an `async def` callback that counts. There and back: `await
-client.request(...)`.
+One-way: `await client.publish(...)` for each message, and an `async def` callback that counts. Round trip:
+`await client.request(...)`.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ async def _receive(client: Any) -> None:
 
     await client.subscribe(_TAKE, cb=take)
     await client.subscribe(_ECHO, cb=echo)
-    await client.flush()  # the server knows of them
+    await client.flush()  # waits until the server has the subscriptions
     await serve_on_loop({}, {"tally": count.wait_on_loop})
 
 

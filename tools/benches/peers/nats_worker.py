@@ -1,7 +1,7 @@
-"""A client of NATS that publishes, or subscribes, as `events.py` orders: the twin of `fdn.bench.event_nodes`.
+"""The NATS publisher and subscriber of `bench events`: the counterpart of `fdn.bench.event_nodes`.
 
-It runs by itself in the peers' environment, with nothing but nats-py: one JSON object a line each way. nats-py is used
-as its own examples use it, with its defaults: an `async def` callback, or `async for` over the subscription.
+It runs in the peers' environment, needs only nats-py, and exchanges JSON lines with the bench. It uses nats-py as its
+examples do, with its defaults: an `async def` callback, or `async for` over the subscription.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ class _Readers:
                 subscription = await self._client.subscribe(_SUBJECT)
                 self._subscriptions.append(subscription)
                 self._tasks.append(asyncio.create_task(read(subscription)))
-        await self._client.flush()  # the server knows of them
+        await self._client.flush()  # waits until the server has the subscriptions
         self._used_s = time.process_time()
         return {}
 

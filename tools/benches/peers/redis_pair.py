@@ -1,7 +1,7 @@
-"""A client of Redis that sends, or receives, by its publish and subscribe: redis-py with its parser in C (hiredis).
+"""The Redis Pub/Sub sender and receiver of `bench --peers`: redis-py with its C parser (hiredis).
 
-One way: pipelines of a hundred `PUBLISH`, which is the fast way; one at a time would wait for the server each time.
-There and back: a message one way, and one back on another channel. Both ends block; there is no event loop.
+One-way: pipelines of 100 `PUBLISH`, because single commands would each wait for the server. Round trip: a message, and
+its echo on another channel. Both ends block; there is no event loop.
 """
 
 import importlib
@@ -67,7 +67,7 @@ def _send(connect: Any) -> None:
 
 
 def _wait_subscribed(client: Any, channel: str) -> None:
-    """A subscription is made when the server knows of it."""
+    """Wait until the server reports a subscriber of `channel`."""
     while not client.pubsub_numsub(channel)[0][1]:
         time.sleep(0.001)
 

@@ -1,4 +1,4 @@
-"""Servers that peers need, each on any free port of the loopback, with temporary data; ended by their ids."""
+"""Starts and stops the servers that peers need, each on a free loopback port, with temporary data."""
 
 import contextlib
 import json
@@ -19,9 +19,9 @@ from tools.progress import StepFailedError
 
 __all__ = ("NATS_FLAGS", "REDIS_FLAGS", "nats", "postgres", "redis", "synced_redis")
 
-# Any free port of the loopback, told in a file; all else is the server's default.
+# The server picks a free loopback port, and writes it to a file. All other options are defaults.
 NATS_FLAGS: Final = ("--addr", "127.0.0.1", "--port", "-1")
-# Nothing goes to the disk; and a subscriber that is behind is not disconnected for it, so that none is lost.
+# No persistence. No output buffer limit, so that a slow subscriber stays connected and loses no message.
 REDIS_FLAGS: Final = ("--save", "", "--appendonly", "no", "--client-output-buffer-limit", "pubsub 0 0 0")
 _START_S: Final = 15.0
 _LOOK_S: Final = 0.02
@@ -29,7 +29,7 @@ _LOOK_S: Final = 0.02
 
 @contextlib.contextmanager
 def nats(program: Path) -> Iterator[str]:
-    """A NATS server; its URL."""
+    """Run a NATS server, and yield its URL."""
 
     def url(folder: Path) -> str:
         for file in folder.glob("*.ports"):
@@ -43,7 +43,7 @@ def nats(program: Path) -> Iterator[str]:
 
 @contextlib.contextmanager
 def redis(program: str = "", options: Sequence[str] = REDIS_FLAGS) -> Iterator[int]:
-    """A Redis server; its port."""
+    """Run a Redis server, and yield its port."""
     port = free_port()
 
     def listening(folder: Path) -> str:
@@ -90,7 +90,7 @@ def postgres(program: str) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _server(command: Sequence[str], found: Callable[[Path], str]) -> Iterator[str]:
-    """Start a server in a folder of its own, which is the command's last argument, and wait until it is found."""
+    """Start a server with a temporary folder as its last argument, and poll until `found` returns its address."""
     with tempfile.TemporaryDirectory(prefix="fdn-peers-") as name:
         folder = Path(name)
         process = launch([*command, name], log=folder / "log")

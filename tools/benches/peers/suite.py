@@ -1,7 +1,7 @@
-"""`python3 -m tools bench --peers ...`: everything that concerns messages, fdn beside others, in one run.
+"""`python3 -m tools bench --peers ...`: all messaging benchmarks, fdn beside other systems, in one run.
 
-What is compared takes turns within the run, in another order each round, after a warm-up that also finds out how many
-messages a round takes. It reports; `tools.benches.peers.budgets` lays the figures beside what was promised.
+The contestants take turns, in another order each round. A warm-up first calibrates the number of messages per round.
+`tools.benches.peers.budgets` compares the figures with the documented targets.
 """
 
 import dataclasses
@@ -32,7 +32,7 @@ from tools.runs import SOME, Misses, Targets, exit_status
 __all__ = ("IN_FLIGHT", "PARTS", "SuitePlan", "measure", "measure_side_by_side", "progress", "run", "table", "verdict")
 
 IN_FLIGHT: Final = 256
-_CUTS: Final = 2  # of all connections, on the way of one blob
+_CUTS: Final = 2  # times that all connections are cut during the transfer of one blob
 PARTS: Final = ("side_by_side", "shared", "blob", "mixed", "overload", "load", "consensus", "imports", "cluster")
 _CAST_BYTES: Final = 100
 _CALL_BYTES: Final = 64
@@ -44,17 +44,17 @@ _KINDS: Final = ("cast", "latency", "calls", "large")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SuitePlan:
-    """One run.
+    """The parameters of one run of the suite.
 
     Attributes:
-        peers: Of `PEERS`.
-        parts: Of `PARTS`.
+        peers: Names from `PEERS`.
+        parts: Names from `PARTS`.
         round_s: Seconds of one round of one contestant.
-        rounds: How many.
+        rounds: The number of rounds.
         long_s: Seconds of each figure of the other parts.
-        blob_bytes: Of the large object.
+        blob_bytes: Size of the blob.
         nodes: Size of the idle cluster.
-        say: Told what begins.
+        say: Receives progress messages.
     """
 
     peers: tuple[str, ...] = PEERS
@@ -68,7 +68,7 @@ class SuitePlan:
 
     @classmethod
     def quick(cls, **fields: Any) -> "SuitePlan":
-        """The whole in about three minutes; figures are rough."""
+        """Return a plan that takes about three minutes, and gives rough figures."""
         return cls(**{"round_s": 0.15, "rounds": 3, "long_s": 1.5, "blob_bytes": 1 << 26, "nodes": 12, **fields})
 
 
@@ -203,7 +203,7 @@ def _calibrated(who: Contestant, kind: str, size: int, seconds: float) -> int:
         started = time.perf_counter()
         _one_round(who, kind, size, count)
         elapsed_s = time.perf_counter() - started
-        # Not more than sixteen times as many at once: the first ones tell little.
+        # Grow at most sixteenfold per step, because the first short runs are poor estimates.
         count = max(1, min(_COUNT_MAX, 16 * count, round(count * seconds / elapsed_s)))
     return count
 
@@ -243,7 +243,7 @@ def _row(kind: str, size: int, name: str, rounds: Sequence[dict[str, Any]]) -> d
 
 
 def table(result: Mapping[str, Any]) -> list[str]:
-    """The result for people."""
+    """Format the result as text tables."""
     lines = []
     rows = result.get("rows", [])
     for figure, size in dict.fromkeys((row["figure"], row["size"]) for row in rows):

@@ -1,7 +1,8 @@
-"""A session of Zenoh that sends, or receives: two peers over TCP, no router, no scouting, as its own examples have it.
+"""The Zenoh sender and receiver of `bench --peers`: two peers over TCP, without router or scouting.
 
-One way: `put` on a declared publisher that is held up when the network is (CongestionControl.BLOCK), a callback that
-counts and does not look at the payload. There and back: a message one way and one back on another key, as its z_ping.
+The set-up follows Zenoh's examples. One-way: `put` on a declared publisher with back-pressure
+(CongestionControl.BLOCK), and a callback that counts without reading the payload. Round trip: a message, and its echo
+on another key, as in z_ping.
 """
 
 import importlib

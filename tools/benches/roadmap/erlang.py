@@ -124,7 +124,7 @@ def _measure(system: str, count: int) -> dict[str, Any]:
         cookie = secrets.token_hex(16)
         for number, (name, host) in enumerate(homes.items()):
             start(name, host, _command(system, number, members, cookie))
-            _seconds_until(functools.partial(view, name))  # a crowd of starts would starve the other clusters
+            _seconds_until(functools.partial(view, name))  # simultaneous starts would starve the other clusters
         if _seconds_until(is_whole) >= _GIVES_UP_S:
             raise AssertionError(f"{count} nodes of {system} have not formed a cluster")
         time.sleep(_CALM_S)

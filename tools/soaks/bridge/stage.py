@@ -53,7 +53,7 @@ class Plan:
 
 
 class Stage:
-    """The world of the programs.
+    """The environment of one pattern's programs: it opens their sockets, and records their arrivals.
 
     Attributes:
         disturb: Kills and restarts a node or bridge, if the run has such a fault. A pattern calls it once.

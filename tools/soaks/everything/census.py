@@ -1,4 +1,4 @@
-"""Weighs a node's Python heap, and tells the tables with a stated limit from everything else.
+"""Measures a node's Python heap, and separates the tables with a stated limit from all other objects.
 
 An object belongs to a table if only tables reach it. Every other object belongs to the nearest attribute of one of
 fdn's classes, or to the nearest variable of a module.
@@ -50,7 +50,7 @@ class Census(msgspec.Struct):
 
 @app.service("census")
 async def take(node: fdn.Node) -> Census:
-    """Weigh in a forked process, because the weighing itself takes time and memory."""
+    """Measure the heap in a forked process, because the measurement itself takes time and memory."""
     file = Path(f"{node.name}.census")
     file.unlink(missing_ok=True)  # noqa: ASYNC240
     gc.collect()

@@ -59,7 +59,7 @@ _Ts = TypeVarTuple("_Ts")
 
 
 class _ThreadlessLoop(VirtualLoop):
-    """Runs each executor job itself. The clock stands still during a job anyway, and a switch of threads is dear."""
+    """Runs executor jobs inline. The clock stands still during a job anyway, and thread switches are costly."""
 
     def run_in_executor(self, executor: Any, func: Callable[[*_Ts], _T], *args: *_Ts) -> asyncio.Future[_T]:
         future = self.create_future()

@@ -72,7 +72,7 @@ def _messages(flow: Flow, seen: FlowRecord) -> Iterator[Finding]:
     highest = -1
     for number in seen.got:
         if flow.steps[number] == "t" and number < highest:
-            continue  # the caller had given the call up before it sent the later messages
+            continue  # the call had timed out before the caller sent the later messages
         if number <= highest:
             late.append((number, highest))
         highest = max(highest, number)
