@@ -1,4 +1,4 @@
-"""`node.code` and `client.code`: ask which code the cluster runs."""
+"""`node.code` and `client.code`, the handle for queries about the code that the cluster runs."""
 
 from typing import Final
 
@@ -24,7 +24,8 @@ from fdn.values.durations import Duration
 
 __all__ = ("SEARCH_TIMEOUT_S", "CodeIndex")
 
-SEARCH_TIMEOUT_S: Final = 180.0  # the first search parses source, and may outlast a member that fails meanwhile
+# The first search parses source, and may also have to wait out a member that fails meanwhile.
+SEARCH_TIMEOUT_S: Final = 180.0
 
 
 class CodeIndex(Handle):

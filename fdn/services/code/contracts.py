@@ -1,4 +1,7 @@
-"""The parameters and results of an app's handlers. A node describes its own apps, and a pipeline a new build."""
+"""Extracts the *contract* of each handler of an app: its name, its parameters and its result type.
+
+A node describes its running apps in this way, and `fdn code breaks` describes a new build, so the two can be compared.
+"""
 
 import functools
 import inspect
@@ -20,7 +23,7 @@ __all__ = ("Contract", "contracts_of", "definition_of")
 
 
 class Contract(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One handler as its callers know it.
+    """The interface of one handler, as its callers see it.
 
     Attributes:
         kind: `service`, `subscription`, `task` or `actor`.
@@ -30,7 +33,7 @@ class Contract(msgspec.Struct, frozen=True, omit_defaults=True):
         owner: The name of the service, actor class or durable group.
         parameters: The parameters that the payload fills.
         reply: The return value, or the item of a streamed reply.
-        streams: Which of `request` and `reply` are streams.
+        streams: The sides that are streams: "request", "reply", both or none.
     """
 
     kind: str
@@ -52,9 +55,10 @@ def definition_of(target: Any) -> str:
 
 
 def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tuple[Contract, Any]]:
-    """Yield each contract of an app with what decodes its stored values: a handler, or a task's or actor's declaration.
+    """Yield each contract of an app, paired with the object that decodes its stored values.
 
-    No constructor and no handler runs. `givens` are the types that a node injects.
+    That object is the handler, the declaration of a task or actor, or None for a model. No constructor and no handler
+    runs. `givens` holds the types that a node injects.
     """
     for service in app.services:
         for name, handler in _methods(service.name, _injected(service.target, givens)):
@@ -90,6 +94,7 @@ def _injected(target: Any, givens: Mapping[type, object]) -> Any:
 
 
 def _methods(name: str, target: Any) -> Iterator[tuple[str, Callable[..., Any]]]:
+    """Yield the target name and the callable of each method of a service, without constructing its class."""
     if inspect.isroutine(target) or isinstance(target, functools.partial):
         yield name, target
         return
@@ -113,6 +118,7 @@ def _contract(kind: str, name: str, owner: str, app: str, handler: Callable[...,
 def _stored_call(
     kind: str, name: str, owner: str, app: str, function: Callable[..., Any], taken: Iterable[str]
 ) -> Contract:
+    """Return the contract of a task or an actor's method. `taken` names the parameters that the caller supplies."""
     hints = annotations.hints_of(function)
     reply = shape_of_type(hints.get("return", Any))
     return Contract(kind, name, definition_of(function), app, owner, _fields(function, taken, hints), reply)

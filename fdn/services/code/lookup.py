@@ -1,4 +1,4 @@
-"""Joins the outlines of many modules: follows imports to definitions, and matches calls with them. Pure."""
+"""Name resolution across modules: follows imports to definitions, and matches call sites with them. Pure."""
 
 import collections
 import fnmatch
@@ -45,12 +45,16 @@ def seen_callers(members: Iterable[NodeApps], contract: Contract) -> list[CodeCa
 
 
 def _suits(verb: str, contract: Contract) -> bool:
+    """Return whether a way of sending, such as `publish` or `call`, can arrive at this kind of handler."""
     kinds = {"publish": ("subscription",), "submit": ("task",), "actor": ("actor",)}
     return contract.kind in kinds.get(verb, ("service", "actor"))
 
 
 class CodeLookup:
-    """Answers questions from the outlines that a search has returned, each with the members that have the module."""
+    """Finds definitions and callers in the outlines that a search has returned.
+
+    Each outline comes with the names of the members that have that version of the module.
+    """
 
     def __init__(self, outlines: Iterable[tuple[ModuleOutline, tuple[str, ...]]]) -> None:
         self._outlines = sorted(outlines, key=lambda each: (each[0].name, each[0].digest))
@@ -84,7 +88,7 @@ class CodeLookup:
         return sorted((it for it in rows if it.name in names or it.name in also), key=lambda it: (it.name, it.digest))
 
     def words(self, names: Iterable[str]) -> set[str]:
-        """Return the words that a search needs to find all calls of these names: their own, and their aliases."""
+        """Return the search words that find all calls of `names`: their last two components, and import aliases."""
         words = {word for name in names for word in name.split(".")[-2:]}
         return words | {_last(alias) for alias, full in self._imports.items() if _last(full) in words}
 

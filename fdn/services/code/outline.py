@@ -1,6 +1,8 @@
-"""Reads the definitions, imports and calls of one module with `ast`. Pure.
+"""Builds a module's *outline* with `ast`: its definitions, imports and call sites. Pure.
 
-A name is resolved through the enclosing scopes and the imports. No type is inferred, so `thing.method()` stays open.
+A name is resolved through the enclosing scopes and the imports. No type is inferred, so the receiver of
+`thing.method()` stays unknown. Calls over the cluster are recognised by the names in `VERBS`, such as
+`node.call("billing.charge")`.
 """
 
 import ast
@@ -14,7 +16,8 @@ from fdn.services.code.shapes import ANY, NONE, ShapeField, WireShape, shape_of_
 
 __all__ = ("VERBS", "CallSite", "CodeDefinition", "ModuleOutline", "outline_of", "parsed", "stub_of")
 
-VERBS: Final = ("call", "cast", "stream", "publish", "submit", "proxy", "actor")  # of a node or client
+# the methods of a node or client that send over the cluster
+VERBS: Final = ("call", "cast", "stream", "publish", "submit", "proxy", "actor")
 _Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 _PASSING: Final = ast.Call | ast.keyword | ast.List | ast.Tuple | ast.ListComp | ast.GeneratorExp | ast.Lambda
 _SIGNATURE_MAX: Final = 300
@@ -50,15 +53,16 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One call in the source.
 
     Attributes:
-        callee: A dotted Python name, or the target or subject of a verb.
+        callee: A dotted Python name, or the target or subject of a call over the cluster.
         caller: The enclosing function, class or module.
         line: The line of the call.
-        verb: One of `VERBS`, or empty for a Python call.
+        verb: One of `VERBS` for a call over the cluster, or empty for a Python call.
         is_open: Whether the receiver is an object of unknown class.
         positional: The number of positional arguments, or -1 if the call unpacks arguments.
         keywords: The names of the keyword arguments.
-        payload: What a verb sends, as far as the source spells it out.
-        use: `awaited`, `passed` to a call or into a collection, or `plain`. Empty from version 0.2.0.
+        payload: The payload of a call over the cluster, as far as the source spells it out.
+        use: How the result is used: `awaited`, `passed` to a call or into a collection, or `plain`. A node of version
+            0.2.0 leaves it empty.
     """
 
     callee: str
@@ -146,14 +150,17 @@ def stub_of(text: str) -> str:
 
 
 class _Reader:
+    """Walks the syntax tree of one module, and fills its `ModuleOutline`."""
+
     def __init__(self, outline: ModuleOutline, package: str) -> None:
         self._outline, self._package = outline, package
         self._modules: set[str] = set()  # names that `import` has bound
-        self._attributes: dict[str, tuple[ast.expr, _Scope]] = {}  # calls that were assigned to an attribute
-        self._uses: dict[ast.AST, str] = {}  # of the calls that are not plain
+        # by attribute name, the call whose result was assigned to it, as in `self.shop = node.proxy(...)`
+        self._attributes: dict[str, tuple[ast.expr, _Scope]] = {}
+        self._uses: dict[ast.AST, str] = {}  # `CallSite.use`, unless it is "plain"
 
     def read(self, tree: ast.Module) -> None:
-        """Collect all bindings first, because a function may use a name that is bound further down."""
+        """Fill the outline. Calls are resolved last, because a function may use a name that is bound further down."""
         top = _Scope(self._outline.name, "module", None)
         waiting: list[tuple[ast.AST, _Scope]] = [(tree, top)]
         calls = []
@@ -182,6 +189,7 @@ class _Reader:
         self._outline.calls = [site for call, scope in calls for site in self._sites(call, scope)]
 
     def _define(self, node: _Function | ast.ClassDef, scope: _Scope) -> _Scope:
+        """Record a function or class, and return its new scope."""
         name = scope.names[node.name] = f"{scope.name}.{node.name}"
         if isinstance(node, ast.ClassDef):
             kind, signature = "class", f"({', '.join(map(ast.unparse, node.bases))})" if node.bases else ""
@@ -228,6 +236,7 @@ class _Reader:
                     )
 
     def _dotted(self, node: ast.expr, scope: _Scope) -> str | None:
+        """Return the full dotted name of a name or attribute chain, or None if its origin is unknown."""
         if isinstance(node, ast.Attribute):
             return (base := self._dotted(node.value, scope)) and f"{base}.{node.attr}"
         if not isinstance(node, ast.Name):
@@ -252,6 +261,7 @@ class _Reader:
         return "" if tokens[0] == "*" or " " in text else ".".join(tokens)
 
     def _sites(self, call: ast.Call, scope: _Scope) -> list[CallSite]:
+        """Return the call sites of one call: a Python call, a call over the cluster, or both if it could be either."""
         function, caller, line = call.func, scope.name, call.lineno
         callee = self._dotted(function, scope)
         keywords = tuple(each.arg or "" for each in call.keywords)

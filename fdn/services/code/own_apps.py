@@ -1,4 +1,4 @@
-"""Describes this node's handlers, and the callers that its tables of traffic have recorded."""
+"""Describes this node's handlers, and the callers that its metrics and traces have recorded."""
 
 import sys
 from collections.abc import Collection, Iterator
@@ -15,7 +15,11 @@ __all__ = ("OwnApps",)
 
 
 class OwnApps:
-    """The apps of a node, which cannot change while it runs. The constructor blocks."""
+    """The contracts of a node's apps, which cannot change while it runs. The constructor blocks.
+
+    Attributes:
+        packages: The top-level packages that define the handlers.
+    """
 
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel, apps = kernel, kernel.node._apps
@@ -29,7 +33,7 @@ class OwnApps:
         self._places = [(app.name, _places(app, modules, with_main)) for app in apps]
 
     def describe(self) -> NodeApps:
-        """Return the handlers, also those of `node.serve`, and the callers."""
+        """Return the node's handlers, including those of `node.serve`, and the calls that it has seen."""
         dispatcher, known = (
             self._kernel.dispatcher,
             {it.name for it in self._declared if it.kind in ("service", "actor")},
@@ -44,10 +48,12 @@ class OwnApps:
         return NodeApps(self._kernel.identity.name, self._places, [*self._declared, *served], seen, self._children)
 
     def _seen(self) -> Iterator[SeenCall]:
+        """Yield the calls that this node has seen: from its services' callees, its meters and its recent spans."""
         kernel = self._kernel
         by_service = kernel.dispatcher.callees()
         attributed = {target for targets in by_service.values() for target in targets}
-        forwarded = {(it.owner, it.name) for it in self._declared if it.kind == "actor"}  # to the actor's holder
+        # An actor's service forwards calls to the node that hosts the actor. That does not make it a caller.
+        forwarded = {(it.owner, it.name) for it in self._declared if it.kind == "actor"}
         edges = ((service, target) for service, targets in by_service.items() for target in targets)
         yield from (SeenCall(*edge, "call") for edge in edges if edge not in forwarded)
         for meter in kernel.recorder.meters():
@@ -61,7 +67,7 @@ class OwnApps:
         for meter, peer, has_parent in spans:
             if meter.activity.endswith(".in") and peer and peer not in members:
                 yield SeenCall("client", meter.target, "publish" if meter.activity == "event.in" else "call")
-            elif meter.activity == "call.in" and peer and not has_parent:  # so no service's handler has sent it
+            elif meter.activity == "call.in" and peer and not has_parent:  # no parent span: not sent by a handler
                 yield SeenCall(f"@{members[peer].name}", meter.target, "call")
 
 

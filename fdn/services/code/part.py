@@ -1,4 +1,8 @@
-"""Answers questions about the cluster's code, and searches this node's share of the index."""
+"""The part that serves the `fdn.code.*` requests.
+
+Any node coordinates a query for the whole cluster, through a `ClusterSurvey`. Each member also serves the
+`fdn.code.member.*` requests from its own `SourceShelf`.
+"""
 
 import collections
 import difflib
@@ -23,12 +27,12 @@ from fdn.transports.offload import offload
 __all__ = ("CodePart",)
 
 _EVIDENCE: Final = ("read", "seen", "possible")
-_SOURCES_MAX: Final = 20  # versions and definitions in one answer
+_SOURCES_MAX: Final = 20  # versions and definitions in one reply
 _INCLUDE: Final = "the index holds the modules that the nodes have imported; the setting code.include adds others"
 
 
 class CodePart(Part):
-    """Loaded by the first request. It has no task and stores nothing."""
+    """Serves queries about code. The first request loads it. It has no background task, and stores nothing on disk."""
 
     async def start(self) -> None:
         self._settings = self.kernel.settings.section("code")
@@ -39,7 +43,7 @@ class CodePart(Part):
         if hasattr(self, "_shelf"):
             self._shelf.is_closed = True
 
-    # -- for this member
+    # -- requests about this member
 
     @answers(asked.ReadModules)
     async def _modules(self, query: asked.ReadModules) -> asked.NodeModules:
@@ -57,7 +61,7 @@ class CodePart(Part):
     async def _read_apps(self, query: asked.ReadApps) -> NodeApps:
         return self._apps.describe()
 
-    # -- for the cluster
+    # -- queries about the whole cluster
 
     @answers(asked.ListRunning)
     async def _running(self, query: asked.ListRunning) -> CodeAnswer[ModuleVersion]:
@@ -105,7 +109,8 @@ class CodePart(Part):
         survey, name = self._survey(query), clean_name(query.name)
         members = (await survey.ask(asked.ReadApps())).values()
         definitions, lookup = await _resolve(survey, name, members, must_exist=False)
-        if [it.name for it in definitions if it.kind == "module"][:1] == [name]:  # callers of all that it defines
+        # for a module, find the callers of all that it defines
+        if [it.name for it in definitions if it.kind == "module"][:1] == [name]:
             definitions, lookup = await _resolve(survey, f"{name}.*", members, must_exist=False)
             definitions = [it for it in definitions if it.kind in ("class", "function", "method")]
         names = {it.name for it in definitions}
@@ -156,7 +161,10 @@ async def _lookup(survey: ClusterSurvey, words: Collection[str], *, verbs: bool 
 async def _resolve(
     survey: ClusterSurvey, text: str, members: Collection[NodeApps], *, must_exist: bool = True
 ) -> tuple[list[CodeDefinition], CodeLookup]:
-    """Return the definitions of a Python name, and those of the handlers that callers know by this name."""
+    """Return the definitions that a name denotes, and the lookup in which they were found.
+
+    The name may be a Python name, or the name under which callers address a handler.
+    """
     if not (name := clean_name(text)):
         raise BadRequest("the name is empty", hint="pass a name such as charge or shop.billing.charge")
     handlers = {it.definition for member in members for it in member.contracts if _is_named(it, name)}
@@ -196,6 +204,7 @@ def _unknown(name: str, members: Iterable[NodeApps], survey: ClusterSurvey) -> N
 
 
 def _not_found(message: str, name: str, known: Iterable[str], survey: ClusterSurvey, hint: str = _INCLUDE) -> NotFound:
+    """Return a `NotFound` that names the silent members, and suggests a close match from `known`."""
     lacks, near = survey.answer([name]), difflib.get_close_matches(name, set(known) - {name}, n=1, cutoff=0.75)
     silent = f" (no answer from {', '.join(lacks.missing)})" if lacks.missing else ""
     return NotFound(

@@ -1,4 +1,4 @@
-"""The `fdn.code.*` requests and their answers. Digests need `admin code.running`; source needs `admin code.source`."""
+"""The `fdn.code.*` requests and their replies. Digests need `admin code.running`; source needs `admin code.source`."""
 
 import functools
 from typing import Annotated, Generic, TypeVar
@@ -40,11 +40,11 @@ _of_source = functools.partial(request, permission=Permission("admin", "code.sou
 
 
 class CodeAnswer(msgspec.Struct, Generic[_Row], frozen=True):
-    """The cluster's answer to a question about code.
+    """The cluster's reply to a query about code.
 
     Attributes:
         rows: The results, sorted.
-        missing: The members that did not answer, each with the reason. Code that only they have is left out.
+        missing: The members that did not reply, each with the reason. Code that only they have is left out.
         warnings: Other reasons why `rows` may be incomplete, such as a module that cannot be parsed.
     """
 
@@ -139,7 +139,10 @@ class IndexShare(msgspec.Struct, frozen=True):
 
 
 class SeenCall(msgspec.Struct, frozen=True, array_like=True):
-    """A caller and its target or subject, as one member has seen them since its start."""
+    """A caller and its target or subject, as one member has seen them since its start.
+
+    `verb` is "call" or "publish".
+    """
 
     caller: str
     target: str
@@ -168,35 +171,35 @@ class NodeApps(msgspec.Struct, frozen=True):
 
 
 class CodeQuery(Request[A], kw_only=True):
-    """A request that one node answers for the cluster. `wait_s` is its patience with a silent member."""
+    """A request that one node serves for the whole cluster. `wait_s` is its timeout for each member's reply."""
 
     wait_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 4.0
 
 
 @_of_digests("fdn.code.running")
 class ListRunning(CodeQuery[CodeAnswer[ModuleVersion]]):
-    """Asks for the versions of a module and its submodules. An empty name selects the application's modules."""
+    """Requests the versions of a module and its submodules. An empty name selects the application's modules."""
 
     name: _Name = ""
 
 
 @_of_source("fdn.code.find")
 class FindDefinitions(CodeQuery[CodeAnswer[CodeDefinition]]):
-    """Asks for the definitions whose dotted name ends with `name`."""
+    """Requests the definitions whose dotted name ends with `name`."""
 
     name: _Name
 
 
 @_of_source("fdn.code.callers")
 class FindCallers(CodeQuery[CodeAnswer[CodeCaller]]):
-    """Asks for the callers of a Python name, a service, a target or a subject."""
+    """Requests the callers of a Python name, a service, a target or a subject."""
 
     name: _Name
 
 
 @_of_source("fdn.code.source", audited=True)
 class GetSource(CodeQuery[CodeAnswer[SourceText]]):
-    """Asks for each version of a module or definition. `as_stub` asks for a module's interface instead."""
+    """Requests the source of each version of a module or definition. `as_stub` selects a module's interface instead."""
 
     name: _Name
     digest: _Name = ""
@@ -205,12 +208,12 @@ class GetSource(CodeQuery[CodeAnswer[SourceText]]):
 
 @_of_source("fdn.code.index")
 class IndexCode(CodeQuery[CodeAnswer[IndexShare]]):
-    """Lets every member parse its share of the modules."""
+    """Makes every member parse its share of the modules."""
 
 
 @_of_source("fdn.code.search")
 class SearchCode(CodeQuery[CodeAnswer[tuple[ModuleOutline, tuple[str, ...]]]]):
-    """Asks for the entries whose last name matches one of `words`, and with `verbs` for all calls over the cluster."""
+    """Requests the index entries whose last name matches one of `words`. `verbs` adds all calls over the cluster."""
 
     words: list[_Name]
     verbs: bool = False
@@ -218,12 +221,15 @@ class SearchCode(CodeQuery[CodeAnswer[tuple[ModuleOutline, tuple[str, ...]]]]):
 
 @_of_source("fdn.code.apps")
 class DescribeApps(CodeQuery[CodeAnswer[NodeApps]]):
-    """Asks for the handlers and the callers of every member."""
+    """Requests the handlers and the seen callers of every member."""
 
 
 @_of_digests("fdn.code.member.modules")
 class ReadModules(Request[NodeModules]):
-    """Asks a member for the modules that it runs, or with `indexed` for those that it offers to the index."""
+    """Requests the modules that a member runs, or with `indexed` the modules that it offers to the index.
+
+    With `build_only`, the reply has the digest of the list instead of the list.
+    """
 
     name: _Name = ""
     indexed: bool = False
@@ -232,7 +238,7 @@ class ReadModules(Request[NodeModules]):
 
 @_of_source("fdn.code.member.search")
 class SearchShare(Request[tuple[list[ModuleOutline], IndexShare, list[str]]]):
-    """Asks a member to search modules, given by name and digest. `parse_all` also parses those that cannot match."""
+    """Makes a member search modules, given by name and digest. `parse_all` also parses modules that cannot match."""
 
     modules: list[tuple[str, str]]
     words: list[_Name] = []
@@ -242,7 +248,7 @@ class SearchShare(Request[tuple[list[ModuleOutline], IndexShare, list[str]]]):
 
 @_of_source("fdn.code.member.source")
 class ReadSource(Request[SourceText]):
-    """Asks a member for lines of a module."""
+    """Requests lines of a module from a member."""
 
     module: _Name
     digest: _Name
@@ -253,4 +259,4 @@ class ReadSource(Request[SourceText]):
 
 @_of_source("fdn.code.member.apps")
 class ReadApps(Request[NodeApps]):
-    """Asks a member for its handlers and callers."""
+    """Requests a member's handlers and seen callers."""

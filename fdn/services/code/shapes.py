@@ -1,6 +1,7 @@
-"""The form that a value has on the wire, and whether every value of one form decodes as another. Pure.
+"""Wire-level type descriptions (*shapes*), and the check whether one shape always decodes as another. Pure.
 
-A node describes its handlers' types as shapes, so a pipeline compares them with a new build without the old code.
+A node describes its handlers' types as shapes. `fdn code breaks` can therefore compare them with a new build without
+importing the old code.
 """
 
 import types
@@ -81,7 +82,10 @@ NONE: Final = WireShape("None")
 
 
 def shape_of_type(kind: Any, within: tuple[type, ...] = ()) -> WireShape:
-    """Describe an annotation. Whatever has no known form is `ANY`."""
+    """Return the shape of an annotation, or `ANY` if it has no known form.
+
+    `within` holds the enclosing classes, which ends the recursion for a type that refers to itself.
+    """
     if typing.get_origin(kind) in (typing.Union, types.UnionType):
         return WireShape("union", items=tuple(shape_of_type(each, within) for each in typing.get_args(kind)))
     try:
@@ -129,7 +133,7 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
 
 
 def _model_shape(model: Any, within: tuple[type, ...]) -> WireShape:
-    if hasattr(model, "original"):  # stands in for a union of models
+    if hasattr(model, "original"):  # a wrapper for a union of models
         return shape_of_type(model.original, within)
     if model.__pydantic_root_model__:
         return shape_of_type(model.model_fields["root"].annotation, within)
@@ -143,7 +147,7 @@ def _model_shape(model: Any, within: tuple[type, ...]) -> WireShape:
 
 
 def shape_of_value(value: Any, depth: int = 0) -> WireShape:
-    """Describe one plain value."""
+    """Return the shape of one plain value. A scalar becomes a choice with that single value."""
     if depth > _DEPTH_MAX:
         return ANY
     if value is None:
@@ -160,7 +164,7 @@ def shape_of_value(value: Any, depth: int = 0) -> WireShape:
 
 
 class RenamedField(str):
-    """A reason from `misfits` that decoding a value would not show."""
+    """A reason from `misfits` about a field that seems renamed. The value would still decode, but lose that field."""
 
 
 def misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
@@ -200,6 +204,7 @@ def misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
 
 
 def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
+    """Yield the mismatches between the fields of two records, or the positions of two tuples."""
     given, wanted = (
         {at if shape.kind == "tuple" else field.name: field for at, field in enumerate(shape.fields)}
         for shape in (sent, accepted)
@@ -219,6 +224,7 @@ def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[
 
 
 def _takes(shape: WireShape, value: Any) -> bool:
+    """Return whether a shape accepts one scalar value."""
     if shape.kind == "union":
         return any(_takes(each, value) for each in shape.items)
     if shape.kind == "choice":

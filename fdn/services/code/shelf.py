@@ -1,4 +1,7 @@
-"""The source that one node offers to the index, and the outlines of its share. Call it on a thread."""
+"""One node's share of the code index: the source that it offers, and a cache of parsed outlines.
+
+Every function here may block, so call it on a thread.
+"""
 
 import fnmatch
 import functools
@@ -41,7 +44,10 @@ def source_files(root: Path, skipped: Collection[str] = ()) -> Iterator[tuple[st
 
 
 def selected(outline: ModuleOutline, words: Collection[str], verbs: bool) -> ModuleOutline:
-    """Return the entries whose last name matches one of `words`, and with `verbs` all calls over the cluster."""
+    """Return an outline with the entries whose last name matches one of `words`.
+
+    With `verbs`, it also keeps all calls over the cluster.
+    """
     matches = _matcher(tuple(words))
     return replace(
         outline,
@@ -61,7 +67,7 @@ def _matcher(words: tuple[str, ...]) -> Callable[[str], object]:
 
 
 class SourceShelf:
-    """Reads each file once, and parses a module when a search first needs it."""
+    """Lists, searches and reads this node's source. It parses a module when a search first needs it."""
 
     def __init__(self, settings: CodeSettings, node: str) -> None:
         self._settings, self._node = settings, node
@@ -73,7 +79,10 @@ class SourceShelf:
         self.is_closed = False
 
     def modules(self, query: ReadModules, packages: Collection[str]) -> NodeModules:
-        """List the modules. `packages` are those of the node's handlers."""
+        """Return the name and digest of each module, and remember its source for later requests.
+
+        `packages` are the packages of the node's handlers.
+        """
         sources, warnings = LOADED.named(query.name) if query.name else LOADED.application(packages), []
         if query.indexed:
             known = {it.name for it in sources}
@@ -89,7 +98,10 @@ class SourceShelf:
         )
 
     def search(self, query: SearchShare) -> tuple[list[ModuleOutline], IndexShare, list[str]]:
-        """Return the matching entries of some modules, the size of the parsed modules, and warnings."""
+        """Return the matching entries of some modules, the size of the parsed modules, and warnings.
+
+        A module is parsed only if a cheap substring test shows that it could match.
+        """
         cues = [max(re.split(r"[*?]|\[.*\]", word), key=len) for word in query.words]
         cues += [f".{verb}(" for verb in VERBS if query.verbs] + ["import *"]
         found, parsed, room = [], [], self._settings.matches_max
@@ -130,6 +142,7 @@ class SourceShelf:
 
     @functools.cached_property
     def _included(self) -> list[ModuleSource]:
+        """The source files that the setting `code.include` adds."""
         found: dict[str, ModuleSource] = {}
         for entry in self._settings.include:
             files = [*source_files(root, _STANDARD_TESTS * (entry == "stdlib"))] if (root := _root(entry)) else []

@@ -1,7 +1,8 @@
-"""One question to the cluster's index.
+"""Scatter-gather for one query to the cluster's code index.
 
-Each version of a module belongs to one of the members that have its source, chosen by rendezvous hashing of its digest.
-The index is therefore a cache: when a member dies, the next member in that order parses the module.
+Each version of a module is assigned to one of the members that have its source, by rendezvous hashing of its digest.
+The modules of one member are its *share*. The index is only a cache: when a member fails, the next member in the hash
+order parses the module.
 """
 
 import asyncio
@@ -20,11 +21,11 @@ __all__ = ("ClusterSurvey", "ModuleKey")
 
 ModuleKey = tuple[str, str]  # name and digest
 _A = TypeVar("_A")
-_SHARERS_MAX: Final = 16  # members that share the work on one module's build
+_SHARERS_MAX: Final = 16  # members that divide the modules of one build
 
 
 class ClusterSurvey:
-    """Asks the members, goes on without those that fail, and notes what the answer lacks.
+    """Sends one query's requests to the members, continues without failed members, and records the gaps.
 
     Attributes:
         holders: The members that have each version of a module, after `list_modules`.
@@ -41,11 +42,14 @@ class ClusterSurvey:
         self.shares: list[IndexShare] = []
 
     def answer(self, rows: Iterable[_A]) -> CodeAnswer[_A]:
-        """Return the rows with the account of what they lack."""
+        """Return the reply with `rows`, the missing members and the warnings."""
         return CodeAnswer(list(rows), dict(sorted(self._missing.items())), sorted(self._warnings))
 
     async def ask(self, request: Request[_A], member: str = "", timeout_s: float = 0.0) -> dict[str, _A]:
-        """Ask one member, or all living members that have not failed yet."""
+        """Send a request to one member, or to all living members that have not failed yet.
+
+        Return the replies by name.
+        """
 
         def is_asked(each: Any) -> bool:
             return each.status in ("alive", "suspect") and each.name not in self._missing
@@ -62,14 +66,17 @@ class ClusterSurvey:
         return answers
 
     async def ask_one_of(self, members: Iterable[str], request: Request[_A]) -> _A | None:
-        """Return the answer of the first member that gives one."""
+        """Try the members in order, and return the first reply, or None."""
         for member in members:
             if member not in self._missing and (answers := await self.ask(request, member)):
                 return answers[member]
         return None
 
     async def list_modules(self, name: str = "", *, indexed: bool = True) -> None:
-        """Learn who has which module. Of the members with equal modules, only one sends the list."""
+        """Fill `holders`.
+
+        Members first send a digest of their list, and only one member for each digest sends the list.
+        """
         builds: dict[str, list[str]] = collections.defaultdict(list)
         for member, answer in (await self.ask(ReadModules(name, indexed, build_only=True))).items():
             builds[answer.build].append(member)
@@ -86,7 +93,7 @@ class ClusterSurvey:
     async def search(
         self, make: Callable[[list[ModuleKey]], SearchShare]
     ) -> list[tuple[ModuleOutline, tuple[str, ...]]]:
-        """Send each member the search for its share, and pass the share of a failed member on."""
+        """Let each member search its share. The share of a failed member is reassigned, and searched again."""
         found: list[ModuleOutline] = []
         waiting = list(self.holders)
         while shares := _shares({key: self.holders[key] for key in waiting}, self._missing):
@@ -101,6 +108,7 @@ class ClusterSurvey:
 
 
 def _shares(holders: Mapping[ModuleKey, tuple[str, ...]], failed: Mapping[str, str]) -> dict[str, list[ModuleKey]]:
+    """Assign each module version to one of its members that has not failed, by rendezvous hashing."""
     able = {members: [it for it in members if it not in failed][:_SHARERS_MAX] for members in {*holders.values()}}
     shares: dict[str, list[ModuleKey]] = collections.defaultdict(list)
     for key, members in holders.items():

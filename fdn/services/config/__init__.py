@@ -1,3 +1,12 @@
-"""Live configuration: typed values in layers, changed by releases. `docs/explanation/configuration.md` explains it."""
+"""Live configuration: typed, layered values that change while the cluster runs.
+
+A program declares a *section* as a subclass of `fdn.Config`; each field has a dotted *path*. A *release* is one
+numbered version of the cluster's values. The *head* is the metadata record that holds the stable release and the
+current *trial*, a canary release that only some nodes run. Every node watches the head, and builds an immutable
+snapshot of each section.
+
+Start with `fdn.services.config.model` for the data, `fdn.services.config.releases` for the writer, and
+`fdn.services.config.replica` for the follower. `docs/explanation/configuration.md` explains the design.
+"""
 
 __all__ = ()

@@ -49,7 +49,7 @@ class ClusterConfig(Handle, Generic[_C]):
     def __init__(self, schema: ConfigSchema, ask: Port, poll: Port | None = None) -> None:
         self._schema = schema
         self._port = ask
-        self._poll = poll or ask  # asks again after an outage
+        self._poll = poll or ask  # the port for `watch`; a client's port retries through outages
 
     def __repr__(self) -> str:
         return f"<config {self._schema.name!r}>"
@@ -66,8 +66,11 @@ class ClusterConfig(Handle, Generic[_C]):
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
         answer, last = await self._ask(GetConfig(self._schema.name)), None
         while True:
-            seen = [(row["value"], row["secret"] and row["at"]) for row in answer["values"]]  # all masks are equal
-            if seen != last and not (last and answer.get("cut_off")):  # such a node knows only the defaults
+            # Masked secrets all look equal, so a secret is compared by the time at which it was set.
+            seen = [(row["value"], row["secret"] and row["at"]) for row in answer["values"]]
+            # A node that has not met its cluster (`cut_off`) knows only the defaults, which must not replace real
+            # values.
+            if seen != last and not (last and answer.get("cut_off")):
                 last = seen
                 yield self._schema.build(_values(answer))
             answer = await self._ask(GetConfig(self._schema.name, after=answer["token"]), self._poll)
@@ -151,6 +154,10 @@ class ClusterConfig(Handle, Generic[_C]):
         return await self._ask(RevealConfig(self._schema.path(path)))
 
     def _written(self, values: Any, fields: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the caller's values as JSON data by full path.
+
+        `options` are the method's other arguments. An argument that is named like a field is ambiguous, and is refused.
+        """
         schema, written = self._schema, {}
         for name, given in options.items():
             if values is None and given not in (None, "", ()) and schema.path(name) in schema.fields:
@@ -219,6 +226,7 @@ class LiveConfig(ClusterConfig[_C]):
     # -- called by the node
 
     def _publish(self, values: dict[str, Any], snapshot: _C) -> None:
+        """Install a new snapshot, copy its values to the worker processes, and wake the watchers."""
         if not self._is_closed:
             self._mirror.write(values)
             self._values, self.now = values, snapshot
@@ -231,17 +239,26 @@ class LiveConfig(ClusterConfig[_C]):
 
     def _wake(self) -> None:
         for changed, loop in self._watchers.copy().items():
-            with contextlib.suppress(RuntimeError):  # its loop is closed
+            with contextlib.suppress(RuntimeError):  # the watcher's event loop is closed
                 loop.call_soon_threadsafe(changed.set)
 
     def _follow_mirror(self) -> None:
-        """Become a worker's handle."""
+        """Turn this handle into a `_WorkerConfig`, which reads the shared memory. Call it in a worker process."""
         if not self._is_closed:
             vars(self).update(_counter=self._mirror.counter, _latest=(-1, vars(self).pop("now", self.now)))
             self.__class__ = _WorkerConfig
 
 
 class _WorkerConfig(LiveConfig[_C]):
+    """The read-only form of `LiveConfig` in a worker process.
+
+    Each read of `now` compares the change counter in shared memory, and rebuilds the snapshot if the counter has moved.
+
+    Attributes:
+        _counter: The change counter of the `WorkerMirror`.
+        _latest: The last counter that was seen, and its snapshot.
+    """
+
     _counter: memoryview
     _latest: tuple[int, _C]
 
@@ -266,6 +283,7 @@ class _WorkerConfig(LiveConfig[_C]):
 
 
 def _attach(kind: type[_C], address: tuple[str, int], values: dict[str, Any]) -> LiveConfig[_C]:
+    """Unpickle a `LiveConfig` in a worker process, and attach it to its node's shared memory."""
     schema = ConfigSchema(kind)
     try:
         mirror = WorkerMirror(list(values), address)

@@ -20,7 +20,11 @@ _LACKS_KEY: Final = (
 
 
 class ConfigBackup(RowsBackup):
-    """Writes the head last, and with a version that every node takes for the newest."""
+    """Backs up and restores the metadata records of the configuration.
+
+    `commit` writes the head after all releases. It raises the head's version above every version that a node may hold,
+    because nodes ignore a head with a lower version.
+    """
 
     _head = b""
 
@@ -44,12 +48,13 @@ class ConfigBackup(RowsBackup):
     async def commit(self) -> None:
         if self._head:
             head, present = msgspec.json.decode(self._head, type=ConfigHead), await self._present()
-            # A node's `config.json` may hold any later version of the backed-up cluster.
+            # A node's `config.json` may hold a version that the original cluster wrote after the backup.
             version, last = max(head.version, present.version, self.run.floor) + 1, max(head.last, present.last)
             head = msgspec.structs.replace(head, version=version, last=last, trial=None)
             await self._put([(f"{self.prefix}head", msgspec.json.encode(head))])
-            await self.kernel.load(self.part)  # its record makes the other members follow
+            await self.kernel.load(self.part)  # the part's gossiped record makes the other members load it too
 
     async def _present(self) -> ConfigHead:
+        """Return the head that the store holds, or an empty head."""
         row = await rows_of(self.run).read(f"{self.prefix}head")
         return msgspec.json.decode(row.value or b"{}", type=ConfigHead)

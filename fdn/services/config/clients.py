@@ -32,7 +32,7 @@ def config(port: ClientPort, section: type[_C]) -> ClusterConfig[_C]:
 
 
 class _ClientConfig(ClusterConfig[_C]):
-    """Watches its section from the first read of `now` until the client closes."""
+    """A client's handle of one section. It watches the section from the first read of `now` until the client closes."""
 
     def __init__(self, schema: ConfigSchema, port: ClientPort) -> None:
         super().__init__(schema, port, _PatientPort(port.client))
@@ -57,7 +57,7 @@ class _ClientConfig(ClusterConfig[_C]):
         return release
 
     async def _refreshed(self) -> tuple[float, _C] | None:
-        """Let the author of a change read it, as on a node."""
+        """Fetch the snapshot again, so that a writer reads its own write, as it does on a node."""
         try:
             await self.get()
         except Error as error:
@@ -65,6 +65,7 @@ class _ClientConfig(ClusterConfig[_C]):
         return self._fetched
 
     def _follow(self) -> _C:
+        """Return the first snapshot, and start the background watch unless another thread has started it."""
         with self._starting:
             if self._fetched is None or not self._is_following:
                 self._fetched = self._client._clock(), self._first_snapshot()
@@ -73,6 +74,10 @@ class _ClientConfig(ClusterConfig[_C]):
             return self._fetched[1]
 
     def _first_snapshot(self) -> _C:
+        """Return a snapshot synchronously: a recently fetched one, or else one from a blocking request.
+
+        An asyncio client cannot wait for its own event loop here, so it opens a temporary blocking client.
+        """
         client, known = self._client, self._fetched
         if known is not None and (client._clock() - known[0] < _FRESH_S or (client._in_memory and not client._BLOCKS)):
             return known[1]
@@ -99,7 +104,7 @@ class _ClientConfig(ClusterConfig[_C]):
 
 
 class _PatientPort(ClientPort):
-    """Repeats a request through outages, and never reopens a closed client."""
+    """A port that retries a request through outages, and never reopens a closed client."""
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         def attempt(wait_s: float) -> Awaitable[Any]:

@@ -1,7 +1,10 @@
-"""Compares the errors and latency of two groups of nodes, method by method. Pure.
+"""Canary analysis: compares the errors and latency of two groups of nodes, method by method. Pure.
 
-A difference counts if it is large enough, and unlikely to be chance by Fisher's exact test. The observed difference
-may be somewhat below the threshold: a change that lies exactly on it measures lower half of the time.
+Trials, deployments and the healer use it. A difference counts if it is large enough, and significant by Fisher's exact
+test. The significance level is divided by the number of methods (Bonferroni correction).
+
+The margins accept an observed difference somewhat below the configured threshold, because a true difference exactly at
+the threshold measures lower half of the time.
 """
 
 import math
@@ -17,7 +20,7 @@ from fdn.values.units import format_duration
 __all__ = ("CallSample", "GroupComparison", "Samples", "above", "compare", "pooled", "since")
 
 _CALLS_MIN: Final = 20
-_CHANCE_EARLY: Final = 0.0001  # stricter, because a trial is examined many times
+_CHANCE_EARLY: Final = 0.0001  # stricter than the final level, because a trial is tested many times
 _CHANCE_LATE: Final = 0.002
 _ERRORS_MARGIN: Final = 0.5
 _P99_MARGIN: Final = 0.75
@@ -26,7 +29,7 @@ _BETTER_SIGMAS: Final = 3.0
 
 
 class CallSample(msgspec.Struct, array_like=True):
-    """The failures and durations of one method."""
+    """The error count and the latency distribution of one method."""
 
     errors: int = 0
     seconds: Distribution = msgspec.field(default_factory=Distribution)
@@ -36,14 +39,14 @@ Samples: TypeAlias = dict[str, CallSample]  # by "ACTIVITY TARGET"
 
 
 class GroupComparison(NamedTuple):
-    """The result for the changed group, with its figures as a sentence."""
+    """The verdict on the changed group, and a sentence with the figures behind it."""
 
     outcome: Literal["worse", "same", "better", "unknown"]
     evidence: str
 
 
 def since(now: Samples, before: Samples) -> Samples:
-    """Return the calls between two readings of one node's totals."""
+    """Return the calls between two readings of one node's cumulative totals."""
     pairs = ((name, each, before.get(name) or CallSample()) for name, each in now.items())
     return {
         name: CallSample(each.errors - old.errors, each.seconds.since(old.seconds))
@@ -64,7 +67,10 @@ def pooled(nodes: Iterable[Mapping[str, CallSample]]) -> Samples:
 
 
 def compare(changed: Samples, others: Samples, settings: ConfigSettings, *, is_late: bool) -> GroupComparison:
-    """Compare the methods that both groups ran. `is_late` accepts weaker evidence near the end of the watch."""
+    """Compare the changed group with the control group `others`, on the methods that both ran.
+
+    `is_late` selects the weaker significance level, for the end of the observation period.
+    """
     pairs = {name: (changed[name], others[name]) for name in sorted(changed.keys() & others.keys())}
     ours, theirs = (pooled({"": it[side]} for it in pairs.values()).get("", CallSample()) for side in (0, 1))
     if min(ours.seconds.count, theirs.seconds.count) < _CALLS_MIN:
@@ -75,7 +81,8 @@ def compare(changed: Samples, others: Samples, settings: ConfigSettings, *, is_l
         if _fails_more(one, other, settings, chance) or _is_slower(one.seconds, other.seconds, settings, chance):
             return GroupComparison("worse", f"{name}: {_figures(one)}, against {_figures(other)}")
     evidence = f"{_figures(ours)}, against {_figures(theirs)}"
-    # Failures may be spread thinly over many methods. Another mix of methods alone must not count as worse.
+    # Errors may be spread thinly over many methods, so test the totals too. `excess` compares method by method, because
+    # a different mix of methods alone must not count as worse.
     excess = sum(one.errors - _failed(other) * one.seconds.count for one, other in pairs.values()) / ours.seconds.count
     if excess >= _ERRORS_MARGIN * settings.worse_errors and _fails_more(ours, theirs, settings, chance):
         return GroupComparison("worse", evidence)
@@ -88,11 +95,13 @@ def _failed(sample: CallSample) -> float:
 
 
 def _fails_more(one: CallSample, other: CallSample, settings: ConfigSettings, chance: float) -> bool:
+    """Return whether `one` has a materially and significantly higher error rate than `other`."""
     is_large = _failed(one) - _failed(other) >= _ERRORS_MARGIN * settings.worse_errors
     return is_large and _fisher(one.errors, one.seconds.count, other.errors, other.seconds.count) < chance
 
 
 def _is_slower(one: Distribution, other: Distribution, settings: ConfigSettings, chance: float) -> bool:
+    """Return whether the p99 or the median of `one` is materially and significantly higher than that of `other`."""
     for q in (0.99, 0.5):  # a stall that hits all nodes hides a slowdown in the p99, but not in the median
         usual = other.quantile(q) or 0.0
         limit = usual + max(usual * (settings.worse_p99 - 1) * _P99_MARGIN, settings.worse_p99_min_s)
@@ -109,7 +118,7 @@ def above(samples: Distribution, seconds: float) -> int:
 
 
 def _is_faster(pairs: Iterable[tuple[CallSample, CallSample]]) -> bool:
-    """Return whether the calls took clearly less time than the other group needs for such calls."""
+    """Return whether the changed group's total call time is clearly below the control group's for the same calls."""
     spent = expected = variance = 0.0
     for one, other in pairs:
         calls = one.seconds.count
@@ -122,7 +131,10 @@ def _is_faster(pairs: Iterable[tuple[CallSample, CallSample]]) -> bool:
 
 
 def _fisher(hits: int, count: int, other_hits: int, other_count: int) -> float:
-    """Return the probability of at least `hits` in the first group if both groups are alike."""
+    """Return the one-sided p-value of Fisher's exact test.
+
+    That is the probability of at least `hits` in the first group if both groups have the same rate.
+    """
     hits, other_hits = min(hits, count), min(other_hits, other_count)
     if hits * other_count <= other_hits * count:
         return 1.0
@@ -136,6 +148,7 @@ def _fisher(hits: int, count: int, other_hits: int, other_count: int) -> float:
 
 
 def _log_ways(n: int, k: int) -> float:
+    """Return the natural logarithm of the binomial coefficient `n` choose `k`."""
     return math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1)
 
 

@@ -1,4 +1,8 @@
-"""The names with which a program declares its configuration: `Config`, `option`, `Secret` and `in_share`."""
+"""The public declarations of the live configuration: `Config`, `option`, `Secret` and `in_share`.
+
+The module also makes snapshots immutable, and tracks which fields a program reads. `fdn config drift` lists the unread
+paths from that.
+"""
 
 import contextlib
 import copy
@@ -132,14 +136,14 @@ class Config:
 def report_reads(snapshot: _C, prefix: str, on_read: Callable[[str], object]) -> _C:
     """Make a new snapshot call `on_read` with the path of each field at its first read.
 
-    The snapshot gets a subclass of its own, with a property for each field. A property deletes itself when it is read,
-    so later reads cost as little as those of any attribute. It stays while `on_read` returns true.
+    The snapshot gets a subclass of its own, with one property (a *tripwire*) for each field. A tripwire deletes itself
+    when it is read, so later reads cost as little as those of any attribute. It stays while `on_read` returns true.
     """
     kind, tripwires = type(snapshot), {}
 
     def first_read(name: str, self: Config) -> Any:
         if not on_read(f"{prefix}.{name}"):
-            with contextlib.suppress(AttributeError):  # another thread was faster
+            with contextlib.suppress(AttributeError):  # another thread has deleted the property
                 delattr(type(self), name)
         return vars(self)[name]
 
@@ -162,7 +166,7 @@ def forget_reads(snapshot: Config) -> None:
 
 
 def declared_subclasses(kind: type[Config]) -> list[type[Config]]:
-    """Return the direct subclasses that the program has written."""
+    """Return the direct subclasses of `kind`, without those that `report_reads` has generated."""
     return [each for each in kind.__subclasses__() if _TRIPWIRES not in vars(each)]
 
 

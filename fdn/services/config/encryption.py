@@ -1,6 +1,8 @@
-"""Encrypts the sealed values of the configuration on their way to a disk: in the store's rows, and in `config.json`.
+"""Encryption at rest for the configuration's secrets, in the key-value store and in `config.json`.
 
-Memory, and the state that members copy over CURVE, hold plain seals. `docs/reference/formats.md` gives the layout.
+A secret is *sealed*: wrapped as `{"$secret": BASE64}`, which marks it and does not encrypt it. This module replaces the
+BASE64 text with AES-GCM ciphertext on the way to a disk, and reverses that on the way back. Memory, and the state that
+members exchange over CURVE, hold unencrypted seals. `docs/reference/formats.md` gives the layout.
 """
 
 import base64
@@ -27,7 +29,10 @@ _LEARNED_MAX: Final = 64
 
 
 class SecretCipher:
-    """The storage keys that one node knows. Usable from any thread.
+    """Encrypts and decrypts secrets with the storage keys that one node knows. Usable from any thread.
+
+    A node has its own keys from its key file, keys that it has learned from members, and a private key that is derived
+    from its CURVE secret. The private key encrypts only `config.json`, and only on a node without keys of its own.
 
     Attributes:
         may_encrypt: Returns whether every version of fdn that may read the stores can decrypt.
@@ -49,7 +54,7 @@ class SecretCipher:
 
     @property
     def store_key(self) -> StorageKey | None:
-        """The key for new rows, or None while they stay unencrypted."""
+        """The key for new entries of the store, or None while they stay unencrypted."""
         return max(self._own or self._learned, default=None) if self.may_encrypt() else None
 
     @property
@@ -58,11 +63,11 @@ class SecretCipher:
         return max(self._own or self._private) if self.store_key or self._had_encrypted_file else None
 
     def learn(self, keys: Iterable[StorageKey]) -> None:
-        """Keep the keys of a member, in memory only."""
+        """Add storage keys that a member has sent. They are kept in memory only."""
         self._learned = tuple(sorted({*self._learned, *keys} - {*self._own})[-_LEARNED_MAX:])
 
     def for_store(self, data: bytes) -> bytes:
-        """Encrypt the sealed values in the JSON of a row."""
+        """Encrypt the sealed values in the JSON of a store entry."""
         return _encrypted(data, self.store_key)
 
     def for_file(self, data: bytes) -> bytes:
@@ -70,7 +75,7 @@ class SecretCipher:
         return _encrypted(data, self.file_key)
 
     def from_file(self, data: bytes) -> bytes:
-        """Decrypt the JSON of `config.json`. A file that was encrypted stays so."""
+        """Decrypt the JSON of `config.json`. If the file was encrypted, later writes encrypt it too."""
         plain = self.decrypted(data)
         self._had_encrypted_file = plain != data
         return plain
@@ -105,13 +110,13 @@ class SecretCipher:
 
 
 class EncryptedStore:
-    """The key-value store, as the configuration sees it: with plain seals in its rows.
+    """A wrapper of the key-value store that encrypts secrets on write, and decrypts them on read.
 
     Args:
-        ask_keys: Returns the storage keys of other members.
+        ask_keys: Fetches the storage keys of other members.
 
     Attributes:
-        has_outdated: Whether `renew` may have work to do.
+        has_outdated: Whether an entry may hold a secret that `renew` has to encrypt again.
     """
 
     def __init__(
@@ -128,7 +133,7 @@ class EncryptedStore:
         if "then" in payload:
             has_secret = any(_PLAIN.search(it.get("value", b"")) for it in payload["then"])
             if has_secret and cipher.may_encrypt() and not cipher.shared:
-                with contextlib.suppress(Unreachable):  # a member with a key encrypts the row later
+                with contextlib.suppress(Unreachable):  # a member with a key encrypts the entry later
                     cipher.learn(await self._ask_keys())
             steps = [it | {"value": cipher.for_store(it["value"])} if "value" in it else it for it in payload["then"]]
             payload = payload | {"then": steps}
@@ -141,10 +146,10 @@ class EncryptedStore:
         return answer
 
     async def renew(self) -> int:
-        """Encrypt each outdated row with the newest key, and return the number of such rows.
+        """Encrypt each outdated entry with the newest key, and return the number of such entries.
 
         Raises:
-            Error: The store does not answer.
+            Error: The store does not reply.
         """
         rows, cipher, count = DesiredRows(self._send), self._cipher, 0
         self.has_outdated = False
@@ -152,7 +157,7 @@ class EncryptedStore:
             for row in (await rows.read_prefix(ROWS))[0]:
                 if row.value and cipher.is_outdated(row.value):
                     value = cipher.for_store(cipher.decrypted(row.value))
-                    if not cipher.is_outdated(value):  # an altered value stays outdated
+                    if not cipher.is_outdated(value):  # a tampered value cannot be decrypted, and stays outdated
                         count += 1
                         self.has_outdated |= not await rows.replace([row], {row.key: value})
         except BaseException:
@@ -166,7 +171,7 @@ def _id(key: StorageKey) -> bytes:
 
 
 def _aes(key: StorageKey) -> Any:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # only a node that stores a secret pays for it
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # imported late: most nodes store no secret
 
     return AESGCM(key.secret)
 

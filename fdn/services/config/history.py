@@ -1,14 +1,15 @@
-"""Decides from the kept releases which earlier values the healer may restore. Pure.
+"""Decides from the release history which earlier values the healer may restore. Pure.
 
-A value is *revoked* when an operator has removed it on purpose:
+The healer (self-healing) *takes back* a release that makes calls fail: it restores the values from before that release.
+It must never restore a *revoked* value, which an operator has removed on purpose:
 
 - by a rollback, or by unsetting its key,
 - by returning to a value that the path has had before, which includes its default,
 - or by staging it in a trial that was reverted.
 
-Only an operator's later release of that value lifts the revocation. The rule compares the values that nodes run, so it
-holds across the layers. It needs nothing but the releases, so each healer derives the same answer, whichever version of
-fdn has written them.
+Only an operator's later release of that value lifts the revocation. The rule compares the effective values of nodes, so
+it holds across the layers. It needs nothing but the releases, so each healer derives the same result, whichever version
+of fdn has written them.
 """
 
 import dataclasses
@@ -33,7 +34,14 @@ _FROM_STDIN: Final = "-"
 
 @dataclasses.dataclass(slots=True)
 class _PathOnNode:
-    """One path, as a node with the value `local` below the releases runs it. An empty `node` has no node layer."""
+    """The effective values of one path on one kind of node, through the history.
+
+    Attributes:
+        path: The path.
+        node: The name whose node layer (`path@NODE`) applies. Empty for a node without such a layer.
+        local: The node's value below all releases, from its default, file or environment.
+        revoked: The revoked values, after `replay`.
+    """
 
     path: str
     node: str
@@ -41,7 +49,7 @@ class _PathOnNode:
     revoked: list[Any] = dataclasses.field(default_factory=list, compare=False)
 
     def value(self, released: Mapping[str, Any]) -> Any:
-        """Return the value in force under the keys `released`."""
+        """Return the node's effective value, given the released values by key."""
         layers = (released.get(f"{self.path}@{self.node}", UNSET), released.get(self.path, UNSET))
         return next((it for it in layers if it is not UNSET), self.local)
 
@@ -59,7 +67,8 @@ class _PathOnNode:
                     self.revoked.append(after)
                 continue
             if release.by.author != HEALER:
-                # A flag has two values, so each change would be a return. Leaving its default is a new attempt.
+                # A flag has only two values, so every change would count as a return to an earlier value. A change away
+                # from its local value counts as a new attempt instead.
                 is_return = after in earlier and not (isinstance(after, bool) and before == self.local)
                 if is_return or release.is_rollback or any(it.after is UNSET for it in changes):
                     self.revoked.append(before)
@@ -68,11 +77,11 @@ class _PathOnNode:
 
 
 class ReleaseHistory:
-    """The releases that have led to the stable one, and the reverted trials among them.
+    """The stable release, its ancestors, and the reverted trials among them.
 
     Args:
         releases: Newest first. An older release needs only the values of the paths that it changes.
-        fields: The members' rows of `ConfigTree.describe`.
+        fields: The rows of `ConfigTree.describe` from all members.
 
     Attributes:
         stable: The stable release and its ancestors, newest first.
@@ -87,9 +96,9 @@ class ReleaseHistory:
             self._fields.setdefault(row["path"], []).append(row)
 
     def values_without(self, numbers: Collection[int]) -> dict[str, Any]:
-        """Return the changes that take back the releases `numbers`. They bring no revoked value to any node."""
+        """Return the changes that take back the releases `numbers`, without restoring a revoked value on any node."""
         changes: dict[str, Any] = {}
-        settled = set[str]()  # the keys whose value comes from a change that stays
+        settled = set[str]()  # keys with a newer change that stays; their older changes do not matter
         for release in self.stable:
             is_decision = release.by.never_take_back or release.is_rollback or release.by.author == HEALER
             for change in (it for it in release.changes if it.path not in settled):
@@ -114,7 +123,7 @@ class ReleaseHistory:
         return not self.changes_secret(release)
 
     def has_revoked_usual_value(self, path: str) -> bool:
-        """Return whether the value that most nodes have below the releases is revoked, and no release hides it."""
+        """Return whether most nodes have a revoked local value for `path`, and no released value covers it."""
         values = [_local(row) for row in self._fields.get(path, ())]
         revoked = (value for it in self._on_nodes(path) for value in it.revoked)
         return path not in self.stable[0].values and any(2 * values.count(it) > len(values) for it in revoked)
@@ -138,9 +147,10 @@ class ReleaseHistory:
         )
 
     def _stays(self, change: ValueChange, number: int, taken: Mapping[str, Any]) -> bool:
-        """Return whether one change must stay, after the later changes `taken` have been taken back."""
+        """Return whether a change of release `number` must stay. `taken` holds the reversals of later changes."""
         rows = self._fields.get(path := path_of(change.path), ())
-        # fdn's own settings take effect at the next start. Without a row, the lower layers are unknown.
+        # fdn's own settings take effect only at the next start. If no member describes the path, its local values are
+        # unknown.
         if path.startswith("fdn.") or not rows or any(it.get("never_take_back") for it in rows):
             return True
         if self._is_repeated(change, number):
@@ -149,6 +159,7 @@ class ReleaseHistory:
         return any(it.value(restored) in it.revoked for it in self._on_nodes(path))
 
     def _is_repeated(self, change: ValueChange, number: int) -> bool:
+        """Return whether a change is a no-op, or sets a value again that the healer took back earlier."""
         of_healer = (it for it in self.stable if it.number < number and it.by.author == HEALER)
         taken_back = [(it.path, it.before) for release in of_healer for it in release.changes]
         return change.before == change.after or (change.path, change.after) in taken_back
@@ -157,12 +168,12 @@ class ReleaseHistory:
         return any(map(is_sealed, values)) or any(it.get("secret") for it in self._fields.get(path_of(key), ()))
 
     def _on_nodes(self, path: str) -> list[_PathOnNode]:
-        """Return the different ways in which the nodes have run a path."""
+        """Return the replayed history of a path for each distinct pair of node layer and local value."""
         if path not in self._replayed:
             keys = {key for it in self.releases for key in (*it.values, *(change.path for change in it.changes))}
             own = {key.partition("@")[2] for key in keys if path_of(key) == path}
             rows = self._fields.get(path, [])
-            silent = own - {row["node"] for row in rows}  # such a node may have any member's lower layers
+            silent = own - {row["node"] for row in rows}  # a node that did not reply may have any member's local value
             found = self._replayed[path] = []
             for row in rows:
                 for node in sorted({"", *silent, *own.intersection([row["node"]])}):
@@ -177,16 +188,20 @@ def _values(release: StoredRelease) -> dict[str, Any]:
 
 
 def _real_changes(release: StoredRelease) -> list[ValueChange]:
-    """Return the changes that give a program's path another value."""
+    """Return the changes that alter a value, without those of fdn's own settings."""
     return [it for it in release.changes if it.before != it.after and not it.path.startswith("fdn.")]
 
 
 def _local(row: Mapping[str, Any]) -> Any:
+    """Return the value below all releases from a row of `ConfigTree.describe`."""
     return next((it["value"] for it in (row, *row["below"]) if it["layer"] in _LOCAL_LAYERS), UNSET)
 
 
 def _argument(path: str, value: Any) -> str:
-    """Return a value as `fdn config set` reads it. The command asks for a value that suits no command line."""
+    """Format a value as an argument of `fdn config set`.
+
+    A value that is unfit for a command line becomes `-`, which makes the command read standard input.
+    """
     text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
     if redacted(f"{path}={text}") != f"{path}={text}":  # such as a URL with a password, which alerts would mask
         return _FROM_STDIN

@@ -1,6 +1,7 @@
-"""A node's configuration outside the event loops: its file in the data directory, its tree, and the program's handles.
+"""A node's local configuration: its `ConfigTree`, the file `config.json`, and the program's handles.
 
-It exists before the part starts, so a service's `__init__` reads the last release, and so do the node's own settings.
+It needs no event loop, and exists before the part starts. A service's `__init__` and the node's own settings therefore
+see the last release that the node has saved.
 """
 
 import difflib
@@ -33,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 
 class ConfigHolder:
-    """Usable from any thread.
+    """Loads and saves a node's `ConfigTree`, and creates one `LiveConfig` for each section. Usable from any thread.
 
     Attributes:
         loaded: The sources of the node's settings, if the command line loaded them.
@@ -80,9 +81,13 @@ class ConfigHolder:
         return handle
 
     def adopt(self, names: Collection[str]) -> bool:
-        """Declare imported classes before their first use, so that they check releases. Returns whether any is new.
+        """Declare imported `Config` classes before their first use, so that the node can validate releases with them.
 
-        A process that the command line started adopts all classes. Another process adopts the sections in `names`.
+        A process that the command line started declares all classes. Any other process declares the sections in
+        `names`.
+
+        Returns:
+            Whether a section was added.
         """
         with self.tree.lock:
             before = len(self.tree.sections)
@@ -97,7 +102,7 @@ class ConfigHolder:
             return len(self.tree.sections) > before
 
     def save(self) -> str:
-        """Write the tree if it has changed. Blocks, and returns the problem or an empty string."""
+        """Write the tree to its file if it has changed. Blocks, and returns an error text or an empty string."""
         with self._writing:
             if (file := self._file) is None:
                 return ""
@@ -130,6 +135,7 @@ class ConfigHolder:
         return local_layers(schema, self._files(), os.environ)
 
     def _undeclared(self) -> dict[str, str]:
+        """Return the source of each section that a file or variable sets, and no class declares."""
         try:
             written = live_sections(self._files(), os.environ)
         except ConfigError:  # `drift` reports an unreadable file
@@ -137,7 +143,11 @@ class ConfigHolder:
         return {name: source for name, source in written.items() if name not in self.tree.sections}
 
     def _warn_of_undeclared(self) -> None:
-        """Warn once of each section. A program that the command line did not start may declare its class later."""
+        """Warn once of each undeclared section.
+
+        A program that the command line did not start may declare its class later, so it is warned only of a likely
+        typo.
+        """
         for name, source in self._undeclared().items():
             known = {*self.tree.sections, *imported_sections()}
             near = difflib.get_close_matches(name, known, 1, 0.75)
@@ -152,6 +162,7 @@ class ConfigHolder:
 
 
 def _load(file: Path | None, cipher: SecretCipher) -> SavedTree | None:
+    """Read `config.json`. Return None if the file is missing or unusable."""
     if file is None:
         return None
     try:

@@ -1,4 +1,8 @@
-"""The layers of one node: default < file < environment < cluster < node < override."""
+"""Builds and stacks the layers from which a node takes each value.
+
+From weakest to strongest: default < file < environment < cluster < node < override. The first three are *local* to the
+node. Releases set the cluster and node layers. An override is temporary, and belongs to no release.
+"""
 
 import contextlib
 import difflib
@@ -43,7 +47,8 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
     """
     layers = {path: [LayerValue("default", it, schema.kind.__name__)] for path, it in schema.defaults.items()}
     by_lower = {path.lower(): path for path in layers}
-    records: dict[str, LayerValue] = {}  # a record is checked when all variables have set their fields in it
+    # Values of dataclass or Struct type. Each is validated once, after all variables have set their fields in it.
+    records: dict[str, LayerValue] = {}
     for layer, name, written, source in live_values(schema.groups, files, env):
         holders = (path for lower, path in by_lower.items() if f"{name}.".startswith(f"{lower}."))
         path = name if name in layers else next(holders, "")
@@ -55,7 +60,7 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
                     records[path] = LayerValue(layer, field.patched(below, inner, written), source)
                 else:
                     layers[path].append(LayerValue(layer, field.stored(written, is_lenient=True), source))
-        except KeyError:  # not an error: during a deployment, old and new code share one file
+        except KeyError:  # not an error: old and new code share one file during a deployment
             _log.warning("%s: %s is ignored, because it is no field; %s", source, name, nearest(name, layers))
     for path, record in records.items():
         with _blaming(record.source, path):
@@ -65,6 +70,7 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
 
 @contextlib.contextmanager
 def _blaming(source: str, path: str) -> Iterator[None]:
+    """Prefix a `ConfigError` with the file or variable that has set the value."""
     try:
         yield
     except ConfigError as error:
@@ -103,17 +109,17 @@ def override_layers(state: ConfigState, node: str, wall: float) -> Layers:
 
 
 def stacked(lowest: Layers, *higher: Layers) -> Layers:
-    """Put layers on top of each other. Only the paths of `lowest` count."""
+    """Stack the layers `higher` on `lowest`. Paths that `lowest` lacks are ignored."""
     return {path: own + [it for each in higher for it in each.get(path, ())] for path, own in lowest.items()}
 
 
 def tops(layers: Layers) -> dict[str, Any]:
-    """Return the value in force at each path."""
+    """Return the effective value of each path, which is that of its strongest layer."""
     return {path: each[-1].value for path, each in layers.items()}
 
 
 def nearest(path: str, known: Iterable[str]) -> str:
-    """Return the hint for an unknown path."""
+    """Return a "did you mean" hint for an unknown path."""
     paths = sorted(known, key=lambda it: (it.startswith("fdn."), it))
     near = [it for it in paths if f".{path}." in f".{it}."] or difflib.get_close_matches(path[:200], paths, 1, 0.75)
     return f"did you mean {near[0]}?" if near else "`fdn config get` lists the paths that running nodes declare"

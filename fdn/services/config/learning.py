@@ -1,4 +1,8 @@
-"""Chooses the next value to try for a bounded number: hill climbing, with one memory for each load class. Pure."""
+"""Hill climbing for `fdn config learn`: chooses the next value to try for a bounded number. Pure.
+
+Each experiment is a trial of a neighbouring value. The best value may depend on the load, so results are kept for each
+*load class*: the call rate of a node, rounded to a power of 4.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -9,11 +13,11 @@ from fdn.services.config.model import Experiment
 
 __all__ = ("best_values", "load_class", "next_value")
 
-_STEPS: Final = 10  # across the range
+_STEPS: Final = 10  # steps across the field's range
 
 
 def load_class(calls_per_s: float) -> int:
-    """Return the nearest power of 4, or 0 below one call a second."""
+    """Return the load class of a call rate: the nearest power of 4, or 0 below one call a second."""
     return 0 if calls_per_s < 1 else int(4 ** round(math.log(calls_per_s, 4)))
 
 

@@ -1,4 +1,9 @@
-"""Merges the edits of a cut-off side into a release. Pure, so all nodes compute one result from one input."""
+"""Three-way merge of the edits that nodes made without a majority. Pure.
+
+A path that is declared `eventual` stays writable on the minority side of a network partition. Each such write is an
+`EventualEdit`, which is merged into a release once a majority is reachable. The merge is deterministic, so all nodes
+compute the same result. As in git, `ours` is the cluster's value, and `theirs` is the edit's value.
+"""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -20,7 +25,8 @@ from fdn.services.config.model import (
 
 __all__ = ("merge", "merge_edits")
 
-_BOOTS_MAX: Final = 256  # an edit from an older boot would be merged, and logged, a second time
+# Node incarnations that `ConfigHead.merged` remembers. An edit from a forgotten one would be merged and logged twice.
+_BOOTS_MAX: Final = 256
 
 
 def merge(base: Any, ours: Any, theirs: Any, policy: str, our: Authorship, their: Authorship) -> Any:
@@ -47,7 +53,7 @@ def merge(base: Any, ours: Any, theirs: Any, policy: str, our: Authorship, their
 
 
 def merge_edits(head: ConfigHead, edits: Sequence[EventualEdit]) -> ConfigHead:
-    """Return the head whose stable release includes `edits`, and lists each conflict."""
+    """Return a head with a new stable release that includes `edits`, and lists each conflict."""
     stable, number = head.stable, head.last + 1
     values, merged, conflicts = dict(stable.values), dict(head.merged), []
     for edit in edits:

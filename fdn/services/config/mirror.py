@@ -1,7 +1,10 @@
-"""A section's values in shared memory, from which forked and spawned workers read without a thread or a socket.
+"""A section's values in shared memory, which worker processes read without a thread or a socket.
 
-The layout is a change counter, the length and CRC-32 of the values, one read mark for each path, and the values.
-A reader that meets a half-written state sees a wrong checksum, and keeps its snapshot until its next read.
+The layout is a change counter, the length and CRC-32 of the values, one byte for each path, and the values as
+MessagePack. A worker sets a path's byte (its *mark*) when it reads that path.
+
+Only the node writes values, and there is no lock. A reader that meets a half-written state sees a wrong checksum, and
+keeps its snapshot until its next read.
 """
 
 import mmap
@@ -21,11 +24,11 @@ __all__ = ("WorkerMirror",)
 
 _HEADER: Final = struct.Struct("QII")
 _BYTES: Final = 4 * 2**20  # only written pages take memory
-_SHARED_MEMORY: Final = "/dev/shm"  # holds only a file without a name
+_SHARED_MEMORY: Final = "/dev/shm"  # the fallback without `memfd_create`; the file there has no name
 
 
 class WorkerMirror:
-    """The node's new mirror, or with `address` a worker's view of it.
+    """The shared memory of one section. The node creates it; a spawned worker opens it by `address`.
 
     Attributes:
         address: The file's name and inode, for a spawned worker of the same user.

@@ -1,6 +1,8 @@
-"""The stored data of the live configuration, and the steps from one release to the next. Pure.
+"""The stored data of the live configuration, and the pure transitions from one release to the next.
 
-A key is a path in the cluster layer, or `path@NODE` in the node layer. `UNSET` stands for a key without a value.
+A *key* is a path in the cluster layer, or `path@NODE` in the node layer. `UNSET` stands for a key without a value. A
+*boot* is a string that identifies one incarnation of a node. The *healer* is the self-healing part, which may take a
+harmful release back.
 """
 
 from collections.abc import Iterable, Mapping
@@ -38,13 +40,22 @@ __all__ = (
 )
 
 HEALER: Final = "healer"  # the author of the healer's releases
-# These two prefixes are part of the stored format. Every version writes them, and would drop a field that it lacks.
-ROLLBACK_TO: Final = "rollback to release "  # begins the reason of a rollback
-ROLLED_BACK_BY: Final = "rolled back by "  # begins the evidence of a trial that a rollback has ended
+# Rollbacks are marked by these text prefixes, which are part of the stored format. Every version of fdn writes them,
+# whereas an older version would drop a new field that it does not know.
+ROLLBACK_TO: Final = "rollback to release "  # prefix of a rollback's `why`
+ROLLED_BACK_BY: Final = "rolled back by "  # prefix of the `evidence` of a trial that a rollback has ended
 
 
 class Authorship(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The author, reason and wall time of a change, and the number of nodes that the author reached."""
+    """The author, reason and time of a change.
+
+    Attributes:
+        author: The name of the author.
+        why: The author's reason.
+        at: The wall time of the change.
+        reached: The number of nodes that validated the change. The merge policy `majority` compares it.
+        never_take_back: Whether the healer is forbidden to take the change back.
+    """
 
     author: str = ""
     why: str = ""
@@ -94,7 +105,18 @@ class MergeConflict(msgspec.Struct, frozen=True):
 
 
 class StoredRelease(msgspec.Struct, frozen=True):
-    """All values of the cluster and node layers. `parent` is the release that was stable before."""
+    """One release, with all values of the cluster and node layers.
+
+    Attributes:
+        number: The release number. Release 0 is the empty release before the first.
+        parent: The release that was stable when this release was made.
+        by: The author, reason and time.
+        values: All released values by key, including the unchanged ones.
+        changes: The keys that the release sets or unsets, with their values before and after.
+        conflicts: The conflicts, if the release merges edits that were made without a majority.
+        state: Whether the release is or was stable, is on trial, or was reverted.
+        evidence: The reason why its trial ended.
+    """
 
     number: int = 0
     parent: int = 0
@@ -117,7 +139,12 @@ class StoredRelease(msgspec.Struct, frozen=True):
 
 
 class Experiment(msgspec.Struct, frozen=True):
-    """One step of learning, at a load class in calls a second and node."""
+    """One step of hill climbing: a trial of the value `tried` against the value `before`.
+
+    Attributes:
+        load: The load class, in calls per second and node.
+        kept: Whether `tried` was better, and became the stable value.
+    """
 
     path: str
     load: int
@@ -127,12 +154,21 @@ class Experiment(msgspec.Struct, frozen=True):
     evidence: str = ""
 
 
-# Marks the healer's trial. Earlier versions of fdn let an operator's release displace an experiment too.
+# The `experiment` that marks a trial as the healer's. Earlier versions of fdn treat it as an ordinary experiment, so
+# they too let an operator's release displace the trial.
 TAKE_BACK: Final = Experiment(HEALER, 0, 0, 0)
 
 
 class ConfigTrial(msgspec.Struct, frozen=True):
-    """A release that only `nodes` run. `nodes` maps each name to its boot, and `others` is the control group."""
+    """A canary release, which only some nodes run until it is promoted or reverted.
+
+    Attributes:
+        release: The release on trial.
+        nodes: The boot of each canary node by name. A changed boot reveals a restart.
+        others: The names of the control group.
+        watch_s: The length of the observation period.
+        experiment: The step of hill climbing, or `TAKE_BACK` for the healer's trial. None for an operator's trial.
+    """
 
     release: StoredRelease
     nodes: dict[str, str]
@@ -142,12 +178,12 @@ class ConfigTrial(msgspec.Struct, frozen=True):
 
     @property
     def is_healers(self) -> bool:
-        """Whether the healer runs this trial, and judges it."""
+        """Whether this is the healer's trial, which only the healer judges."""
         return self.experiment == TAKE_BACK
 
 
 class LearningPlan(msgspec.Struct, frozen=True):
-    """The path that is being learned, and the trial of each step."""
+    """The path that `fdn config learn` tunes, with the share of nodes (`first`) and the length of each trial."""
 
     path: str
     first: float
@@ -155,12 +191,16 @@ class LearningPlan(msgspec.Struct, frozen=True):
 
 
 class ConfigHead(msgspec.Struct, frozen=True):
-    """The desired state: the one row that every node follows.
+    """The desired state of the cluster: the metadata record that every node watches.
 
     Attributes:
-        version: Grows with every write of the row.
+        version: Grows with every write of the record. A node adopts only a head with a higher version.
         last: The highest release number.
-        merged: The sequence number of the last merged `EventualEdit` of each boot.
+        stable: The release that all nodes run, apart from a trial.
+        trial: The current canary release. There is at most one.
+        merged: The sequence number of the last merged `EventualEdit` of each boot, so that no edit merges twice.
+        learning: The path that is being tuned.
+        experiments: The results of recent experiments, oldest first.
     """
 
     version: int = 0
@@ -173,7 +213,10 @@ class ConfigHead(msgspec.Struct, frozen=True):
 
 
 class ConfigOverride(msgspec.Struct, frozen=True):
-    """A value that `nodes` run until `ends_at`, outside any release. `path` is a key."""
+    """A temporary value that `nodes` run until `ends_at`, outside any release.
+
+    `path` is a key. `dropped` is a tombstone, so that a member with an older state does not bring the override back.
+    """
 
     path: str
     value: Any
@@ -184,7 +227,16 @@ class ConfigOverride(msgspec.Struct, frozen=True):
 
 
 class EventualEdit(msgspec.Struct, frozen=True):
-    """A change of an eventual key without a majority. `below` is the value of the lower layers."""
+    """A change of an `eventual` key that was made without a majority, and waits to be merged.
+
+    Attributes:
+        boot: The incarnation of the node that made the edit.
+        sequence: Orders the edits of that incarnation.
+        change: The key, with its values before and after the edit.
+        policy: The merge policy of the field.
+        by: The author, reason and time.
+        below: The value of the local layers. It is the base of the merge if the key had no released value.
+    """
 
     boot: str
     sequence: int
@@ -195,14 +247,20 @@ class EventualEdit(msgspec.Struct, frozen=True):
 
 
 class ConfigState(msgspec.Struct, frozen=True):
-    """Everything that nodes copy from each other. Overrides are keyed by a unique id."""
+    """The state that members replicate to each other. Overrides are keyed by a unique id.
+
+    Only the head is in the consensus store. Overrides and edits spread from member to member, so they need no majority.
+    """
 
     head: ConfigHead = msgspec.field(default_factory=ConfigHead)
     overrides: dict[str, ConfigOverride] = {}
     edits: tuple[EventualEdit, ...] = ()
 
     def joined(self, other: "ConfigState", forget_before: float) -> "ConfigState":
-        """Return the union of two states, without merged edits and without overrides that ended long ago."""
+        """Return the union of two states, with the newer head. A dropped override stays dropped.
+
+        The result omits the edits that the head has merged, and the overrides that ended before `forget_before`.
+        """
         head = other.head if other.head.version > self.head.version else self.head
         overrides = self.overrides | other.overrides | {key: it for key, it in self.overrides.items() if it.dropped}
         edits = {(it.by.at, it.boot, it.sequence): it for it in (*self.edits, *other.edits)}
@@ -219,7 +277,8 @@ class ConfigState(msgspec.Struct, frozen=True):
         for ends_at, key in sorted((it.ends_at, key) for key, it in overrides.items()):
             if excess <= 0 or ends_at > wall:
                 break
-            excess -= len(msgspec.json.encode({key: overrides.pop(key)})) - 1  # a comma in place of two braces
+            # the entry took a comma, and not the two braces
+            excess -= len(msgspec.json.encode({key: overrides.pop(key)})) - 1
         return replace(self, overrides=overrides)
 
 
@@ -272,7 +331,7 @@ def end_trial(head: ConfigHead, keep: bool, evidence: str) -> tuple[ConfigHead, 
         return head, [ended]
     if ended.parent == head.stable.number:
         return replace(head, stable=ended), [ended]
-    # Other releases came during the trial. The combination gets its own number, so that a rollback can name it.
+    # Other releases were made during the trial. The combination gets its own number, so that a rollback can name it.
     by = replace(ended.by, why=f"promote release {ended.number}: {ended.by.why}", at=head.stable.by.at)
     values = with_trial(head.stable.values, ended)
     both = StoredRelease(head.last + 1, head.stable.number, by, values, changes_between(head.stable.values, values))

@@ -1,4 +1,4 @@
-"""The node's own settings as the section `fdn` of the configuration tree.
+"""The node's own settings, presented as the section `fdn` of the live configuration.
 
 A release changes `fdn.log.level` at once, and numeric limits at a node's next start. It cannot change addresses, keys,
 paths or consensus: a node needs those to receive the release that would repair them.
@@ -37,7 +37,7 @@ class OwnSettings:
         self.origins: Mapping[str, str] = {}
         self.in_force = self._given = given
         self._applied = {path: it for path, it in released.items() if self.knows(path) and path != LOG_LEVEL}
-        self._levels: dict[str, int] = {}  # of the loggers, before a release changed them
+        self._levels: dict[str, int] = {}  # the level of each logger before a release changed it
         try:
             self.in_force = self.build(tops(self._applied))
         except ConfigError as error:
@@ -103,7 +103,7 @@ class OwnSettings:
             if origin != "default" or value != default:
                 kinds = {"default": "node", "flag": "node", "FDN_": "environment", "environment ": "default"}
                 layer = next((it for start, it in kinds.items() if origin.startswith(start)), "file")
-                # The texts of parts include webhooks and commands, which hold credentials in no fixed form.
+                # A part's text settings include webhooks and commands, whose credentials `redacted` cannot recognise.
                 is_secret = key.partition(".")[0] in part_sections() and isinstance(value, str | tuple)
                 value = MASK if is_secret else _without_credentials(value)
                 own.append(LayerValue(layer, value, "argument" if origin == "default" else origin))

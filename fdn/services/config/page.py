@@ -1,4 +1,7 @@
-"""The feeds of the live configuration, and the actions on it. Values travel as text, and secrets arrive masked."""
+"""The dashboard's data feeds and actions for the live configuration.
+
+Values travel to the browser as text, and secrets arrive masked.
+"""
 
 import asyncio
 import functools
@@ -33,7 +36,7 @@ _DRIFT_ROWS_MAX: Final = 200
 
 
 async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The values under `path` as `node` runs them, the release on trial, and the overrides."""
+    """Return the values under `path` as `node` runs them, the release on trial, and the overrides."""
     status, found = await asyncio.gather(
         ask_typed(ask, ConfigStatus()), ask_typed(ask, GetConfig(**given(parameters, "path", "node")))
     )
@@ -46,25 +49,28 @@ async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def config_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The paths that contain `text`. The node's settings would crowd out the others, and need the prefix `fdn.`."""
+    """Return the paths that contain `text`. The node's many settings are searched only with the prefix `fdn.`."""
     found = await ask_typed(ask, GetConfig(path="fdn" if parameters["text"].lower().startswith("fdn.") else ""))
     return matching([row["path"] for row in found["values"]], parameters)
 
 
 async def releases(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The newest releases."""
+    """Return the newest releases."""
     return {"releases": _as_text(await ask(ConfigHistory.NAME, {}))}
 
 
 async def drift(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The values that differ from the desired ones, and the paths that no program reads."""
+    """Return the values that differ from the desired ones, and the paths that no program reads."""
     report = await ask_typed(ask, ConfigDrift())
     rows = {kind: _as_text(report[kind][:_DRIFT_ROWS_MAX]) for kind in ("drift", "unread")}
     return rows | {"missing": dict.fromkeys(report["silent"], "silent")}
 
 
 async def change(kind: type[ConfigWrite], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
-    """Send a change. With `trial`, that release must still be on trial."""
+    """Send the write request `kind` for a dashboard action.
+
+    If `fields` has `trial`, the action is refused unless that release is still on trial.
+    """
     request = {"author": fields["actor"], **given(fields, "why", "path", "node", "base", "release")}
     if kind is SetConfig:
         # The dialog of a secret opens empty, so an untouched dialog must not erase the secret.
@@ -86,7 +92,10 @@ async def change(kind: type[ConfigWrite], ask: SystemAsk, fields: Mapping[str, A
 
 
 def _as_text(data: Any, field: str = "") -> Any:
-    """Spell each value as an operator types it. A merge patch would drop a null, and JavaScript would round an int."""
+    """Convert each configuration value in `data` to the text that an operator would type.
+
+    Plain JSON would not survive: the feed's merge patch drops a null, and JavaScript rounds a large integer.
+    """
     if field in _VALUES:
         return data if isinstance(data, str) else json.dumps(data, ensure_ascii=False, default=repr)
     if isinstance(data, dict):

@@ -1,4 +1,8 @@
-"""The live configuration as a part. It runs on the control plane, so a blocked program cannot stop a rollback."""
+"""The part that runs the live configuration on a node, and serves the `fdn.config.*` requests.
+
+It connects the logic (`ConfigReplica`, `Releaser`, `ConfigReports`, `RolloutJudge`) to the node's clock, members, store
+and disk. It runs on the control plane, so a blocked program cannot stop a rollback.
+"""
 
 import asyncio
 import contextlib
@@ -42,7 +46,7 @@ __all__ = ("ConfigPart",)
 
 _log = logging.getLogger(__name__)
 _COMPARED: Final = ("call.in", "call.out", "cast.in", "event.in")
-_GOSSIP_S: Final = 0.1  # every node's new record goes to every node, so it waits until the release has spread
+_GOSSIP_S: Final = 0.1  # A new record is gossiped to every node, so its publication waits until the release has spread.
 _RESTART_S: Final = 5.0
 _HEIRS_MAX: Final = 3
 _KEY_HOLDERS_MAX: Final = 16
@@ -50,7 +54,7 @@ _DEPLOYMENTS_MAX: Final = 32
 
 
 class ConfigPart(Part):
-    """Answers the `fdn.config.*` requests, and is the `ConfigPort` of a real node."""
+    """Serves the `fdn.config.*` requests, and implements `ConfigPort` for a real node."""
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
@@ -114,13 +118,14 @@ class ConfigPart(Part):
                 yield problem(kind="config_misfit", subject=f"{section}@{name}", sentence=sentence, reason=it.problem)
 
     async def hand_over(self) -> Sequence[PendingMove]:
+        """Make sure that another member has saved the overrides and unmerged edits, which consensus does not store."""
         if not self._is_cut_off_state():
             return ()
         what, members = "the configuration's overrides and unreleased edits", self.kernel.consensus.members
         if not (able := [it.name for it in heirs(members)[:_HEIRS_MAX]]):
             return [PendingMove(what, no_heir(members))]
         answers, missing = await self._replica.ask("sync", able)
-        if not all(answers.values()):  # a member without problems has stored the state
+        if not all(answers.values()):  # a member that reports no problem has saved the state
             return ()
         faults = {**missing, **{name: ", ".join(problems) for name, problems in answers.items()}}
         return [PendingMove(what, "; ".join(f"{name}: {fault}" for name, fault in faults.items()))]
@@ -131,7 +136,7 @@ class ConfigPart(Part):
         return StopSafety()
 
     def _is_cut_off_state(self) -> bool:
-        """Return whether this node knows changes that consensus does not store."""
+        """Return whether this node holds overrides or unmerged edits, which consensus does not store."""
         return bool(self._replica.state.overrides or self._replica.state.edits)
 
     async def leave(self) -> None:
@@ -167,6 +172,7 @@ class ConfigPart(Part):
         return result if isinstance(request, requests.RevealConfig) else masked(msgspec.to_builtins(result))
 
     async def _answer_member(self, question: MemberQuestion) -> Any:
+        """Serve a member's request. First declare imported sections, if the request needs their types."""
         if question.op == "keys":
             if not self._is_asked_by_member():
                 raise Denied("only a member gets the storage keys", hint="`fdn config get --reveal` shows a secret")
@@ -178,7 +184,7 @@ class ConfigPart(Part):
         return await self._replica.answer(question)
 
     async def lacks_key(self, data: bytes) -> bool:
-        """Return whether JSON holds a secret that no member which answers can decrypt."""
+        """Return whether JSON holds a secret that neither this node nor a reachable member can decrypt."""
         cipher = self._holder.cipher
         if cipher.lacks_key(data):
             with contextlib.suppress(Unreachable):
@@ -190,10 +196,10 @@ class ConfigPart(Part):
         return access is not None and isinstance(requester, bytes) and access.keyring.may_change(requester)
 
     async def _ask_keys(self) -> list[StorageKey]:
-        """Ask some members for their storage keys, holders of the log first.
+        """Fetch the storage keys of some members, preferring those with a replica of the Raft log.
 
         Raises:
-            Unreachable: There are other members, and none has answered.
+            Unreachable: There are other members, and none has replied.
         """
         others = [it for it in self._members.values() if not it.me]
         others.sort(key=lambda it: not (it.standing and it.standing.role))
@@ -206,7 +212,11 @@ class ConfigPart(Part):
         return [key for answer in answers.values() for key in msgspec.convert(answer, list[StorageKey])]
 
     async def _keep_encrypted(self) -> None:
-        """Encrypt what was stored before the upgrade's confirmation, before a restore, or with an older key."""
+        """Keep the stored secrets encrypted with the newest key. Never returns.
+
+        A secret is outdated if it was stored before the upgrade's confirmation, came from a restore, or has an older
+        key.
+        """
         cipher, used = self._holder.cipher, None
 
         def has_rows() -> bool:
@@ -232,7 +242,7 @@ class ConfigPart(Part):
         self._replica.run(self._replica.state)
 
     async def catch_up(self) -> None:
-        """Wait for the current release, before the node serves."""
+        """Wait up to `start_timeout_s` for the current release. The node calls this before it serves."""
         await self.until(self._replica.is_current, self._replica.settings.start_timeout_s)
         if not self._replica.is_current():
             _log.warning(
@@ -240,7 +250,10 @@ class ConfigPart(Part):
             )
 
     def watch_deployment(self, service: str, version: str, others: Mapping[str, str]) -> None:
-        """Compare this node's service with the nodes in `others`, which map to their versions."""
+        """Start a background comparison of this node's service with its other versions, and journal the verdict.
+
+        `others` maps the name of each other node to the version that it runs.
+        """
 
         async def watch() -> None:
             result = await self._judge.watch_deployment(service, others)
@@ -333,7 +346,10 @@ class ConfigPart(Part):
         self.kernel.journal.write("config", subject, text, **details)
 
     def _author(self, claimed: str) -> str:
-        """Name the requester. With keys, the key's name comes first, because the requester cannot choose it."""
+        """Return the author of a write.
+
+        With keys, the key's name comes first, because the requester cannot forge it.
+        """
         requester = asking.get()
         if isinstance(requester, str):
             return claimed or requester or self._replica.name
@@ -349,6 +365,7 @@ class ConfigPart(Part):
                 met.set_result(None)
 
     async def _forever(self, loop: Callable[[], Awaitable[None]]) -> None:
+        """Run a background loop, and restart it after an exception."""
         while True:
             try:
                 await loop()

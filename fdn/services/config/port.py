@@ -1,4 +1,7 @@
-"""Everything that the configuration's logic needs from its node. The simulator provides a second implementation."""
+"""The interface through which the configuration's logic uses its node.
+
+`ConfigPart` implements it for a real node, and the simulator has a second implementation.
+"""
 
 import random
 from collections.abc import Callable, Collection, Mapping
@@ -10,10 +13,10 @@ __all__ = ("ConfigPort",)
 
 
 class ConfigPort(Protocol):
-    """Clocks, members, store and disk.
+    """A node's clocks, members, key-value store and disk.
 
     Attributes:
-        boot: Identifies this start of this node.
+        boot: Identifies this incarnation of the node, and changes with each start.
     """
 
     boot: str
@@ -26,16 +29,19 @@ class ConfigPort(Protocol):
         """Return seconds since 1970."""
 
     async def until(self, condition: Callable[[], object], timeout_s: float | None) -> None:
-        """Wait for a condition or the timeout. Each `gossip` and each change of members tests the condition."""
+        """Wait until `condition` is true, or the timeout has passed.
+
+        The condition is tested again after each `gossip`, each `wake`, and each change of members.
+        """
 
     def wake(self) -> None:
         """Test the conditions of `until` again."""
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Sleep on the node's clock."""
 
     def has_store(self) -> bool:
-        """Return whether the cluster has begun consensus."""
+        """Return whether the cluster has bootstrapped consensus, so that the key-value store exists."""
 
     async def kv(self, request: str, payload: dict[str, Any]) -> Any:
         """Send `fdn.kv.get`, `fdn.kv.txn` or `fdn.kv.watch`, without masking."""
@@ -43,10 +49,14 @@ class ConfigPort(Protocol):
     async def ask(
         self, question: Any, members: Collection[str] | None, timeout_s: float
     ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
-        """Send a `MemberQuestion`. Returns the answers, and the reason of each missing member, by name."""
+        """Send a `MemberQuestion` to the named members, or with None to all.
+
+        Returns:
+            The replies, and the reason for each missing reply, both by member name.
+        """
 
     def gossip(self, record: bytes) -> None:
-        """Publish this node's record."""
+        """Publish this node's gossip record."""
 
     def peers(self) -> Mapping[str, bytes]:
         """Return the record of each other living member by name; it is empty if the member has none."""
@@ -55,13 +65,16 @@ class ConfigPort(Protocol):
         """Return whether a member may change the configuration."""
 
     def decides(self) -> bool:
-        """Return whether this node should judge trials. Two judges are safe, because each write is conditional."""
+        """Return whether this node should judge trials and merge edits.
+
+        Two nodes may briefly both do so. That is safe, because each write of the head is a compare-and-set.
+        """
 
     async def save(self) -> str:
-        """Write the tree to the disk. Returns the problem, or an empty string."""
+        """Write the tree to the disk. Return an error text, or an empty string."""
 
     def samples(self) -> Samples:
-        """Return this node's calls since its start."""
+        """Return the errors and latencies of this node's calls since its start."""
 
     def blocked_s(self) -> float:
         """Return the lag of the user's event loop."""

@@ -1,4 +1,12 @@
-"""Changes the configuration: read the head, let every node check the change, and write if the head is unchanged."""
+"""The write path of the live configuration: releases, trials, rollbacks and overrides.
+
+A release uses optimistic concurrency. The writer reads the head, lets every member validate the change against its own
+classes, and writes the head with a compare-and-set. It retries if another writer came first, so releases are
+linearizable. It then waits until the members run the release and have saved it.
+
+Overrides, and edits of `eventual` paths without a majority, bypass the store. They enter this node's `ConfigState`,
+from which the members pull them.
+"""
 
 import dataclasses
 import math
@@ -59,24 +67,32 @@ Step: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, a
 
 @dataclasses.dataclass(slots=True)
 class _Checked:
-    """The members' answers to the check of one change."""
+    """The result of validating one change on the members.
+
+    Attributes:
+        answers: The reply of each member, by name.
+        silent: The members that did not reply.
+        known: For each key that some member declares: its stored value, merge policy and local value.
+    """
 
     answers: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     silent: set[str] = dataclasses.field(default_factory=set)
     known: dict[str, dict[str, Any]] = dataclasses.field(default_factory=dict)
 
     def changes(self, keys: Collection[str]) -> dict[str, Any]:
+        """Return the stored value of each key, or `UNSET` for a key that the change removes."""
         return {key: self.known.get(key, {}).get("value", UNSET) for key in keys}
 
 
 class Releaser:
-    """The writing side of one node. Any number of nodes may write at once."""
+    """Makes the configuration changes that one node is asked for. Any number of nodes may write at once."""
 
     def __init__(self, replica: ConfigReplica) -> None:
         self._replica = replica
         self._port = replica.port
         self._sequence = 0
-        self._turns: list[object] = []  # this node's writers take turns, so they do not spoil each other's checks
+        # This node's writers wait in a FIFO queue, so that they do not invalidate each other's compare-and-set.
+        self._turns: list[object] = []
 
     async def set(self, asked: ConfigWrite, experiment: Experiment | None = None) -> dict[str, Any]:
         """Make one release, or one trial. Without a majority, change eventual paths on the reachable nodes."""
@@ -103,7 +119,7 @@ class Releaser:
             release = next_release(head, checked.changes(changes), self._by(asked, checked))
             if asked.base is not None:
                 current = head.stable
-                if current.by.author == HEALER and current.number > asked.base:  # an operator outranks the healer
+                if current.by.author == HEALER and current.number > asked.base:  # the healer's release is no conflict
                     current = await self.stored(current.parent, asked.timeout_s)
                 _refuse_overlap(await self.stored(asked.base, asked.timeout_s), current, release)
             self._limit(release.values, head.stable.values, "the release")
@@ -115,7 +131,7 @@ class Releaser:
         try:
             head, releases = await self.change(step, asked.timeout_s)
         except UNANSWERED as error:
-            if checked.answers or is_staged:  # a write was sent, and may still take effect
+            if checked.answers or is_staged:  # the write may have been sent, and may still take effect
                 raise
             try:
                 await self._check(self._local_head(), changes, checked)
@@ -182,7 +198,7 @@ class Releaser:
         """Give the release on trial to all nodes."""
 
         async def step(head: ConfigHead) -> Step:
-            if head.trial is None or head.trial.is_healers:  # only its verdict may keep the healer's trial
+            if head.trial is None or head.trial.is_healers:  # only the healer's verdict may promote its trial
                 raise NotFound("no release is on trial", hint="`fdn config history` shows how the last trial ended")
             return end_trial(head, True, f"promoted by {asked.author}: {asked.why}".removesuffix(": "))
 
@@ -223,7 +239,13 @@ class Releaser:
         return await self._drop(self._overrides(asked.path), asked)
 
     async def change(self, step: Callable[[ConfigHead], Awaitable[Step]], timeout_s: float) -> Step:
-        """Commit `step` of the current head, after merging all known edits. Repeat it if another writer was faster."""
+        """Commit the head that `step` derives from the current head, and retry if another writer came first.
+
+        All known edits are merged into a release before `step` runs. `step` may run several times.
+
+        Raises:
+            Overloaded: Other writers kept changing the head for `timeout_s`.
+        """
         try:
             return await self._commit(step, timeout_s)
         finally:
@@ -236,14 +258,16 @@ class Releaser:
         gives_up_at, pause_s = port.now() + timeout_s, _BACKOFF.first_s
         while True:
             found, revision = await replica.row.read(timeout_s / 2)
-            if step not in self._turns:  # after a read, so that writers without a majority do not queue
+            # enqueue only after a read has succeeded, so that writers without a majority fail at once
+            if step not in self._turns:
                 self._turns.append(step)
                 if len(self._turns) > 1:
                     await port.until(lambda: self._turns[0] is step, max(0.0, gives_up_at - port.now()))
                     continue
             if found is not None:
                 replica.take(ConfigState(found))
-            head, edits = replica.state.head, replica.state.edits  # this node's copy replaces a deleted row
+            # if the record was deleted, this node's replica replaces it
+            head, edits = replica.state.head, replica.state.edits
             if edits:
                 after = merge_edits(head, edits)
                 releases: Sequence[StoredRelease] = [after.stable]
@@ -251,9 +275,9 @@ class Releaser:
                 after, releases = await step(head)
                 if after == found:
                     return after, releases
-            # With the wall time in it, a version also outranks those of a store that was lost.
+            # The version is at least the wall time in ms, so it also exceeds the versions of a store that was lost.
             after = replace(after, version=max(head.version + 1, int(port.wall() * 1000)))
-            # If the store has lost this head, as in a restore, it may also lack the release in force.
+            # If the store lacks this head, as after a restore, it may also lack the stable release. Write that too.
             written = [head.stable, *releases] if head.stable.number and head != found else releases
             rows: dict[str, Any] = {_key(it.number): it for it in written}
             for number in (after.last, *(it.number + replica.settings.releases_max for it in written)):
@@ -288,10 +312,10 @@ class Releaser:
         raise NotFound(f"there is no release {number}", hint="`fdn config history` lists the releases that are kept")
 
     async def fitting(self, head: ConfigHead, changes: Mapping[str, Any]) -> dict[str, str]:
-        """Let all members check the values of earlier releases. Returns the boot of each member that has answered.
+        """Validate stored values of earlier releases on all members. Return the boot of each member that has replied.
 
         Raises:
-            ConfigError: The values do not fit on some member.
+            ConfigError: The values are invalid on some member.
         """
         checked = _Checked()
         await self._check(head, changes, checked, is_stored=True)
@@ -306,7 +330,15 @@ class Releaser:
         is_staged: bool = False,
         is_stored: bool = False,
     ) -> None:
-        """Fill `checked`. A repeated check does not wait for the silent members again."""
+        """Validate a change on the members, and record the result in `checked`.
+
+        A retry asks only the members that replied before, so it does not wait for the silent members again. `is_stored`
+        means that the values come from an earlier release: no member has to declare their paths.
+
+        Raises:
+            ConfigError: A member rejects a value, or two members convert it differently.
+            NotFound: No member declares a path, or a key names an unknown node.
+        """
         values = {key: it for key, it in changes.items() if it is not UNSET}
         self._limit(values, {}, "the change")
         unset = tuple(key for key in changes if key not in values)
@@ -346,6 +378,10 @@ class Releaser:
     def _trial(
         self, release: StoredRelease, asked: ConfigWrite, checked: _Checked, experiment: Experiment | None
     ) -> ConfigTrial:
+        """Split the nodes that use the changed values at random into a canary group and a control group.
+
+        If at least two of them have had calls, only those take part.
+        """
         names = [
             name
             for name, answer in checked.answers.items()
@@ -363,6 +399,7 @@ class Releaser:
         return ConfigTrial(release, nodes, tuple(names[count:][:_CONTROLS_MAX]), asked.watch_s or WATCH_S, experiment)
 
     async def _edit_cut_off(self, asked: ConfigWrite, changes: Mapping[str, Any], checked: _Checked) -> dict[str, Any]:
+        """Apply a change of `eventual` paths without a majority, as edits that are merged later."""
         head, by, edits = self._local_head(), self._by(asked, checked), []
         for key, value in changes.items():
             self._sequence += 1
@@ -373,7 +410,8 @@ class Releaser:
         return await self._spread(replace(next_release(head, changes, by), number=0), checked) | {"state": "pending"}
 
     def _take_unreleased(self, more: ConfigState, changes: Mapping[str, Any], by: Authorship, what: str) -> None:
-        state = self._replica.state.joined(more, self._port.wall())  # ended overrides make room
+        """Add overrides or edits to this node's state within the size limit, and journal them."""
+        state = self._replica.state.joined(more, self._port.wall())  # ended overrides do not count towards the limit
         self._limit((state.overrides, state.edits), (), "the list of overrides and unmerged edits")
         self._replica.take(more)
         for key, value in changes.items():
@@ -383,7 +421,7 @@ class Releaser:
     async def _spread(
         self, release: StoredRelease, checked: _Checked, nodes: Collection[str] | None = None
     ) -> dict[str, Any]:
-        """Wait until the members run the change and have it on their disks. Returns the answer to the request."""
+        """Wait until the members run the change and have saved it. Return the reply to the write request."""
         answers, missing = await self._replica.ask("sync", list(checked.answers) or None)
         keys = [it.path for it in release.changes]
         notes = [f"{name} {problem}" for name, problems in answers.items() for problem in problems]
@@ -396,6 +434,7 @@ class Releaser:
         return release_row(release) | {"nodes": sorted(nodes or answers), "silent": silent, "notes": notes}
 
     def _overrides(self, path: str) -> dict[str, ConfigOverride]:
+        """Return the overrides under a path by id, including ended ones that were not dropped."""
         chosen = {
             name: it
             for name, it in self._replica.state.overrides.items()
@@ -415,17 +454,19 @@ class Releaser:
         return {"dropped": paths, "silent": silent}
 
     def _local_head(self) -> ConfigHead:
+        """Return this node's head, with the unmerged edits applied."""
         state = self._replica.state
         return merge_edits(state.head, state.edits) if state.edits else state.head
 
     def _by(self, asked: ConfigWrite, checked: _Checked) -> Authorship:
-        """Date a change after all changes that this node has seen, whatever its clock says."""
+        """Return the authorship of a change. Its time is later than all known changes, even if the clock is behind."""
         state = self._replica.state
         seen = [state.head.stable.by, *(it.by for it in state.edits), *(it.by for it in state.overrides.values())]
         at = max(self._port.wall(), *(it.at + 0.001 for it in seen))
         return Authorship(asked.author, asked.why, at, len(checked.answers), asked.never_take_back)
 
     def _limit(self, data: Any, before: Any, what: str) -> None:
+        """Refuse `data` if it exceeds `release_bytes_max`, unless it is no larger than `before`."""
         size, limit = len(_encoded(data)), self._replica.settings.release_bytes_max
         if size > limit and size > len(_encoded(before)):
             raise BadRequest(
@@ -454,6 +495,7 @@ def _encoded(data: Any) -> bytes:
 
 
 def _changes(asked: ConfigWrite) -> dict[str, Any]:
+    """Return the values of a request by key, with `UNSET` for each path to unset."""
     if both := sorted(asked.values.keys() & {*asked.unset}):
         raise BadRequest(f"{both[0]} is both set and unset")
     if not asked.values and not asked.unset:
@@ -462,13 +504,15 @@ def _changes(asked: ConfigWrite) -> dict[str, Any]:
 
 
 def _at_next_start(keys: Collection[str]) -> list[str]:
+    """Return the keys that take effect only at a node's next start."""
     return [key for key in keys if key.startswith("fdn.") and path_of(key) != LOG_LEVEL]
 
 
 def _without_learning(head: ConfigHead, keys: Collection[str], is_staged: bool) -> Step:
-    """An operator's change of the learned path stops learning, and an operator's trial displaces an experiment.
+    """End the automatic activity that an operator's change of `keys` displaces.
 
-    Any change displaces the healer's trial.
+    A change of the tuned path stops learning, and an operator's trial displaces an experiment. Any change displaces the
+    healer's trial.
     """
     if head.learning is not None and head.learning.path in keys:
         head = replace(head, learning=None)
@@ -479,6 +523,7 @@ def _without_learning(head: ConfigHead, keys: Collection[str], is_staged: bool) 
 
 
 def _refuse_overlap(base: StoredRelease, current: StoredRelease, release: StoredRelease) -> None:
+    """Raise `Conflict` if `release` alters a key that has changed between `base` and `current`."""
     for change in release.changes:
         now = current.values.get(change.path)
         if now != base.values.get(change.path) and change.before != change.after:

@@ -1,6 +1,10 @@
-"""One node's copy of the configuration: it follows the store, copies from members, and answers their questions.
+"""One node's replica of the configuration state, with the loops that keep it current.
 
-Members only pull. A node asks a member for its state when that member's gossiped record shows something new.
+The replica has two sources. It watches the head in the key-value store. It also runs pull-based anti-entropy: each node
+gossips a short `RECORD` of its state, and fetches the full state from a member whose record shows something new. That
+carries overrides and unmerged edits, and reaches nodes that are cut off from the majority.
+
+A node never takes a state that another node pushes. It pulls only from members that may change the configuration.
 """
 
 import hashlib
@@ -22,18 +26,28 @@ from fdn.services.config.tree import ConfigTree
 
 __all__ = ("RECORD", "ConfigReplica", "NodeMeasurement", "shown")
 
-RECORD: Final = struct.Struct(">Q8sI8s")  # head version, digest of overrides and edits, release, digest of values
-_STATE_BYTES: Final = 16  # the start of a record, which identifies a `ConfigState`
+# The gossip record: the head's version, a digest of overrides and edits, the running release, a digest of its values.
+RECORD: Final = struct.Struct(">Q8sI8s")
+_STATE_BYTES: Final = 16  # the prefix of a record that identifies a `ConfigState`
 _READS_S: Final = 60.0
 _SAVE_READS_S: Final = 3600.0
 _BLOCKED_S_MAX: Final = 15.0
-_VERDICT_S: Final = 30.0  # after the watch; a node that is cut off then returns to the stable release
-_STORE_FIRST_S: Final = 0.02  # the store's watch usually brings a release, which saves a copy from its author
+# After the observation period, a canary waits this long for the verdict. It then returns to the stable release.
+_VERDICT_S: Final = 30.0
+# The wait for the store's watch, which usually delivers a release first and saves a pull from its author.
+_STORE_FIRST_S: Final = 0.02
 _METHODS_MAX: Final = 128
 
 
 class NodeMeasurement(msgspec.Struct):
-    """A node's calls in the `elapsed_s` since it learned of a trial, or since its start."""
+    """One node's calls, as evidence for a trial or a deployment.
+
+    Attributes:
+        boot: The node's incarnation.
+        elapsed_s: The time since the node learned of the trial. Without a trial, the reading of its monotonic clock.
+        samples: The calls since the start of the trial, or else since the start of the node.
+        problem: A reason why the trial has failed on this node, or empty.
+    """
 
     boot: str
     elapsed_s: float
@@ -42,10 +56,12 @@ class NodeMeasurement(msgspec.Struct):
 
 
 class ConfigReplica:
-    """Keeps a `ConfigTree` at the newest state that this node can learn.
+    """Keeps a `ConfigTree` at the newest state that this node can learn, and serves the requests of members.
 
     Attributes:
-        is_confirmed: Whether the store has answered since this node started.
+        row: The head's metadata record in the store.
+        record: This node's gossip record.
+        is_confirmed: Whether the store has replied since this node started.
     """
 
     def __init__(self, port: ConfigPort, tree: ConfigTree, settings: ConfigSettings) -> None:
@@ -59,7 +75,8 @@ class ConfigReplica:
         self.record = b""
         self._saved = tree.saved.state
         self._copied: set[bytes] = set()
-        self._trial: tuple[int, float, Samples] = (0, 0.0, {})  # its number, and the time and totals at its start
+        # the current trial's number, and the time and call totals at its start
+        self._trial: tuple[int, float, Samples] = (0, 0.0, {})
         self._problems: dict[str, str] = {}
 
     @property
@@ -68,7 +85,7 @@ class ConfigReplica:
         return self.tree.saved.state
 
     def take(self, other: ConfigState) -> None:
-        """Join a state with this node's, and run the result."""
+        """Merge a state into this node's state, and apply the result."""
         joined = self.state.joined(other, self.port.wall() - self.settings.offer_s)
         state = joined.within(self.settings.release_bytes_max, self.port.wall())
         for key, it in self.state.overrides.items():
@@ -79,7 +96,7 @@ class ConfigReplica:
             self.run(state)
 
     def run(self, state: ConfigState) -> None:
-        """Apply a state, and gossip what the node then runs."""
+        """Apply a state to the tree, and gossip the resulting record."""
         tree, trial = self.tree, state.head.trial
         if (number := trial.release.number if trial else 0) != self._trial[0]:
             self._trial = number, self.port.now(), self.port.samples() if trial else {}
@@ -108,19 +125,19 @@ class ConfigReplica:
     async def ask(
         self, op: Any, members: Collection[str] | None = None, **fields: Any
     ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
-        """Ask members, or all of them. Returns their answers, and the reason of each missing member."""
+        """Send the operation `op` to `members`, or to all. Return the replies, and the reason for each missing one."""
         question = MemberQuestion(op, self.name, self.record, **fields)
         return await self.port.ask(question, members, self.settings.check_timeout_s)
 
     async def measure(
         self, members: Collection[str], **fields: Any
     ) -> tuple[dict[str, NodeMeasurement], Mapping[str, str]]:
-        """Ask members for their calls: since the start of `trial`, or all calls of the service `path`."""
+        """Fetch the members' call samples: since the start of `trial`, or all calls of the service `path`."""
         answers, missing = await self.ask("measure", members, **fields)
         return {name: msgspec.convert(it, NodeMeasurement) for name, it in answers.items() if it}, missing
 
     async def answer(self, asked: MemberQuestion) -> Any:
-        """Answer a member."""
+        """Serve a `MemberQuestion`, whose docstring lists the operations."""
         tree = self.tree
         if asked.op == "state":
             return self.state
@@ -179,18 +196,22 @@ class ConfigReplica:
                 self.is_confirmed = True
                 self.run(self.state)
 
-        await self.port.until(self.port.has_store, None)  # a reader must not be the reason why consensus begins
+        await self.port.until(self.port.has_store, None)  # a mere reader must not trigger the bootstrap of consensus
         await self.row.follow(take)
 
     async def follow_members(self) -> None:
-        """Copy from members that know more. This carries overrides and edits, and releases without a majority."""
+        """Pull from members with a newer state. This brings overrides and edits, and releases without a majority."""
         while True:
             await self.port.until(self._ahead, None)
             if (ahead := self._ahead()) and not await self._copy(*self.port.rng.choice(ahead)):
                 await self.port.sleep(self.settings.check_timeout_s / 2)
 
     def _drop_outlived(self, seen_at: Mapping[str, float]) -> None:
-        """Drop each override whose span has passed, although a clock that was ahead has put its end off."""
+        """Drop each override that has outlived its TTL on this node's monotonic clock, but is dated in the future.
+
+        Its author's clock was ahead, so `ends_at` would end it too late. `seen_at` holds when each override was first
+        seen.
+        """
         for key, it in self.state.overrides.items():
             has_passed = self.port.now() - seen_at[key] >= it.ends_at - it.by.at
             if has_passed and not it.dropped and it.by.at > self.port.wall():
@@ -198,7 +219,7 @@ class ConfigReplica:
                 self.run(msgspec.structs.replace(self.state, overrides=self.state.overrides | dropped))
 
     async def follow_clock(self) -> None:
-        """End overrides and overdue trials, and date reads."""
+        """Expire overrides, abandon an overdue trial, and record which paths were read."""
         port, collected_at = self.port, self.port.now()
         seen_at: dict[str, float] = {}
         while True:
@@ -229,15 +250,18 @@ class ConfigReplica:
                 self._saved = state
 
     def _ahead(self) -> list[tuple[str, bytes]]:
+        """Return the name and record of each trusted member whose state is worth pulling."""
         return [(name, record) for name, record in self.records().items() if self._is_news(name, record)]
 
     def _is_news(self, member: str, record: bytes, *, is_trusted: bool = False) -> bool:
+        """Return whether a member's record shows a newer head, or other overrides or edits, not yet pulled."""
         differs = record[:8] > self.record[:8] or record[8:_STATE_BYTES] != self.record[8:_STATE_BYTES]
         if not differs or member in ("", self.name) or record[:_STATE_BYTES] in self._copied:
             return False
         return is_trusted or self.port.trusts(member)
 
     async def _copy(self, member: str, record: bytes) -> bool:
+        """Fetch and merge a member's state. Return whether it was as new as `record` announced."""
         answers, _ = await self.ask("state", [member])
         if member not in answers:
             return False
@@ -250,13 +274,14 @@ class ConfigReplica:
                 hint = f"`fdn config keep {it.path}` releases it, `fdn config drop {it.path}` discards it"
                 self.port.journal(it.path, text, cause=hint, actor=it.by.author, key=f"offer {key}", level="warning")
         if state.head.version < int.from_bytes(record[:8]):
-            return False  # the member has restarted with less than its record says
+            return False  # the member has restarted with an older state than its record shows
         self._copied &= {it[:_STATE_BYTES] for it in self.records().values()}
         self._copied.add(record[:_STATE_BYTES])
         self.run(self.state)
         return True
 
     def _measurement(self, asked: MemberQuestion) -> NodeMeasurement | None:
+        """Return this node's samples for a "measure" request, or None if it does not know that trial."""
         number, began, before = self._trial if asked.trial else (0, 0.0, {})
         if number != asked.trial:
             return None
@@ -267,7 +292,7 @@ class ConfigReplica:
         sections = {it.path.partition(".")[0] for it in trial.release.changes} if trial else set()
         problem = next((it for name, it in self._problems.items() if name in sections), "")
         if trial and self.port.blocked_s() > min(_BLOCKED_S_MAX, max(1.0, trial.watch_s / 2)):
-            problem = "has a blocked event loop"  # it finishes no call that could be compared
+            problem = "has a blocked event loop"  # so it completes no call to compare
         if number and number == self.tree.abandoned:
             problem = "has restarted, or has waited too long for the verdict"
         busiest = {it: samples[it] for it in names[:_METHODS_MAX]}

@@ -1,4 +1,8 @@
-"""Answers questions about the cluster's configuration: values, history, status and drift. They need no majority."""
+"""The read path of the live configuration: values, history, status and drift.
+
+None of these requests needs a majority. *Drift* is a running value that differs from the desired value, or from the
+value on most other nodes.
+"""
 
 import collections
 import contextlib
@@ -23,7 +27,7 @@ _LOCAL: Final = ("default", "file", "environment")
 
 
 class ConfigReports:
-    """The reading side of one node. Its answers hold sealed secrets, which the part masks."""
+    """Serves the read requests on one node, and `fix`. Its replies hold sealed secrets, which the part masks."""
 
     def __init__(self, replica: ConfigReplica, releaser: Releaser) -> None:
         self._replica = replica
@@ -34,7 +38,7 @@ class ConfigReports:
         replica, path = self._replica, asked.path
         await replica.port.until(lambda: replica.record.hex() != asked.after, asked.timeout_s / 2)
         token, release = replica.record.hex(), replica.state.head.stable.number
-        # Members with equal digests run equal values, so one of them answers for all.
+        # Members with equal digests run equal values, so one of them replies for all.
         kinds = {record[-8:]: name for name, record in {**replica.port.peers(), replica.name: replica.record}.items()}
         groups: list[list[str] | None] = [[replica.name], list(kinds.values()), None]
         for members in [[asked.node]] if asked.node else groups if path else groups[1:2]:
@@ -165,11 +169,11 @@ class ConfigReports:
         return report | {"fixed": fixed}
 
     def guarded_row(self, row: dict[str, Any]) -> dict[str, Any]:
-        """Mask a release's values of the paths that have become secrets."""
+        """Return a release's row with the values masked whose paths have become secrets since."""
         return row | {key: list(map(self._guarded, row[key])) for key in ("changes", "conflicts") if key in row}
 
     async def _refresh(self) -> str:
-        """Read the head if a majority answers. Returns the consistency that further reads can have."""
+        """Read the head if a majority replies. Return the consistency level that further reads can have."""
         replica = self._replica
         if replica.port.has_store():
             with contextlib.suppress(*UNANSWERED):
@@ -189,7 +193,7 @@ class ConfigReports:
 
 
 def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield the nodes whose local layers give one path another value than on most nodes."""
+    """Yield a drift row for each node whose local value of one path differs from the most common value."""
     if any(row["layer"] == "cluster" or row.get("per_node") for row in rows):
         return
     rows = [row for row in rows if row["layer"] in _LOCAL]
@@ -213,4 +217,5 @@ def _is_under(key: str, prefix: str) -> bool:
 
 
 def _silent(missing: Mapping[str, str]) -> list[str]:
+    """Return the members that did not reply, without those that have left the cluster."""
     return [name for name, reason in missing.items() if reason != "left"]

@@ -74,7 +74,18 @@ class ConfigRelease(msgspec.Struct, frozen=True):
 
 
 class ConfigQuery(Request[A], forbid_unknown_fields=True):
-    """The fields of the requests that change nothing."""
+    """The base of the read requests. Each subclass uses some of the fields.
+
+    Attributes:
+        path: A path or a prefix of paths. Empty selects all.
+        node: The name of the only node to read from.
+        after: The `token` of an earlier reply. It turns the request into a long poll for a change.
+        old: The first release of a diff.
+        new: The second release of a diff, or the release at which the history starts.
+        limit: The largest number of releases in the history.
+        unread_s: The time without a read after which a path counts as unread.
+        timeout_s: The time that the serving node may take.
+    """
 
     path: _Name = ""
     node: _Name = ""
@@ -87,7 +98,23 @@ class ConfigQuery(Request[A], forbid_unknown_fields=True):
 
 
 class ConfigWrite(Request[A], forbid_unknown_fields=True):
-    """The fields of the requests that change the configuration."""
+    """The base of the write requests. Each subclass uses some of the fields.
+
+    Attributes:
+        values: The new values by path.
+        unset: The paths that return to their lower layers.
+        path: The path or prefix for `keep`, `drop`, `fix` and `learn`.
+        node: The name of the node whose node layer changes. Empty selects the cluster layer.
+        why: The author's reason.
+        author: The requester's description of itself.
+        base: The release that the requester has read. A conflicting change since then refuses the request.
+        release: The target of a rollback.
+        first: The share of the nodes in the canary group of a trial.
+        watch_s: The observation period of a trial.
+        ttl_s: The lifetime of an override.
+        timeout_s: The time that the serving node may take.
+        never_take_back: Whether the healer is forbidden to take the release back.
+    """
 
     values: dict[_Name, Any] = {}
     unset: tuple[_Name, ...] = ()
@@ -110,42 +137,42 @@ class ConfigWrite(Request[A], forbid_unknown_fields=True):
 
 @request("fdn.config.get", _READ, "read")
 class GetConfig(ConfigQuery[_Report]):
-    """Asks for the running values under `path`. With `after`, the answer waits for a change."""
+    """Requests the running values under `path`. With `after`, the reply waits for a change."""
 
 
 @request("fdn.config.explain", _READ, "read")
 class ExplainConfig(ConfigQuery[_Report]):
-    """Asks for the layers of one value."""
+    """Requests the layers of one value."""
 
 
 @request("fdn.config.status", _READ, "read")
 class ConfigStatus(ConfigQuery[_Report]):
-    """Asks for the release, the trial, the overrides, and the release of each node."""
+    """Requests the stable release, the trial, the overrides, and the release that each node runs."""
 
 
 @request("fdn.config.history", _READ, "read")
 class ConfigHistory(ConfigQuery[list[ConfigRelease]]):
-    """Asks for the releases that touch `path`, newest first."""
+    """Requests the releases that touch `path`, newest first."""
 
 
 @request("fdn.config.diff", _READ, "read")
 class DiffConfig(ConfigQuery[list[ValueChange]]):
-    """Asks for the changes from release `old` to release `new`."""
+    """Requests the changes from release `old` to release `new`."""
 
 
 @request("fdn.config.drift", _READ, "read")
 class ConfigDrift(ConfigQuery[_Report]):
-    """Asks for the values that differ from the desired ones, and for unread paths."""
+    """Requests the values that differ from the desired ones, and the unread paths."""
 
 
 @request("fdn.config.suggest", _READ, "read")
 class SuggestConfig(ConfigQuery[_Report]):
-    """Asks for the experiments on `path`, and the next value to try."""
+    """Requests the experiments on `path`, and the next value to try."""
 
 
 @request("fdn.config.reveal", Permission("admin", "secrets.{path}"), "read", audited=True)
 class RevealConfig(ConfigQuery[Any]):
-    """Asks for one value, unmasked."""
+    """Requests one value, unmasked."""
 
 
 @request("fdn.config.set", _SET, "never", audited=True)
@@ -170,7 +197,7 @@ class KeepConfig(ConfigWrite[ConfigRelease]):
 
 @request("fdn.config.fix", _SET, "never", audited=True)
 class FixConfig(ConfigWrite[_Report]):
-    """Mends the drift under `path`."""
+    """Repairs the drift under `path`."""
 
 
 @request("fdn.config.learn", _SET, "never", audited=True)
@@ -190,7 +217,20 @@ class DropConfig(ConfigWrite[_Report]):
 
 @request("fdn.config.member", Permission("admin", "secrets.>"), "never")
 class MemberQuestion(Request[Any]):
-    """A question between members. `sender` and `record` name a state that the member should have first."""
+    """A request from one member to another. `op` selects the operation.
+
+    - "state": return the `ConfigState`.
+    - "check": validate `values` and `unset` as a change of `state`.
+    - "sync": save the state to the disk, and return the member's problems.
+    - "describe": return the running values under `path`, with their layers.
+    - "drift": return the values that differ from `state`.
+    - "mend": read files and variables again, then act as for "sync".
+    - "measure": return the call samples of the trial number `trial`, or of the service `path`.
+    - "keys": return the storage keys.
+
+    `sender` and `record` are the requester's name and gossip record. Before "sync", "describe", "mend" and "measure",
+    the member pulls the requester's state if the record shows something new.
+    """
 
     op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure", "keys"]
     sender: str = ""

@@ -1,4 +1,8 @@
-"""The decisions that need no operator: end a trial, merge cut-off edits, try the next value, judge a deployment."""
+"""The controller that advances the configuration without an operator.
+
+It promotes or reverts trials by canary analysis, merges the edits that were made without a majority, and runs the
+experiments of `fdn config learn`. It also compares a newly deployed service with its other versions.
+"""
 
 import logging
 from collections.abc import Collection, Mapping
@@ -18,10 +22,10 @@ from fdn.services.config.requests import ConfigQuery, ConfigWrite
 __all__ = ("RolloutJudge",)
 
 _log = logging.getLogger(__name__)
-_LOOKS: Final = 20  # in one watch
+_LOOKS: Final = 20  # evaluations in one observation period
 _LOOK_S_MIN: Final = 0.1
 _LOOK_S_MAX: Final = 5.0
-_LATE: Final = 0.8  # of the watch
+_LATE: Final = 0.8  # share of the observation period after which weaker evidence counts
 _STORE_S: Final = 4.0
 _RETRY_S: Final = 1.0
 _EXPERIMENTS_MAX: Final = 128
@@ -29,7 +33,10 @@ _SAMPLED_NODES_MAX: Final = 16
 
 
 class RolloutJudge:
-    """Runs on every node, and acts on the node that decides. All its state is in the head, so any node can go on."""
+    """Runs on every node, and acts only while `ConfigPort.decides` is true.
+
+    All its state is in the head, so any node can take over.
+    """
 
     def __init__(self, replica: ConfigReplica, releaser: Releaser, reports: ConfigReports) -> None:
         self._replica = replica
@@ -107,14 +114,14 @@ class RolloutJudge:
         }
 
     async def watch_deployment(self, service: str, others: Collection[str]) -> GroupComparison:
-        """Compare this node's service with its instances on `others`, until it is worse or the watch has ended."""
+        """Compare this node's service with its instances on `others`, until it is worse or the period has ended."""
         replica, port = self._replica, self._port
         watch_s, began = replica.settings.deployment_watch_s, port.now()
         first: dict[str, NodeMeasurement] = {}
         calls: dict[str, Samples] = {}  # a replaced instance still counts with its last figures
         result = GroupComparison("unknown", "no instance of another version has answered")
         while result.outcome != "worse" and port.now() - began < watch_s:
-            await port.sleep(_look_s(watch_s))  # the first pause also lets the new code warm up
+            await port.sleep(_look_s(watch_s))  # the first interval also lets the new code warm up
             now, _ = await replica.measure([replica.name, *sorted(others)[:_SAMPLED_NODES_MAX]], path=service)
             first = now | first
             calls |= _between(first, now)
@@ -124,6 +131,10 @@ class RolloutJudge:
         return result
 
     async def _judge(self, head: ConfigHead) -> Step:
+        """Return the head after the trial's verdict, or unchanged while there is none.
+
+        An experiment is kept only if it is better. An operator's trial is kept unless it is worse.
+        """
         trial = head.trial
         if trial is None or (result := await self._examine(trial)) is None:
             return head, []
@@ -137,7 +148,10 @@ class RolloutJudge:
         return end_trial(head, keep, evidence)
 
     async def _examine(self, trial: ConfigTrial) -> GroupComparison | None:
-        """Return the result of a trial, or None while it has to go on."""
+        """Return the result of a trial, or None while it has to go on.
+
+        A canary that has restarted, is dead or reports a problem makes the result "worse" at once.
+        """
         replica = self._replica
         found, missing = await replica.measure([*trial.nodes, *trial.others, replica.name], trial=trial.release.number)
         progress = max((it.elapsed_s for it in found.values()), default=0.0) / trial.watch_s
@@ -154,6 +168,7 @@ class RolloutJudge:
         return result if result.outcome == "worse" or progress >= 1 else None
 
     async def _experiment(self, plan: LearningPlan) -> None:
+        """Start a trial of the next value, unless there is no load or no value left to try."""
         try:
             found = await self.suggest(ConfigQuery(path=plan.path), max(1.0, _look_s(plan.watch_s)))
             if found["next"] is None or not found["load"]:
@@ -182,4 +197,5 @@ def _look_s(watch_s: float) -> float:
 
 
 def _between(before: Mapping[str, NodeMeasurement], after: Mapping[str, NodeMeasurement]) -> dict[str, Samples]:
+    """Return each node's calls between two measurements. A node that has restarted is left out."""
     return {name: since(it.samples, before[name].samples) for name, it in after.items() if it.boot == before[name].boot}

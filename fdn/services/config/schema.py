@@ -1,6 +1,8 @@
-"""The paths of a `Config` class, and the conversions between written, stored and typed values.
+"""The paths of a `Config` class, and the conversions between the three forms of a value.
 
-A stored value is plain JSON data. It is sealed if its type contains `Secret`.
+- A *written* value is the input from a program, file or command line. It may be text such as "250ms".
+- A *stored* value is validated, plain JSON data. It is sealed (marked as a secret) if its type contains `Secret`.
+- A *typed* value is the immutable Python object that a snapshot holds.
 """
 
 import contextlib
@@ -38,7 +40,7 @@ _MISFITS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec
 
 
 class ConfigField:
-    """One path of a section.
+    """The type of one path, with the parsing and validation of its values.
 
     Attributes:
         facts: The type, bounds and options, as `fdn config explain` shows them.
@@ -71,7 +73,7 @@ class ConfigField:
             self.facts.setdefault("unit", unit)
 
     def stored(self, written: Any, *, is_default: bool = False, is_lenient: bool = False) -> Any:
-        """Return the stored form of a value, or of text that means one.
+        """Validate a written value, and return its stored form. Text is parsed if the type does not accept it as it is.
 
         With `is_lenient`, the value may be meant for another version of the class: unknown fields are only logged.
 
@@ -88,7 +90,8 @@ class ConfigField:
             try:
                 typed = self._convert(value)
             except msgspec.ValidationError:
-                if not isinstance(value, str) and self.facts["type"] != "timedelta":  # which takes seconds too
+                # a timedelta also accepts a number of seconds
+                if not isinstance(value, str) and self.facts["type"] != "timedelta":
                     raise
                 value = self._parse(unquote(str(value) if is_secret else _COMMENT.sub("", str(value))))
                 typed = self._convert(value)
@@ -104,7 +107,9 @@ class ConfigField:
         return seal(value) if is_secret else value
 
     def patched(self, stored: Any, names: Sequence[str], written: Any) -> Any:
-        """Return a stored record with one of its fields replaced. A record that is None starts from its defaults.
+        """Return the stored value of a dataclass or `Struct`, with the nested field `names` replaced.
+
+        A value that is None starts from the type's defaults.
 
         Raises:
             KeyError: The type has no field with these names.
@@ -134,6 +139,7 @@ class ConfigField:
         return msgspec.convert(value, self._annotation, dec_hook=_decode, str_keys=True)
 
     def _parse(self, text: str) -> Any:
+        """Parse text by the field's type and unit, such as "on", "250ms", "8MiB", "20%" or JSON."""
         kind, unit = self.facts["type"], self.facts.get("unit")
         if text.lower() in ("null", "none"):
             return None
@@ -148,7 +154,7 @@ class ConfigField:
         if kind in ("int", "float"):
             if unit == "bytes":
                 return parse_size(text)
-            if re.fullmatch(r"[+-]?[0-9]+(_[0-9]+)*", text):  # a float would round a large one
+            if re.fullmatch(r"[+-]?[0-9]+(_[0-9]+)*", text):  # parsing through a float would round a large integer
                 return int(text)
             number = self._seconds(text) if unit else self._percent(text) if "%" in text else parse_number(text)
             return self.facts.get("le", number) if number == math.inf else int(number) if number % 1 == 0 else number
@@ -182,6 +188,9 @@ class ConfigField:
 
 class ConfigSchema:
     """The fields of a `Config` class and their stored defaults, by path.
+
+    Attributes:
+        groups: The class itself and each nested `Config` class, by path.
 
     Raises:
         ConfigError: The class is no `Config`, or a field lacks a usable type or default.
@@ -249,6 +258,10 @@ class ConfigSchema:
         return path in self.fields and bool(self.fields[path].facts["secret"])
 
     def _add(self, kind: type[Config], prefix: str, defaults: Config | None) -> None:
+        """Add the fields of `kind` under `prefix`, recursively.
+
+        An instance in `defaults` replaces the class's defaults.
+        """
         self.groups[prefix] = kind
         hints = annotations.hints_of(kind)
         for each in dataclasses.fields(kind):
@@ -332,6 +345,7 @@ def _decode(kind: type, value: Any) -> Any:
 
 
 def _texts(value: Any) -> Iterator[str]:
+    """Yield each non-empty string in nested data."""
     if isinstance(value, dict | list):
         for each in value.values() if isinstance(value, dict) else value:
             yield from _texts(each)

@@ -1,4 +1,8 @@
-"""The healer's trial, in which some nodes run without recent releases. Nothing lasts until the healer keeps it."""
+"""The healer's trial: some nodes run without recent releases, to test whether those releases cause failures.
+
+The healer (self-healing) drives the trial, and judges it. The trial has a lease, so it is reverted if the healer dies.
+It becomes a release only when the healer calls `keep`. Any change by an operator displaces it.
+"""
 
 from collections.abc import Collection
 from typing import Final
@@ -23,19 +27,22 @@ from fdn.services.config.replica import ConfigReplica
 
 __all__ = ("TakeBack",)
 
-_RELEASES_MAX: Final = 200  # in which an earlier value is recognised
+_RELEASES_MAX: Final = 200  # releases that are searched for earlier values
 _STORE_S: Final = 4.0
 _CHANGED: Final = "an operator has changed the configuration"
 
 
 class TakeBack:
-    """Runs on the healer's node. One trial serves a whole experiment, and its nodes and values change."""
+    """Starts, updates and ends the healer's trial, on the healer's node.
+
+    One trial serves a whole experiment of the healer. Each call of `run` changes its nodes and values.
+    """
 
     def __init__(self, replica: ConfigReplica, releaser: Releaser) -> None:
         self._replica = replica
         self._releaser = releaser
-        self._ended: dict[int, StoredRelease] = {}  # by number; a release never changes after its trial
-        self._trial = (0, 0.0)  # its number, and its start
+        self._ended: dict[int, StoredRelease] = {}  # a cache by number; a release never changes after its trial
+        self._trial = (0, 0.0)  # the number and start time of this node's trial; 0 without one
 
     @property
     def head(self) -> ConfigHead:
@@ -57,7 +64,9 @@ class TakeBack:
         why: str,
         lease_s: float,
     ) -> None:
-        """Take the releases `numbers` back on `nodes`, or on all nodes. The trial ends by itself after `lease_s`.
+        """Start or update the trial, so that `nodes` run without the releases `numbers`. Empty `nodes` selects all.
+
+        The trial is reverted after `lease_s`, unless another call renews it.
 
         Raises:
             Conflict: A release has followed `base`, or an operator has ended this trial or made another.
@@ -69,7 +78,8 @@ class TakeBack:
 
         async def step(head: ConfigHead) -> Step:
             ended: list[StoredRelease] = []
-            if not number and await self._releases(head) != history.releases:  # a reverted trial revokes its values
+            # a newly reverted trial revokes values, so `history` must be current
+            if not number and await self._releases(head) != history.releases:
                 raise Conflict(_CHANGED)
             if not number and head.trial is not None and head.trial.experiment is not None:
                 head, ended = end_trial(head, False, "displaced by the healer")
@@ -103,7 +113,7 @@ class TakeBack:
         await self._releaser.change(step, _STORE_S)
 
     async def end(self, evidence: str) -> None:
-        """Revert the trial of any healer."""
+        """Revert the healer's trial, even if another node has started it."""
 
         async def step(head: ConfigHead) -> Step:
             return end_trial(head, False, evidence) if head.trial and head.trial.is_healers else (head, [])
@@ -139,5 +149,6 @@ class TakeBack:
 
 
 def _expect(head: ConfigHead, stable: int, trial: int) -> None:
+    """Raise `Conflict` unless the head has this stable release and this trial. Trial 0 means none."""
     if head.stable.number != stable or (head.trial.release.number if head.trial else 0) != trial:
         raise Conflict(_CHANGED)

@@ -1,6 +1,11 @@
-"""The configuration that one node really runs: a snapshot for each declared section.
+"""The configuration that one node actually runs: an immutable snapshot for each declared section.
 
-The user's threads declare sections, and the control plane applies states. A lock orders them; reading takes none.
+`ConfigTree` stacks the released values and overrides on each section's local layers, and builds the snapshot. A section
+changes as a whole. If the desired values are invalid for its class, it keeps its last valid release, and reports a
+problem.
+
+The user's threads declare sections, and the control plane applies states. A lock serialises both; reading a snapshot
+takes no lock.
 """
 
 import contextlib
@@ -32,7 +37,7 @@ class SavedTree(msgspec.Struct):
     """The content of `data_dir/config.json`.
 
     Attributes:
-        good: For each section, the last stable release that fitted its type, with its layers.
+        good: For each section, the number and layers of the last stable release that was valid for its class.
         read_at: For each path, the wall time of its last read, or of its first declaration.
     """
 
@@ -44,15 +49,18 @@ class SavedTree(msgspec.Struct):
 
 
 class RunningSection:
-    """One declared section.
+    """One declared section, with its current snapshot and the record of its reads.
 
     Attributes:
+        local: The layers below the releases: defaults, files and variables.
+        layers: All layers of the current snapshot.
         problem: The reason why the section does not run the desired values, or empty.
-        on_change: Takes the stored values and the snapshot of each change. It may raise `ConfigError`.
-        more_reads: Returns the paths that other processes have read.
-        readers: For each path, the `id` of the `callees` of each service that was seen to read it.
-        worker_reads: The paths that worker processes were seen to read.
-        watched: The paths of which every read is seen. Of another path, only the first read after a change is seen.
+        on_change: Called with the stored values and the snapshot of each change. It may raise `ConfigError`.
+        reads: The paths that this process has read since `ConfigTree.collect_reads`.
+        more_reads: Returns the paths that worker processes have read since its last call.
+        readers: For each path, the services that were seen to read it. The `id` of its `callees` identifies a service.
+        worker_reads: All paths that worker processes were seen to read.
+        watched: The paths whose every read is recorded. For other paths, only the first read after a change is.
     """
 
     def __init__(self, schema: ConfigSchema, local: Layers) -> None:
@@ -83,6 +91,7 @@ class RunningSection:
         self.layers = layers
 
     def _on_read(self, path: str) -> bool:
+        """Record a read of `path`. Return whether its next read must be reported too."""
         self.reads.add(path)
         self.readers.setdefault(path, set()).add(id(get_callees()))
         return path in self.watched
@@ -107,7 +116,7 @@ class ConfigTree:
         read_local: Callable[[ConfigSchema], Layers],
     ) -> None:
         self.saved = saved
-        self.sections: dict[str, RunningSection] = {}  # replaced whole
+        self.sections: dict[str, RunningSection] = {}  # copy-on-write, so that readers need no lock
         self.own = OwnSettings(settings, released_layers(saved.state, saved.node))
         self.abandoned = saved.state.head.trial.release.number if saved.state.head.trial else 0
         self.lock = threading.RLock()
@@ -122,7 +131,7 @@ class ConfigTree:
         return (head.trial.release if head.trial and self.saved.node in head.trial.nodes else head.stable).number
 
     def declare(self, schema: ConfigSchema) -> RunningSection:
-        """Run a section, in place of any section with its name.
+        """Add a section and build its first snapshot. It replaces any section with the same name.
 
         Raises:
             ConfigError: The defaults, files or variables do not fit.
@@ -138,7 +147,7 @@ class ConfigTree:
         return section
 
     def apply(self, state: ConfigState) -> None:
-        """Move each section to `state`. A section that it does not fit keeps its last good release."""
+        """Move each section to `state`. A section for which the values are invalid keeps its last valid release."""
         with self.lock:
             self.saved.state = state
             released, overrides = self._desired(state)
@@ -157,10 +166,14 @@ class ConfigTree:
     def check(
         self, state: ConfigState, written: Mapping[str, Any], unset: Iterable[str], *, is_stored: bool = False
     ) -> dict[str, dict[str, Any]]:
-        """Check a change of `state`. Returns the stored value and the merge facts of each key that this node knows.
+        """Validate a proposed change of `state` against this node's classes, without applying it.
+
+        Returns:
+            For each key that this node declares: the stored `value`, the merge policy `eventual`, and the local value
+            `below`.
 
         Raises:
-            ConfigError: The change causes a misfit, with or without the running trial.
+            ConfigError: The change makes a section invalid, with or without the running trial.
         """
         known: dict[str, dict[str, Any]] = {}
         for key in (*written, *unset):
@@ -188,7 +201,10 @@ class ConfigTree:
         return known
 
     def _check_section(self, name: str, before: dict[str, Any], after: dict[str, Any], changed: set[str]) -> None:
-        """Refuse the released values `after`, unless their misfit is older than the change."""
+        """Raise if the released values `after` are invalid for a section because of the paths `changed`.
+
+        A section that was already invalid with `before` does not block an unrelated change.
+        """
         section = self.sections.get(name)
         local, running = (tops(section.local), tops(section.layers)) if section else ({}, tops(self.own.applied))
 
@@ -253,7 +269,7 @@ class ConfigTree:
         return [dict(zip(keys, (self.saved.node, *each), strict=True)) for each in found]
 
     def collect_reads(self) -> None:
-        """Date the reads since the last call."""
+        """Record the current time for each path that was read since the last call, and reset the read tracking."""
         with self.lock:
             for section in self.sections.values():
                 paths = section.reads.copy()
@@ -264,7 +280,11 @@ class ConfigTree:
                     self.saved.read_at[path] = self._wall()
 
     def watch_reads(self, paths: Collection[str]) -> tuple[dict[str, set[int]], set[str]]:
-        """See every read of `paths` until the next call. Return their `readers`, and those that workers have read."""
+        """Record every read of `paths` until the next call.
+
+        Returns:
+            The `readers` of each of these paths, and the paths among them that worker processes have read.
+        """
         sections = self.sections.values()
         for section in sections:
             section.watched = frozenset(paths)
@@ -273,7 +293,10 @@ class ConfigTree:
         return readers, {path for it in sections for path in paths if path in it.worker_reads}
 
     def digest(self) -> bytes:
-        """Return 8 bytes that identify the running values. A secret counts by its origin, so it cannot be guessed."""
+        """Return 8 bytes that identify the running values.
+
+        A secret contributes its layer and time instead of its value, so the digest does not help to guess it.
+        """
         running = {
             path: (it[-1].layer, it[-1].at) if is_sealed(it[-1].value) else it[-1].value
             for layers in (self.own.applied, *(section.layers for section in self.sections.values()))
@@ -287,15 +310,17 @@ class ConfigTree:
             return msgspec.json.encode(self.saved)
 
     def _followed(self, state: ConfigState) -> ConfigState:
+        """Return the state without its trial, if this node has abandoned that trial."""
         is_abandoned = state.head.trial is not None and state.head.trial.release.number == self.abandoned
         return replace(state, head=replace(state.head, trial=None)) if is_abandoned else state
 
     def _desired(self, state: ConfigState) -> tuple[Layers, Layers]:
+        """Return the released layers and the override layers that this node should run."""
         state = self._followed(state)
         return released_layers(state, self.saved.node), override_layers(state, self.saved.node, self._wall())
 
     def _waiting(self, state: ConfigState) -> dict[str, tuple[Any, Any]]:
-        """Return the running and the desired value of each setting where they differ."""
+        """Return the running and the desired value of each of the node's own settings where they differ."""
         released, overrides = self._desired(state)
         if not self.own.applied and not any(map(self.own.knows, released)):
             return {}
@@ -303,13 +328,19 @@ class ConfigTree:
         return {path: (value, desired[path]) for path, value in running.items() if value != desired[path]}
 
     def _reconcile(self, section: RunningSection, released: Layers, overrides: Layers) -> None:
+        """Run a section with the best valid values, and record in its `problem` why better values were refused.
+
+        The candidates are the desired release, then the last valid release. A section without a snapshot goes on to the
+        individually valid released values, then to its local layers alone. Each candidate is tried with all overrides,
+        with the valid overrides, and with none.
+        """
         name, fields, problem = section.schema.name, section.schema.fields, ""
 
         def candidates() -> Iterable[tuple[int, Layers]]:
             yield self.release, {path: it for path, it in released.items() if path in fields}
             if name in self.saved.good:
                 yield self.saved.good[name]
-            if section.snapshot is None:  # no release has fitted this type yet
+            if section.snapshot is None:  # no release has been valid for this class yet
                 paths = fields.keys() & released.keys()
                 fitting = {
                     path: released[path]
@@ -341,10 +372,10 @@ class ConfigTree:
 
 
 def _fitting_overrides(section: RunningSection, layers: Layers, overrides: Layers) -> Layers:
-    """Return the overrides that fit together, so that one misfit cancels no other. The newest has priority."""
+    """Return the overrides that are valid together, so that an invalid one cancels no other. Newer ones win."""
     chosen: Layers = {}
     paths = sorted(overrides.keys() & section.local.keys(), key=lambda path: -(overrides[path][-1].at or 0))
-    for path in paths * 2:  # an override may fit only beside an older one
+    for path in paths * 2:  # two passes: an override may be valid only together with an older one
         with contextlib.suppress(ConfigError):
             section.schema.build(tops(stacked(section.local, layers, chosen, {path: overrides[path]})))
             chosen[path] = overrides[path]

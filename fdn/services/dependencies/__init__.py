@@ -1,5 +1,6 @@
-"""Service dependencies: each node learns from its own traffic which services call which, and a query merges the
-results.
+"""The dependency graph of services, learned from real traffic.
+
+Each node records which targets its services call, and a query merges the results of all nodes.
 """
 
 __all__ = ()

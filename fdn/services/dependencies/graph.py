@@ -9,7 +9,7 @@ _SEPARATOR: Final = "."
 
 
 def service_of(target: str, services: Iterable[str]) -> str:
-    """The service that a target belongs to: the longest name that it begins with, or all but its last part."""
+    """Return the service of a target: its longest prefix among `services`, or else all but its last component."""
     known = set(services)
     name = target.partition("@")[0]
     parts = name.split(_SEPARATOR)
@@ -20,11 +20,11 @@ def service_of(target: str, services: Iterable[str]) -> str:
 
 
 class Dependencies:
-    """A directed graph; an edge leads from the caller to the callee.
+    """A directed graph of services. An edge leads from the caller to the callee.
 
     Args:
-        edges: (caller, callee); callers may be nodes, which nothing depends on.
-        services: The offered services, called or not, each with its number of nodes.
+        edges: Pairs of caller and callee. A caller may also be a node, on which nothing depends.
+        services: The number of nodes of each offered service, whether or not it is called.
     """
 
     def __init__(self, edges: Iterable[tuple[str, str]], services: Mapping[str, int]) -> None:
@@ -55,7 +55,7 @@ class Dependencies:
         return sorted(self._called_by[name])
 
     def edges(self) -> Iterator[tuple[str, str]]:
-        """Sorted."""
+        """Yield each pair of caller and callee, sorted."""
         return ((caller, callee) for caller in self.names() for callee in self.calls(caller))
 
     def impact(self, name: str) -> dict[str, int]:
@@ -69,14 +69,14 @@ class Dependencies:
         return hit
 
     def critical(self) -> list[tuple[str, int]]:
-        """Services that others depend on, with how many do, however indirectly; those of most first."""
+        """Return each service that has dependants, with their number, direct or indirect. The highest comes first."""
         hit = [(name, len(self.impact(name))) for name in self.names()]
         return sorted(((name, count) for name, count in hit if count), key=lambda each: (-each[1], each[0]))
 
     def cycles(self) -> list[list[str]]:
-        """Sets of services each of which depends on all others of its set (Tarjan 1972), sorted.
+        """Return the dependency cycles: the strongly connected components with several services (Tarjan 1972), sorted.
 
-        Not recursive: a chain of calls may be longer than Python's stack.
+        The search is iterative, because a chain of calls may be deeper than Python's stack.
         """
         found: list[list[str]] = []
         number: dict[str, int] = {}
@@ -113,7 +113,7 @@ class Dependencies:
         return sorted(found)
 
     def dot(self) -> Iterator[str]:
-        """Lines in the language of Graphviz; circles are red."""
+        """Yield the graph as lines of Graphviz DOT. The edges of cycles are red."""
         circle = {name: at for at, names in enumerate(self.cycles()) for name in names}
         yield "digraph services {"
         for name in self.names():

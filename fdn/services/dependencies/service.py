@@ -1,4 +1,4 @@
-"""Reports the calls that one node has seen its services make. The requester merges the answers of all nodes."""
+"""The part that reports which targets this node's services have called. The requester merges all nodes' replies."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
@@ -11,14 +11,14 @@ CALLED: Final = "fdn.node.called"
 
 
 class DependenciesPart(Part):
-    """Answers `fdn.node.called` from the tables that the dispatcher and the directory keep."""
+    """Serves `fdn.node.called` from the tables that the dispatcher and the directory keep."""
 
     async def answer(self, name: str, payload: Any) -> dict[str, Any]:
         return called(self.kernel.dispatcher.callees(), tuple(self.kernel.directory.routes))
 
 
 def called(by_services: Mapping[str, Iterable[str]], by_node: Iterable[str]) -> dict[str, Any]:
-    """Return the answer to `fdn.node.called`.
+    """Return the reply to `fdn.node.called`. Its "others" are the targets that no service of the node has called.
 
     Args:
         by_services: For each service of this node, the targets that it has called.
@@ -31,5 +31,6 @@ def called(by_services: Mapping[str, Iterable[str]], by_node: Iterable[str]) -> 
 
 
 def _users(targets: Iterable[str]) -> list[str]:
+    """Return the distinct targets without their `@NODE`, and without fdn's own services."""
     names = {target.partition("@")[0] for target in targets}
     return sorted(name for name in names if not name.startswith(("fdn.", "federation.")))

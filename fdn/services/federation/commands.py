@@ -136,6 +136,7 @@ def unlink(invocation: Invocation, /, node: str | None, name: str) -> None:
 def _change(
     invocation: Invocation, node: str | None, name: str, changes: dict[str, Any], must_exist: bool = False
 ) -> None:
+    """Create or change a gateway's link, and print its state."""
     with node_client(invocation, node) as client:
         ask(client, "fdn.federation.set", {"name": name, "new": not must_exist, **changes})
         rows = [row for row in ask(client, "fdn.federation.ls") if row["link"] == name]

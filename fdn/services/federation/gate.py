@@ -1,9 +1,14 @@
-"""Calls in the reverse direction over a link that only one side can dial. Wire format: spec 0001, section 4.20.
+"""A reverse tunnel, which carries calls back over a link that only one side can dial.
 
-The side that dials serves a *gate* in the other cluster, as clients serve: two names that take any call and pass it on
-here. A remote gateway asks them where it would else ask a connection of its own: `WayBack` has the verbs of a
-`Crossing`, so that a link does not see the difference. The gate lets through what is exported, and nothing else: it
-calls as a member.
+The dialling side is a client of the other cluster, and serves a *gate* there, as any client may serve. The gate is two
+services, "federation.CLUSTER.ask" and "federation.CLUSTER.converse", which `ReverseGateway` implements. They take a
+call for any target, and make it in the dialling cluster.
+
+The passive side calls the gate through `WayBack`. That class has the methods of a `Crossing`, so a link treats both
+alike.
+
+The gate admits only exported targets, because it makes its calls with a member's permissions. Wire format: spec 0001,
+section 4.20.
 """
 
 import asyncio
@@ -25,18 +30,18 @@ from fdn.settings.federation import FederationSettings
 __all__ = ("Here", "ReverseGateway", "WayBack", "gate_of")
 
 _ONCE: Final = Retry(0)
-_CAST_S: Final = 30.0  # limits the sending of a cast at the gate
-_IS_CAST: Final = "cast"  # in the meta of a question; a gate before 0.4.0 ignores it, and makes a call
+_CAST_S: Final = 30.0  # the timeout for sending a cast on from the gate
+_IS_CAST: Final = "cast"  # a key in a request's meta; a gate before 0.4.0 ignores it, and makes a call
 
 
 class Here(Protocol):
-    """What both ends need of their node.
+    """The node's services that both ends of the tunnel use.
 
     Attributes:
-        node: Node id.
-        loop: The data plane's.
+        node: The node's id.
+        loop: The event loop of the data plane.
         caller: Makes calls.
-        streams: Makes calls with streams.
+        streams: Makes streaming calls.
     """
 
     node: str
@@ -45,23 +50,24 @@ class Here(Protocol):
     streams: StreamCaller
 
     def tell(self, payload: Any) -> Summary:
-        """The answer to `EXPORTS`."""
+        """Return the reply to an `EXPORTS` request."""
 
     def is_member(self, node: str) -> bool:
-        """Whether a node belongs to this cluster."""
+        """Return whether a node belongs to this cluster."""
 
 
 def gate_of(cluster: str) -> str:
-    """The service by which a cluster that has dialled is reached."""
+    """Return the name of the gate through which the dialling cluster `cluster` is reached."""
     return f"{GATES}{cluster}"
 
 
 class ReverseGateway:
-    """The services that the dialling side offers in the remote cluster. Its methods are handlers of a thin client.
+    """The dialling side of the tunnel. Its methods are the handlers that its client serves in the remote cluster.
 
     Args:
-        link: What may pass.
-        cluster: The other one's name.
+        link: The link's settings, whose `exports` list the targets that may be called.
+        cluster: The name of the remote cluster.
+        here: This node.
     """
 
     def __init__(self, link: FederationSettings, cluster: str, here: Here) -> None:
@@ -70,7 +76,7 @@ class ReverseGateway:
         self._here = here
 
     async def ask(self, target: str, payload: object, meta: object, left_s: float) -> object:
-        """One question, one answer."""
+        """Serve a tunnelled call with one reply, a cast, or a request for the exports."""
         if target == EXPORTS:
             return self._here.tell(payload)
         options = self._enter(target, meta, left_s)
@@ -83,7 +89,11 @@ class ReverseGateway:
     async def converse(
         self, target: str, payload: object, meta: object, left_s: float, has_items: bool, items: AsyncIterator[object]
     ) -> AsyncIterator[object]:
-        """The items of the answer, each with whether it is the only one, and no stream."""
+        """Serve a tunnelled streaming call.
+
+        Each yielded pair has a flag and an item. The flag is true if the handler has replied with one value instead of
+        a stream.
+        """
         options = self._enter(target, meta, left_s)
         with self._ours():
             call = await self._here.streams.open(target, payload, items if has_items else None, left_s, (), options)
@@ -94,7 +104,11 @@ class ReverseGateway:
                 call.close()
 
     def _enter(self, target: str, meta: object, left_s: float) -> SendOptions:
-        """Admit a call, and attribute its work to its original caller."""
+        """Admit a call, attribute its work to its original caller, and return the options for sending it on.
+
+        Raises:
+            Denied: The target is not exported.
+        """
         if not self._exports.allows(target):
             raise Denied(
                 f"{target[:200]!r} is not exported to this cluster", hint="`fdn federation export` changes that"
@@ -102,13 +116,13 @@ class ReverseGateway:
         known = meta if isinstance(meta, dict) else {}
         scope_var.set(forwarded_scope(known, self._here.loop.time() + left_s))
         came_through = clusters_of(known)
-        if self._cluster not in came_through:  # whatever is said: it comes from there
+        if self._cluster not in came_through:  # the call came from that cluster, whatever its meta claims
             came_through += (self._cluster,)
         return SendOptions(clusters=came_through)
 
     @contextlib.contextmanager
     def _ours(self) -> Any:
-        """An error that was made on this node comes from it: the other side must not take it for one of the link."""
+        """Mark a local error with this node's id, so that the remote side does not mistake it for a lost link."""
         try:
             yield
         except Error as error:
@@ -117,7 +131,7 @@ class ReverseGateway:
 
 
 class WayBack:
-    """The connection that the other side has dialled, used in reverse. It has the methods of a `Crossing`."""
+    """The passive side of the tunnel: sends calls to the remote gate. It has the methods of a `Crossing`."""
 
     endpoint = ""
     drains = False
@@ -129,11 +143,11 @@ class WayBack:
         self._under_way: set[asyncio.Timeout] = set()
 
     async def call(self, target: str, payload: Any, *, channel: str, timeout: float) -> Any:
-        """What the other side itself answers."""
+        """Send a request that the remote gateway serves itself, such as `EXPORTS`."""
         return await self.ask(target, payload, timeout, {})
 
     async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
-        """A call with one answer."""
+        """Forward a call with one reply."""
         async with self._lost():
             question = [target, payload, meta, left_s]
             return await self._here.caller.call(f"{self._gate}.ask", question, left_s, PLAIN, _ONCE)
@@ -141,31 +155,35 @@ class WayBack:
     def converse(
         self, target: str, payload: Any, items: AsyncIterable[Any] | None, left_s: float, meta: Mapping[int, Any]
     ) -> "_Answer":
-        """A call whose answer may be a stream."""
+        """Forward a call whose request (`items`) or reply may be a stream."""
         question = [target, payload, meta, left_s, items is not None]
         return _Answer(self, f"{self._gate}.converse", question, items, left_s)
 
     async def tell(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
-        """Send a cast."""
+        """Forward a cast."""
         async with self._lost():
             await self._here.caller.cast(f"{self._gate}.ask", [target, payload, {**meta, _IS_CAST: True}, _CAST_S])
 
     async def leave(self, patience_s: float) -> None:
-        """There is nothing to close."""
+        """Do nothing, because the remote side owns the connection."""
 
     async def abandon(self, why: Error) -> None:
-        """Fail what is under way."""
+        """Fail every call in flight."""
         for each in self._under_way:
             each.reschedule(self._here.loop.time())
 
     async def open(self, to: str, question: Sequence[Any], items: AsyncIterable[Any] | None, left_s: float) -> OpenCall:
-        """A call to the gate with streams both ways."""
+        """Open a call to the gate with streams in both directions."""
         async with self._lost():
             return await self._here.streams.open(to, question, _none() if items is None else items, left_s)
 
     @contextlib.asynccontextmanager
     async def _lost(self) -> AsyncIterator[None]:
-        """What this cluster says of the gate is about the link. So is the end of what was abandoned."""
+        """Track a call in flight, and report the loss of the tunnel as `Unreachable`.
+
+        The tunnel counts as lost if this cluster cannot find or reach the gate, or if `abandon` ends the call. An error
+        from a node of the remote cluster passes unchanged.
+        """
         scope = asyncio.timeout(None)
         self._under_way.add(scope)
         try:
@@ -188,10 +206,10 @@ class WayBack:
 
 
 class _Answer:
-    """What `Crossing.converse` gives, too.
+    """The reply stream of a tunnelled call, with the interface of the `ClientStream` from `Crossing.converse`.
 
     Attributes:
-        one: Whether the handler has answered with one value, and not with a stream.
+        one: Whether the handler has replied with one value instead of a stream.
     """
 
     def __init__(
@@ -230,7 +248,7 @@ class _Answer:
 
 
 async def _next(call: OpenCall, left_s: float) -> tuple[bool, Any] | None:
-    """The next item with whether it is the only one; None at the end."""
+    """Return a flag for a single-value reply and the next item, or None at the end of the stream."""
     try:
         body = await call.next_body(left_s)
     except TimeoutError as late:

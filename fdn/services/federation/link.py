@@ -1,9 +1,13 @@
-"""A gateway's link to another cluster: it polls the remote side, and forwards calls and events.
+"""A gateway's link to another cluster: it polls the remote exports, and forwards calls and events.
 
-What the other side offers is asked for every `check_interval_s`; that is the link's heartbeat, too. When no answer
-comes, the connection is given up, what is under way over it fails, and the next remote gateway is dialled, after pauses
-that grow, with full jitter. Meanwhile the services stay on offer as cut off: callers go to another gateway that still
-has its link, and hear from this one why not if there is none.
+The poll runs every `check_interval_s`, and is also the link's heartbeat. When it gets no reply, the link abandons the
+connection, which fails everything in flight. It then dials the next remote gateway, with exponential backoff and full
+jitter.
+
+While the link is cut, its services stay on offer, marked as cut off. Callers then prefer another gateway whose link is
+up. If there is none, they get an error that names the link instead of `NotFound`.
+
+A link without configured gateways is *passive*: it uses the reverse tunnel that the remote side opens.
 """
 
 import asyncio
@@ -35,26 +39,26 @@ from fdn.values.backoff import Backoff
 __all__ = ("FederationLink", "FederationLinkState", "Host")
 
 _log = logging.getLogger(__name__)
-_PATIENCE_S: Final = 1.0  # for one answer, at least
+_PATIENCE_S: Final = 1.0  # the shortest timeout for a poll
 _BACKOFF: Final = Backoff(0.1, 5.0, jitter=1.0)
 _CLOSE_S: Final = 2.0
-_GATE_MAX: Final = 1024  # calls from the other side at once
-_DRAIN_S: Final = 30.0  # for what is under way at a gateway that will stop
-_PASSED_ON: Final = (MetaKey.PARTITION_KEY, MetaKey.PRIORITY)  # beside trace and headers
+_GATE_MAX: Final = 1024  # concurrent calls from the remote side through the reverse tunnel
+_DRAIN_S: Final = 30.0  # the grace period for calls in flight at a remote gateway that drains
+_PASSED_ON: Final = (MetaKey.PARTITION_KEY, MetaKey.PRIORITY)  # forwarded in addition to trace and headers
 
 
 class FederationLinkState(msgspec.Struct, frozen=True):
-    """What there is to tell of a link; made anew when something changes, so that any thread may read it.
+    """The status of a link. It is replaced whole on each change, so any thread may read it.
 
     Attributes:
-        link: What the other cluster is called here.
-        cluster: What it calls itself.
-        state: `new`, `up`, `cut`, or `passive`: the other side is to dial, and has not yet.
-        since_s: Loop time of that.
-        reason: Why it is cut.
-        gateway: Where the connection goes.
-        services: Imported, by the names that they have here.
-        rtt_s: Of the last look.
+        link: The local name of the remote cluster.
+        cluster: The remote cluster's own name.
+        state: `new`, `up`, `cut`, or `passive`, which waits for the remote side to dial.
+        since_s: The loop time at which the link entered this state.
+        reason: Why the link is cut.
+        gateway: The endpoint of the connected remote gateway.
+        services: The local names of the imported services.
+        rtt_s: The round-trip time of the last poll.
     """
 
     link: str
@@ -68,12 +72,12 @@ class FederationLinkState(msgspec.Struct, frozen=True):
 
 
 class Host(Here, Protocol):
-    """What a link needs of its node, beside what a gate does.
+    """The node's services that a link uses, in addition to those of the reverse tunnel.
 
     Attributes:
-        cluster: Our own cluster's name.
+        cluster: The name of this cluster.
         rng: The source of jitter.
-        publish: Takes facts.
+        publish: Publishes a fact.
     """
 
     cluster: str
@@ -81,24 +85,24 @@ class Host(Here, Protocol):
     publish: Callable[[Fact], object]
 
     def offers_changed(self, link: "FederationLink") -> None:
-        """`link.offers` are others now."""
+        """Update the node's offers after `link.offers` has changed."""
 
     async def subscribe(self, pattern: str, queue: str) -> Subscription[Any]:
-        """Events of this cluster, for one of the gateways that ask with the same `queue`."""
+        """Subscribe to this cluster's events in a queue group, so that only one gateway forwards each event."""
 
 
 class FederationLink:
     """One gateway's link to another cluster: it polls the remote services, and forwards calls and events.
 
     Attributes:
-        name: What the other cluster is called here.
-        settings: Of the link.
-        state: What there is to tell.
-        offers: What the gateway offers, each with its remote name.
-        refused: How many of them this node could not offer, when it tried last.
-        calls: Calls and casts passed on, those that failed included.
-        events: Events passed on.
-        events_lost: Events that could not be, or came too fast.
+        name: The local name of the remote cluster.
+        settings: The link's settings.
+        state: The link's status.
+        offers: The offer and the remote name of each imported service, by local name.
+        refused: The number of imported services that this node could not offer at its last attempt.
+        calls: The number of forwarded calls and casts, including failed ones.
+        events: The number of forwarded events.
+        events_lost: The number of events that could not be forwarded, or came too fast.
     """
 
     def __init__(self, name: str, settings: FederationSettings, host: Host) -> None:
@@ -114,10 +118,10 @@ class FederationLink:
         self._loop = host.loop
         self._patience_s = max(_PATIENCE_S, settings.check_interval_s)
         self._gateways = list(settings.gateways)
-        host.rng.shuffle(self._gateways)  # so that several gateways here do not all use the same one there
+        host.rng.shuffle(self._gateways)  # spreads the local gateways over the remote ones
         self._crossing: Crossing | WayBack | None = None
         self._gate = ReverseGateway(settings, self.cluster, host)
-        self._gate_at: Crossing | WayBack | None = None  # where it is served
+        self._gate_at: Crossing | WayBack | None = None  # the connection on which the gate is served
         self._digest = ""
         self._services: Sequence[Exported] = ()
         self._listeners: list[asyncio.Task[None]] = []
@@ -125,18 +129,18 @@ class FederationLink:
         self._keeping: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to look at it."""
+        """Start polling, unless the link is passive and imports nothing."""
         if self._gateways or self.settings.imports:
             self._keeping = start_task(self._keep(), self._loop, name=f"fdn-federation-{self.name}")
 
     async def close(self) -> None:
-        """End it; what is under way fails."""
+        """Close the link. Calls in flight fail."""
         await cancel_all(self._keeping, *self._listeners)
         self._hang_up(Unreachable(f"the link {self.name} to cluster {self.cluster!r} was ended"))
         if self._closing:
             await asyncio.wait(self._closing, timeout=_CLOSE_S)
 
-    # -- looking at it
+    # -- polling
 
     async def _keep(self) -> None:
         failures = 0
@@ -155,6 +159,7 @@ class FederationLink:
             await asyncio.sleep(pause)
 
     async def _look(self) -> None:
+        """Fetch the remote exports, after dialling if needed. Serve the gate if the remote side asks for it."""
         crossing = self._leave_who_drains() or self._dial()
         self._crossing = crossing
         started = self._loop.time()
@@ -163,7 +168,7 @@ class FederationLink:
             answer = await crossing.call(EXPORTS, asked, channel="coordination", timeout=self._patience_s)
         except Error as error:
             if self._crossing is not crossing:
-                return  # another has taken its place meanwhile
+                return  # the connection was replaced meanwhile
             if isinstance(error, DeadlineExceeded):
                 raise Unreachable(f"{crossing.endpoint or 'its gateway'} does not answer") from error
             raise
@@ -179,14 +184,14 @@ class FederationLink:
             self._end(self._serve_gate(crossing))
 
     async def _serve_gate(self, crossing: Crossing) -> None:
-        """Let the other side, which cannot dial this one, use the connection."""
+        """Open the reverse tunnel, so that the remote side, which cannot dial this one, can use the connection."""
         name = gate_of(self._host.cluster)
         try:
             await crossing.serve(f"{name}.ask", self._gate.ask, concurrency=_GATE_MAX)
             await crossing.serve(f"{name}.converse", self._gate.converse, concurrency=_GATE_MAX)
         except Error as error:
             if self._gate_at is crossing:
-                self._gate_at = None  # it is tried again
+                self._gate_at = None  # the next poll tries again
                 _log.warning("cluster %s cannot use link %s: %s", self.cluster, self.name, error)
 
     def _dial(self) -> Crossing | WayBack:
@@ -195,6 +200,7 @@ class FederationLink:
         return Crossing(tuple(self._gateways), self.cluster, self._patience_s, self.settings.key_file)
 
     def _on_answer(self, gateway: str, rtt_s: float, is_new: bool) -> None:
+        """Mark the link as up after a successful poll, and update its offers. `is_new` means changed exports."""
         was_up = self.state.state == "up"
         if is_new or not was_up:
             found = imported(self._services, self.settings, self.name, self._host.cluster)
@@ -209,11 +215,15 @@ class FederationLink:
             self._listen()
 
     def _on_failure(self, error: Error, failures: int) -> None:
+        """Abandon the connection after a failed poll.
+
+        Fail over to another remote gateway once, or mark the link cut.
+        """
         if self._crossing is not None:
             self._put_last(self._crossing.endpoint)
         self._hang_up(error)
         if self.state.state == "up" and failures < 2 and len(self._gateways) > 1:
-            self._crossing = self._dial()  # it may be that one gateway only: calls go to its neighbour from now on
+            self._crossing = self._dial()  # only that gateway may have failed, so send calls to the next one
             return
         if self.state.state in ("new", "passive") and not self._gateways:
             self.state = FederationLinkState(self.name, self.cluster, "passive", self.state.since_s)
@@ -231,7 +241,7 @@ class FederationLink:
             self._host.offers_changed(self)
 
     def _leave_who_drains(self) -> Crossing | WayBack | None:
-        """Return the connection for new work. It is replaced once the remote gateway will stop."""
+        """Return the connection for new work. First replace it if its remote gateway drains, and there is another."""
         crossing = self._crossing
         if crossing is not None and crossing.drains and len(self._gateways) > 1:
             self._put_last(crossing.endpoint)
@@ -250,17 +260,18 @@ class FederationLink:
             self._end(crossing.abandon(why))
 
     def _end(self, ending: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the background. `close` waits for it briefly."""
         self._closing.keep(start_task(ending, self._loop, name="fdn-federation-close"))
 
     # -- calls and casts
 
     async def relay(self, job: Any) -> object:
-        """Do one job of the dispatcher: pass it on, and bring the answer back.
+        """Forward one call or cast from the dispatcher to the remote cluster, and return its reply.
 
         Raises:
-            Unreachable: The link is cut; names it.
-            NotFound, Denied: It may not go there: see `may_pass`.
-            Error: As the remote cluster raised it.
+            Unreachable: The link is cut. The error names the link.
+            NotFound, Denied: `may_pass` forbids the hop.
+            Error: The remote cluster's own error.
         """
         envelope = job.envelope
         came_through = clusters_of(envelope.meta)
@@ -286,6 +297,7 @@ class FederationLink:
     async def _pass_on(
         self, crossing: Crossing | WayBack, job: CallJob, target: str, payload: Any, meta: Mapping[int, Any]
     ) -> object:
+        """Forward a call. Return its reply, or `STREAMED` after relaying a streamed reply item by item."""
         left_s = job.deadline_at - self._loop.time()
         if left_s <= 0:
             raise DeadlineExceeded(f"the deadline of {target} passed at the gateway", hint="it was not sent on")
@@ -332,10 +344,12 @@ class FederationLink:
         return held[1] + to[len(name) :]
 
     def _meta(self, came_through: Sequence[str], meta: Mapping[int, Any] | None) -> dict[int, Any]:
+        """Return the metadata of a forwarded message, with this cluster added to the clusters that it has visited."""
         kept = {int(key): meta[key] for key in _PASSED_ON if key in meta} if meta else {}
         return {**current_meta(), **kept, int(MetaKey.CLUSTERS): [*came_through, self._host.cluster]}
 
     def _is_cut(self, what: str) -> Unreachable:
+        """Return the error for a message that cannot be forwarded because the link is cut."""
         state = self.state
         return Unreachable(
             f"{what} is in cluster {self.cluster!r}, and the link {self.name} has been cut for "
@@ -348,10 +362,13 @@ class FederationLink:
     # -- events
 
     def _listen(self) -> None:
-        """Only while it is up: else the events of the group are for the other gateways."""
+        """Subscribe to the events to forward.
+
+        The link subscribes only while it is up, so the queue group otherwise gives the events to the other gateways.
+        """
         self._stop_listening()
         if not self._gateways:
-            return  # events go the way of the dial only
+            return  # events travel only in the dialling direction
         self._listeners = [
             start_task(self._pass_events(pattern), self._loop, name=f"fdn-federation-{self.name}-{pattern}")
             for pattern in self.settings.events
@@ -385,7 +402,7 @@ class FederationLink:
         try:
             may_pass(event.clusters, self.settings, self.name, event.subject)
         except Error:
-            return  # it is not lost: it is not meant to go there
+            return  # not a loss: the event is not meant to cross this link
         crossing = self._leave_who_drains()
         if not isinstance(crossing, Crossing):
             raise self._is_cut(event.subject)

@@ -1,7 +1,7 @@
-"""The links of a node to other clusters: offered, answered for, and changed while it runs.
+"""The part that manages a gateway's links: it offers their imported services, and serves `fdn.federation.*`.
 
-It lives on the data plane's loop. What other clusters and `fdn federation` ask comes in on the control plane, which
-reads nothing here but values that are replaced whole.
+The links run on the data plane's loop. Requests from other clusters and from `fdn federation` arrive on the control
+plane. That thread reads only values that are replaced whole, and runs each change of a link on the data plane's loop.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ("Federation",)
 
 _log = logging.getLogger(__name__)
-_PATIENCE_S: Final = 5.0  # for the user's loop, when a link is changed
+_PATIENCE_S: Final = 5.0  # the wait for the user's loop to change a link
 _FIELDS: Final = frozenset(field.name for field in dataclasses.fields(FederationSettings))
 
 
@@ -66,7 +66,7 @@ class Federation(Part):
         await asyncio.gather(*self._ending, return_exceptions=True)
 
     def _open(self, name: str, settings: FederationSettings) -> None:
-        from fdn.services.federation.link import FederationLink  # here, so that only gateways pay for a client
+        from fdn.services.federation.link import FederationLink  # imported late: only a gateway needs the client
 
         link = FederationLink(name, settings, self)
         self._links = {**self._links, name: link}
@@ -79,10 +79,13 @@ class Federation(Part):
         link.offers = {}
         self.offers_changed(link)
 
-    # -- what links need
+    # -- `Host`, for the links
 
     def offers_changed(self, link: "FederationLink") -> None:
-        """Offer a link's current services here, unless this node already serves their names or has no room."""
+        """Offer a link's current services on this node, and withdraw the others.
+
+        A service is refused if the node already serves its name, or if its offer does not fit into the node's record.
+        """
         changed = False
         for name in [name for name, owner in self._offered.items() if owner is link and name not in link.offers]:
             self._withdraw(name)
@@ -114,15 +117,15 @@ class Federation(Part):
             self.kernel.publish_offers()
 
     def tell(self, payload: Any) -> Summary:
-        """What another cluster is told that asks over a connection of ours."""
+        """Return the reply to an `EXPORTS` request that has arrived through a reverse tunnel."""
         return self._told(payload, self.kernel.view())
 
     def is_member(self, node: str) -> bool:
-        """Whether a node belongs to this cluster."""
+        """Return whether a node belongs to this cluster."""
         return node in self.kernel.view().members
 
     async def subscribe(self, pattern: str, queue: str) -> Subscription[Any]:
-        """Events for one of the gateways that ask with the same `queue`."""
+        """Subscribe to this cluster's events in a queue group, so that only one gateway forwards each event."""
         subscription = self.kernel.events.add(
             pattern, None, queue=queue, policy="drop_oldest", queue_max=None, concurrency=1, decoder=PLAIN
         )
@@ -132,10 +135,10 @@ class Federation(Part):
     def _withdraw(self, name: str) -> None:
         del self._offered[name]
         if not isinstance(self._dispatcher.service(name), StandIn):
-            return  # this node serves it itself by now
+            return  # the node has meanwhile begun to serve this name itself
         self._ending.keep(start_task(self._dispatcher.remove(name), self.loop, name="fdn-federation-withdraw"))
 
-    # -- what is asked, on the control plane
+    # -- requests, on the control plane
 
     async def answer(self, name: str, payload: Any) -> Any:
         match name:
@@ -148,6 +151,11 @@ class Federation(Part):
         return self._told(payload, self.kernel.control.view())
 
     def _told(self, payload: Any, view: View) -> Summary:
+        """Return the summary of the services that are exported to the requesting cluster.
+
+        Raises:
+            Denied: This node has no link to that cluster.
+        """
         try:
             asked = msgspec.convert(payload, SummaryRequest)
         except msgspec.ValidationError as misfit:
@@ -177,6 +185,7 @@ class Federation(Part):
             }
 
     async def _set(self, payload: Any) -> None:
+        """Create or change a link. A changed link is closed and opened anew."""
         name, is_new, changes = _read(payload)
         held = self._links.get(name)
         if held is None and not is_new:
@@ -190,7 +199,7 @@ class Federation(Part):
             raise BadRequest(str(error)) from error
 
         async def change() -> None:
-            while name in self._links:  # again, if another request has changed it meanwhile
+            while name in self._links:  # a concurrent request may have reopened it meanwhile
                 await self._end(name)
             self._open(name, wanted)
 
@@ -216,7 +225,7 @@ def _read(payload: Any) -> tuple[str, bool, dict[str, Any]]:
 
 
 def _offers(view: View) -> Iterator[Offer]:
-    """Of all members that take work."""
+    """Yield the offers of all members that are serving."""
     for node, encoded in view.offers.items():
         member = view.members.get(node)
         if member is not None and member.status in ("alive", "suspect") and member.state is NodeState.SERVING:

@@ -7,15 +7,15 @@ __all__ = ("StandIn",)
 
 
 class StandIn(Service):
-    """Offered like any other; what is asked of it goes to `relay`, undecoded.
+    """A service that is offered like any other, and passes each call or cast undecoded to `relay`.
 
     Args:
-        offer: What the cluster is told.
-        relay: Does one job.
-        under_way_max: Jobs at once, and as many again may wait.
+        offer: The offer that this node announces to its cluster.
+        relay: Forwards one job over the link.
+        under_way_max: The limit for concurrent jobs. The same number may wait.
 
     Raises:
-        ConfigError: Its name is none that services may have.
+        ConfigError: The offer's name is no valid name for a service.
     """
 
     def __init__(self, offer: Offer, relay: Relay, under_way_max: int) -> None:
@@ -28,9 +28,9 @@ class StandIn(Service):
 
     @property
     def offer(self) -> Offer:
-        """What the cluster is told."""
+        """The offer that this node announces to its cluster."""
         return self.told
 
 
 async def _elsewhere(body: object) -> None:
-    """Stands in the table for what another cluster serves: `relay` does the work."""
+    """Fill the place of a handler in the method table. `relay` does the work instead."""

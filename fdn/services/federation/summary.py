@@ -1,8 +1,10 @@
-"""The summary of services that a cluster exports, and the rules for importing it. Wire format: spec 0001, section 4.20.
+"""The summary of services that a cluster exports, and the rules for importing and forwarding them.
 
-Routes cannot loop. A re-exported service lists the clusters that a call passes, so no cluster imports a route through
-itself. Each forwarded message also lists where it has been (`may_pass`), which covers the time in which summaries are
-out of date.
+Routing is path-vector, as in BGP, so routes cannot loop. A re-exported service lists the clusters that a call passes,
+and no cluster imports a route through itself. Each forwarded message also lists the clusters that it has visited
+(`may_pass`), which covers the time in which summaries are out of date.
+
+Wire format: spec 0001, section 4.20.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -31,17 +33,17 @@ __all__ = (
 )
 
 EXPORTS: Final = "fdn.federation.exports"
-GATES: Final = "federation."  # what such names begin with is between two clusters: see `gate`
-CLUSTERS_MAX: Final = 8  # that a call passes, the first and the last included
-_SERVICES_MAX: Final = 2000  # in one summary, on either side
+GATES: Final = "federation."  # the prefix of the reverse tunnels' services, which are never exported
+CLUSTERS_MAX: Final = 8  # clusters on the path of one call, including the first and the last
+_SERVICES_MAX: Final = 2000  # services in one summary, when sending and when receiving
 
 
 class SummaryRequest(msgspec.Struct, frozen=True):
-    """The question.
+    """A gateway's poll for the services that a cluster exports.
 
     Attributes:
-        cluster: Name of the cluster that asks.
-        digest: Of the summary that it has; empty for none.
+        cluster: The name of the requesting cluster.
+        digest: The digest of the summary that the requester has; empty for none.
     """
 
     cluster: str
@@ -49,16 +51,16 @@ class SummaryRequest(msgspec.Struct, frozen=True):
 
 
 class Exported(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One service.
+    """One exported service, merged over its instances.
 
     Attributes:
         name: Its name in the exporting cluster.
-        methods: Those that may be called; empty for a plain function.
-        version: The highest, if several are offered.
-        capabilities: Of all that offer it.
+        methods: The methods that may be called; empty for a plain function.
+        version: The highest version among its instances.
+        capabilities: The union of its instances' capabilities.
         labels: The labels that all its instances have.
         idempotent: The methods that all its instances declare idempotent; its own name for a plain function.
-        clusters: Behind the one that tells of it, the nearest first; empty for its own.
+        clusters: For a re-exported service, the clusters beyond the exporting one, the nearest first. Else empty.
     """
 
     name: str
@@ -71,13 +73,13 @@ class Exported(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Summary(msgspec.Struct, frozen=True):
-    """The answer.
+    """The reply to a `SummaryRequest`.
 
     Attributes:
-        digest: Of `services`.
-        services: Sorted by name; None if they are what the requester has.
-        left_off: How many were too many.
-        takes: Whether the responder wants to use the requester's services, and cannot dial the requester.
+        digest: The digest of the exported services.
+        services: The exported services, sorted by name. None if the requester has them already.
+        left_off: The number of services that exceeded the limit of one summary.
+        takes: Whether the responder imports the requester's services and cannot dial it, so it needs a reverse tunnel.
     """
 
     digest: str
@@ -87,7 +89,7 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 class Filter:
-    """Lets through what a list of names and patterns means."""
+    """An allow list of services and methods, from the names and patterns in a link's `exports` or `imports`."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
         self._patterns: Patterns[bool] = Patterns()
@@ -95,14 +97,14 @@ class Filter:
             self._patterns.add(pattern, True)
 
     def methods(self, name: str, methods: Sequence[str]) -> tuple[str, ...] | None:
-        """Those of a service that may pass; None if nothing of it may."""
+        """Return the allowed methods of a service, or None if nothing of the service is allowed."""
         if self._patterns.matching(name):
             return tuple(methods)
         passing = tuple(method for method in methods if self._patterns.matching(f"{name}.{method}"))
         return passing or None
 
     def allows(self, target: str) -> bool:
-        """Whether this may be called; a target that names a node is none of another cluster's business."""
+        """Return whether a target may be called. Another cluster may never address a node with `@NODE`."""
         service, _, method = target.rpartition(".")
         if "@" in target:
             return False
@@ -110,11 +112,11 @@ class Filter:
 
 
 def exported(offers: Iterable[Offer], link: FederationSettings, requester: str) -> list[Exported]:
-    """What a link lets the other cluster know of.
+    """Return the services that a link exports. If a service has several routes, the shortest one counts.
 
     Args:
-        offers: Of all members that take work.
-        requester: The other cluster's name.
+        offers: The offers of all members that are serving.
+        requester: The name of the requesting cluster.
     """
     allowed = Filter(link.exports)
     found: dict[str, Exported] = {}
@@ -141,7 +143,7 @@ def exported(offers: Iterable[Offer], link: FederationSettings, requester: str) 
 
 
 def _on_offer(beyond: Beyond | None, requester: str) -> tuple[str, ...] | None:
-    """The clusters behind ours; None if the requester is not to be told."""
+    """Return the clusters between this one and an offered service, or None if it must not be re-exported."""
     if beyond is None:
         return ()
     if not beyond.transit or beyond.cut or requester in beyond.clusters or len(beyond.clusters) + 2 > CLUSTERS_MAX:
@@ -150,6 +152,7 @@ def _on_offer(beyond: Beyond | None, requester: str) -> tuple[str, ...] | None:
 
 
 def _joined(one: Exported, other: Exported) -> Exported:
+    """Merge two instances of one service whose routes have the same length."""
     return Exported(
         one.name,
         tuple(sorted({*one.methods, *other.methods})),
@@ -162,7 +165,7 @@ def _joined(one: Exported, other: Exported) -> Exported:
 
 
 def summary(services: Sequence[Exported], known: str, takes: bool = False) -> Summary:
-    """Return the answer for a requester that holds the summary with the digest `known`."""
+    """Return the reply for a requester that holds the summary with the digest `known`."""
     told = tuple(services[:_SERVICES_MAX])
     digest = blake3.blake3(msgspec.msgpack.encode(told)).hexdigest(length=8)
     return Summary(digest, None if digest == known else told, len(services) - len(told), takes)
@@ -171,11 +174,11 @@ def summary(services: Sequence[Exported], known: str, takes: bool = False) -> Su
 def imported(
     services: Iterable[Exported], link: FederationSettings, name: str, cluster: str
 ) -> Iterator[tuple[Offer, str]]:
-    """Return the services of a summary that a gateway offers here, each with its remote name.
+    """Yield the offer and the remote name of each service that a gateway imports from a summary.
 
     Args:
-        name: The link's.
-        cluster: Our own name.
+        name: The link's name.
+        cluster: The name of this cluster.
     """
     wanted = Filter(link.imports)
     nearest = link.cluster or name
@@ -198,16 +201,16 @@ def imported(
 
 
 def may_pass(came_through: Sequence[str], link: FederationSettings, name: str, what: str) -> None:
-    """Whether a call or an event may go on over a link.
+    """Raise unless a call or an event may be forwarded over a link.
 
     Args:
-        came_through: The clusters behind it.
-        name: The link's.
-        what: For errors.
+        came_through: The clusters that the message has visited.
+        name: The link's name.
+        what: The target or subject, for the error message.
 
     Raises:
-        NotFound: It has been there: all of them take another for the one that has it.
-        Denied: It comes from another cluster, and this link is not for transit.
+        NotFound: The message has visited the link's cluster already, so the routes are stale, or its path is too long.
+        Denied: The message comes from another cluster, and this link does not allow transit.
     """
     if not came_through:
         return
@@ -224,5 +227,5 @@ def may_pass(came_through: Sequence[str], link: FederationSettings, name: str, w
 
 
 def by_cluster(links: Mapping[str, FederationSettings], cluster: str) -> FederationSettings | None:
-    """The link to this cluster, whatever it is called here."""
+    """Return the settings of the link to `cluster`, whatever its local name is."""
     return next((link for name, link in links.items() if (link.cluster or name) == cluster), None)

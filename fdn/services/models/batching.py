@@ -1,6 +1,7 @@
-"""Cuts the waiting requests into batches of similar length. Pure.
+"""Dynamic batching: groups the waiting requests into batches of similar length. Pure.
 
-A batch costs its count times its longest input, because the model pads the other inputs to that length.
+A batch costs its count times its longest input, because the model pads the other inputs to that length. Every batch
+includes the oldest request, so no request starves.
 """
 
 from collections.abc import Mapping, Sequence, Sized
@@ -11,7 +12,8 @@ import msgspec
 __all__ = ("estimated_size", "next_batch")
 
 _CHARACTERS_PER_TOKEN: Final = 4
-_FREE_PADDING: Final = 16  # tokens that cost about as much as one more run of a small model
+# Padding that is always allowed: this many tokens cost about as much as one more run of a small model.
+_FREE_PADDING: Final = 16
 
 
 def next_batch(sizes: Sequence[int], tokens_max: int, count_max: float, padding: float) -> list[int]:

@@ -1,4 +1,4 @@
-"""The declarations of `App.model` and `App.vote`, checked at the decorator."""
+"""The validated arguments of `App.model` and `App.vote`. An invalid declaration fails at the decorator."""
 
 import collections.abc
 import contextlib
@@ -29,12 +29,12 @@ _RUN_HINT: Final = "write `def run(self, inputs: list[str]) -> list`, with one r
 
 @dataclass(frozen=True, slots=True)
 class WeightSource:
-    """Where a model's weights come from. A name such as `org/model` has both a `path` and a `repository`.
+    """The source of a model's weights. A name such as `org/model` has both a `path` and a `repository`.
 
     Attributes:
         text: The declared value.
         path: The file or folder to use if it exists, or None.
-        repository: The repository of the model hub, or empty.
+        repository: The repository on the Hugging Face Hub, or empty.
         revision: The repository's branch, tag or commit, or None.
         files: Patterns of the files to take. Empty takes all files.
     """
@@ -98,7 +98,7 @@ class DeclaredModel:
 
 @dataclass(frozen=True, slots=True)
 class DeclaredVote:
-    """A service that puts each question to several models. `fdn.App.vote` describes the fields."""
+    """A service that sends each input to several models. `fdn.App.vote` describes the fields."""
 
     name: str
     models: tuple[str, ...]
@@ -223,6 +223,7 @@ def _is_count(value: object, least: int) -> bool:
 
 
 def _accepts(function: Any, count: int) -> bool:
+    """Return whether a function can be called with `count` positional arguments. A missing function passes."""
     try:
         return function is None or bool(signature(function).bind(*range(count)))
     except TypeError:

@@ -117,6 +117,7 @@ def vote(
 
 
 def _add_model(app: AppContents, model: Any) -> None:
+    """Add a model or vote to an app. It replaces an earlier one only if the same declaration has run again."""
     app._check_unused(f"the model {model.name!r}")
     twin = next((it for it in app.models if (it.name, it.version) == (model.name, model.version)), None)
     if twin is not None and twin != model and not is_rerun(twin.target, model.target):

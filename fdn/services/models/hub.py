@@ -1,4 +1,4 @@
-"""Downloads weights from the model hub, and checks its cache against the hashes that name the files. All blocks."""
+"""Downloads weights from the Hugging Face Hub, and verifies the cached files by hash. Every function blocks."""
 
 import glob
 import hashlib
@@ -17,7 +17,9 @@ __all__ = ("cache_fault", "download")
 
 
 def download(source: WeightSource, names_in: Callable[[Path], Iterable[str]]) -> Path:
-    """Return the repository's folder in the hub's cache. A damaged file is downloaded again.
+    """Download a repository, and return its folder in the hub's cache. A damaged file is downloaded again.
+
+    `names_in` lists the files to verify in that folder.
 
     Raises:
         NotFound: The hub did not deliver.
@@ -36,7 +38,7 @@ def download(source: WeightSource, names_in: Callable[[Path], Iterable[str]]) ->
 
 
 def cache_fault(repository: str) -> str:
-    """Return why the hub's cache can neither give nor take a repository; empty if it can."""
+    """Return why the hub's cache folder is unusable, or an empty string. A repository that is cached needs no check."""
     home = os.environ.get("HF_HOME") or user_cache() / "huggingface"
     named = os.environ.get("HF_HUB_CACHE") or os.environ.get("HUGGINGFACE_HUB_CACHE")
     cache = Path(os.path.expanduser(os.path.expandvars(named or Path(home, "hub"))))
@@ -58,7 +60,11 @@ def _snapshot(source: WeightSource, **options: Any) -> Path:
 
 
 def _is_damaged(file: Path) -> bool:
-    """The cache links each file to a blob. A large blob has its SHA-256 as its name, and a small one its id in git."""
+    """Return whether a cached file differs from its hash.
+
+    The cache links each file to a blob that is named by its hash: the SHA-256 for a large file, or else the git object
+    id.
+    """
     name = file.readlink().name if file.is_symlink() else ""
     if not re.fullmatch("[0-9a-f]{40}|[0-9a-f]{64}", name):
         return False

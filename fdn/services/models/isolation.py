@@ -1,4 +1,7 @@
-"""A model with `isolated=True`: its instance lives in a worker process, which ends if `run` passes its timeout."""
+"""Runs a model with `isolated=True` in a worker process, so that a crash or a hang does not harm the node.
+
+The process is ended if `run` passes its timeout. `ModelReplica` then loads the model again in a new process.
+"""
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable
@@ -15,7 +18,7 @@ __all__ = ("IsolatedModel",)
 
 
 class IsolatedModel:
-    """Stands for the instance on the node's loop."""
+    """The node's proxy for a model instance in a worker process. It belongs to the user's event loop."""
 
     def __init__(self, model: DeclaredModel, runner: Runner) -> None:
         self._model = model
@@ -66,7 +69,10 @@ class IsolatedModel:
 
 
 class _ModelHost:
-    """Keeps the instance in the worker process, which awaits each coroutine that a verb returns."""
+    """Holds the model instance inside the worker process, and dispatches calls by method name.
+
+    If a method returns a coroutine, the worker process awaits it.
+    """
 
     def __init__(self, target: type) -> None:
         self._target = target
@@ -114,7 +120,7 @@ class _ModelHost:
 
 
 def _without_result(outcome: object) -> Any:
-    """Keep a method's result, which may be the whole model, from travelling to the node."""
+    """Discard a method's result, which may be the whole model, so that it is not sent to the node."""
 
     async def awaited(work: Awaitable[object]) -> None:
         await work

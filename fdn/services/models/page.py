@@ -10,7 +10,7 @@ __all__ = ("ACTIONS", "FEEDS")
 
 
 async def models(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """Each version of each model, with its replicas."""
+    """Return each version of each model, with its replicas."""
     answer = plain(await ask_typed(ask, ListModels()))
     return {"models": {f"{it['name']}/{it['version']}": it for it in answer["models"]}, "missing": answer["missing"]}
 

@@ -1,4 +1,13 @@
-"""Models as a part of a node. The first model that an app declares loads it, and so does `fdn model ls`."""
+"""The part that serves a node's models, and autoscales their replicas.
+
+There is no coordinator. Each node publishes its replica's state as a label in the registry. At each tick it reads all
+labels, and `fdn.services.models.placement` decides whether this node loads or unloads.
+
+A replica is *busy* when it has held several requests at once for `models.scale_after_s`. It then asks for one more
+replica. A replica that should unload is `leaving` first, so that the routers stop choosing it.
+
+The first model that an app declares loads the part, and so does `fdn model ls`.
+"""
 
 import asyncio
 import collections
@@ -46,7 +55,7 @@ __all__ = ("ModelStats", "ModelsPart")
 
 _log = logging.getLogger(__name__)
 _TICK_S: Final = 0.5
-_LEAVING_S: Final = 1.0  # in which the routers learn that a replica leaves
+_LEAVING_S: Final = 1.0  # the time for routers to learn that a replica is leaving
 _FALLBACK_SHOWN_S: Final = 60.0
 
 
@@ -59,7 +68,15 @@ class ModelStats:
 
 @dataclasses.dataclass
 class _Hosted:
-    """One version of a model on this node, with the state of its scaling."""
+    """One version of a model on this node, with the state of its autoscaling.
+
+    Attributes:
+        share: The version's declared share of the traffic, or None.
+        share_error: The last exception of the `share` function, so that it is logged once.
+        held: The number of loaded replicas in the cluster at the last tick.
+        busy_s: Rises while the replica has several requests, and falls otherwise. It restarts when `held` changes.
+        left_at: The loop time at which the replica began to leave.
+    """
 
     router: Router
     replica: ModelReplica
@@ -211,11 +228,14 @@ class ModelsPart(Part):
     # -- services
 
     def _serve(self, name: str, target: Any, **options: Any) -> None:
-        calls = self.kernel.settings.calls  # the replicas' queues are the bound, so that the mailbox hides no work
+        # Use the widest limits, so that requests wait in the replicas' queues, where routers see them, and not in the
+        # mailbox.
+        calls = self.kernel.settings.calls
         service = Service(name, target, concurrency=calls.in_flight_max, mailbox_max=calls.mailbox_max, **options)
         self.kernel.dispatcher.add(service)
 
     def _host(self, model: DeclaredModel, router: Router) -> None:
+        """Create this node's replica of one version, still unloaded."""
         kernel, weights = self.kernel, None
         if model.weights is not None:
             weights = Weights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
@@ -238,6 +258,10 @@ class ModelsPart(Part):
         return voter
 
     def _find(self, model: str, version: str, caller: str) -> _Hosted:
+        """Return this node's version of a model for a request to `fdn.replica`.
+
+        The caller must be a router of the model, or be allowed to call the model.
+        """
         if (hosted := self._hosted.get((model, version))) is None:
             raise Unreachable(f"node {self.kernel.identity.name} has no version {version!r} of the model {model!r}")
         allows, routers = self.kernel.allows, self.kernel.directory.index.instances(model)
@@ -256,6 +280,7 @@ class ModelsPart(Part):
             self._publish(name)
 
     def _scale(self, hosted: _Hosted, now: float) -> None:
+        """Update the replica's busy time, then load, unload or keep it. Each version is loaded at least once."""
         replica, model, me = hosted.replica, hosted.replica.model, self.kernel.identity.node
         placed = hosted.router.versions().get(model.version, ())
         held = sum(it.state in ("loaded", "leaving") for it in placed)
@@ -281,6 +306,7 @@ class ModelsPart(Part):
             replica.load()
 
     def _read_share(self, hosted: _Hosted) -> None:
+        """Evaluate a `share` function. If it raises, the last share stays."""
         if callable(share := hosted.replica.model.share):
             try:
                 hosted.share, hosted.share_error = share_of("share", share(self.kernel.node)), ""
@@ -290,6 +316,7 @@ class ModelsPart(Part):
                 hosted.share_error = repr(error)
 
     def _publish(self, name: str) -> None:
+        """Publish the state of this node's replicas of a model as labels in the registry."""
         labels = {MODEL_LABEL: name}
         for (model, version), hosted in self._hosted.items():
             if model == name:
@@ -304,7 +331,7 @@ class ModelsPart(Part):
 
 
 class _ReplicaService:
-    """`fdn.replica`: what routers on other nodes ask of this node's replicas."""
+    """The system service `fdn.replica`, through which other nodes reach this node's replicas and weights."""
 
     def __init__(self, find: Callable[[str, str, str], _Hosted]) -> None:
         self._find = find
@@ -326,6 +353,7 @@ class _ReplicaService:
 
 
 def _summed(nodes: list[ReplicaInfo], share: float) -> ModelInfo:
+    """Sum the replicas of one version into its row for the cluster."""
     def total(field: str) -> int:
         return sum(getattr(node, field) for node in nodes)
 

@@ -1,7 +1,7 @@
-"""Which nodes hold a model, and which replica gets a request. Pure.
+"""Replica placement and traffic splitting for models, computed from the registry's labels. Pure.
 
-Every node ranks the replicas by rendezvous hashing on the model's name. All nodes therefore pick the same next node
-to load, and light traffic gathers on the first replicas, so that the others become idle.
+Every node ranks the candidate nodes by rendezvous hashing on the model's name. All nodes therefore pick the same next
+node to load. Light traffic gathers on the first replicas, so that the others become idle and unload.
 """
 
 import collections
@@ -27,9 +27,9 @@ __all__ = (
 )
 
 MODEL_LABEL: Final = "model"
-STATES: Final = ("loaded", "loading", "leaving", "unloaded", "failed")  # in the order in which they get requests
+STATES: Final = ("loaded", "loading", "leaving", "unloaded", "failed")  # in the order in which routers prefer them
 _LABEL: Final = "replica"
-_SLOW_FACTOR: Final = 2.0  # smaller differences in speed come from the mix of inputs
+_SLOW_FACTOR: Final = 2.0  # a replica counts as slow from here; smaller differences come from the mix of inputs
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ def replica_label(placed: Placed) -> tuple[str, str]:
 
 
 def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[Placed]]:
-    """Return the possible replicas of each version, in rank order. Unwell nodes count only if no node is well."""
+    """Return the candidate replicas of each version, in rank order. Unhealthy nodes count only if none is healthy."""
     local = [it for it in instances if it.beyond is None and MODEL_LABEL in it.labels]
     rank, found = rank_by(model), collections.defaultdict[str, list[Placed]](list)
     for instance in sorted([it for it in local if it.is_well] or local, key=lambda it: rank(it.node)):
@@ -81,7 +81,7 @@ def traffic_shares(versions: Mapping[str, Sequence[Placed]]) -> dict[str, float]
 
 
 def versions_in_order(shares: Mapping[str, float], point: float) -> list[str]:
-    """Return the version for a point from 0 to 1, then the other versions that have a share."""
+    """Return the version that `point`, from 0 to 1, selects by share, then the other versions with a share."""
     names = [name for name, share in shares.items() if share]
     for index, name in enumerate(names):
         if (point := point - shares[name]) < 0:
@@ -90,12 +90,15 @@ def versions_in_order(shares: Mapping[str, float], point: float) -> list[str]:
 
 
 def cost_of(work: float, unit_s: float, best_unit_s: float) -> float:
-    """Return an amount of work in the units of the fastest replica. An unknown speed is 0."""
+    """Scale `work` by how much slower a replica is than the fastest. A small difference is ignored.
+
+    `unit_s` and `best_unit_s` are seconds per token, and 0 if unknown.
+    """
     return work * unit_s / best_unit_s if 0 < best_unit_s * _SLOW_FACTOR < unit_s else work
 
 
 def should_load(node: str, placed: Sequence[Placed], fewest: int, most: float) -> bool:
-    """Return whether an unloaded node is next to load: replicas are missing, or most replicas ask for one more."""
+    """Return whether `node` should load: replicas are missing or most ask for one more, and it is next in rank."""
     held = [it for it in placed if it.state in ("loaded", "loading", "leaving")]
     is_busy = 2 * sum(it.wants > len(held) for it in held) > len(held)
     missing = min(max(fewest, len(held) + is_busy), most) - len(held)
@@ -103,7 +106,10 @@ def should_load(node: str, placed: Sequence[Placed], fewest: int, most: float) -
 
 
 def should_leave(node: str, placed: Sequence[Placed], fewest: int, most: float, is_idle: bool) -> bool:
-    """Return whether a loaded replica is to give its memory back."""
+    """Return whether the replica on `node` should unload.
+
+    The first `most` loaded replicas in rank order may stay. An idle replica stays only among the first `fewest`.
+    """
     held = [it.node for it in placed if it.state in ("loaded", "leaving")]
     return held.index(node) >= (fewest if is_idle else most) if node in held else is_idle
 

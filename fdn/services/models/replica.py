@@ -1,4 +1,8 @@
-"""One version of a model on this node: its loading and unloading, its queue, and the loop that runs its batches."""
+"""One version of a model on this node: its loading and unloading, its request queue, and its batch loop.
+
+One task loads the model, runs one batch at a time, and unloads it. If a batch raises, it is bisected until the
+exception belongs to one input, so a bad input fails only its own request.
+"""
 
 import asyncio
 import collections
@@ -34,9 +38,9 @@ from fdn.values.backoff import Backoff
 __all__ = ("ModelReplica",)
 
 _log = logging.getLogger(__name__)
-_SPEED_KEPT: Final = 0.7  # weight of the earlier batches in the measured speed
+_SPEED_KEPT: Final = 0.7  # decay of the moving average of the speed, per batch
 _SPEED_STALE_S: Final = 10.0  # after this idle time, a slow replica takes a request and is measured again
-_OVERDUE_S: Final = 1.0  # for a first batch
+_OVERDUE_S: Final = 1.0  # without a measured speed, a batch counts as overdue after this time
 _BACKOFF: Final = Backoff(2.0, 60.0)
 _CAUSES_MAX: Final = 8
 _END: Final = object()
@@ -49,7 +53,7 @@ class _Job:
 
     def __init__(self, value: Any) -> None:
         self.value = value
-        self.size = 0  # measured when the model is loaded
+        self.size = 0  # 0 until the model is loaded, if its `size` is needed
         self.is_estimated = True  # until an isolated model has measured it
         self.items: list[Any] = []
         self.error: BaseException | None = None
@@ -63,7 +67,9 @@ class _Job:
 
 
 class ModelReplica:
-    """Belongs to the user's loop. The class's plain methods run on one thread of their own, except `size`.
+    """One model replica. Use it only on the user's event loop.
+
+    The model's plain (non-async) methods run on one dedicated thread, except `size`, which runs on the loop.
 
     Attributes:
         state: One of `placement.STATES`.
@@ -103,7 +109,7 @@ class ModelReplica:
         self._wake = asyncio.Event()
         self._is_wanted = False
         self._senders: dict[_Job, str] = {}
-        self._work = collections.Counter[str]()  # by sender
+        self._work = collections.Counter[str]()  # the total size of the requests, by sending node
         self._seconds = self._tokens = self._began_at = self._stepped_at = 0.0
         self._retry_s = _BACKOFF.first_s
 
@@ -114,7 +120,7 @@ class ModelReplica:
 
     @property
     def unit_s(self) -> float:
-        """The recent seconds per token, or 0 if unknown. A batch that is overdue raises the figure."""
+        """The recent seconds per token, or 0 if unknown. A batch that takes longer than expected raises the value."""
         measured = self._seconds / self._tokens if self._tokens else 0.0
         running_s = self._loop.time() - self._began_at
         if self.running and (measured or running_s > _OVERDUE_S):
@@ -148,7 +154,7 @@ class ModelReplica:
                 self.enter("loading")
 
     def unload(self) -> None:
-        """Give the model's memory back, once no request waits."""
+        """Unload the model as soon as no request waits."""
         self._is_wanted = False
         self._wake.set()
 
@@ -167,7 +173,9 @@ class ModelReplica:
             await asyncio.wait([task])
 
     async def infer(self, asked: Inference, sender: str) -> AsyncGenerator[InferenceReply, None]:
-        """Yield the result of one input, or each generated item, or one reply that declines.
+        """Queue one input, and yield its result, or each generated item.
+
+        If the replica has more work than `Inference.cost_max`, it yields one reply with `is_declined` instead.
 
         Raises:
             Unreachable: The model failed to load.
@@ -219,10 +227,11 @@ class ModelReplica:
         return InferenceReply(value, is_declined, job.size, self._total_work() - self._work[sender], self.unit_s)
 
     def _total_work(self) -> int:
-        """Return the size of all requests. A request that its caller has left counts while it still runs."""
+        """Return the total size of all requests. A cancelled request counts while its batch still runs."""
         return self._work.total() + sum(job.size for job in self.running if job not in self._senders)
 
     def _typed(self, value: Any) -> Any:
+        """Convert a plain input to the type that `run` declares."""
         try:
             return decode(wire(encode(value)), self._decoder)
         except BadRequest as error:
@@ -237,6 +246,7 @@ class ModelReplica:
     # -- loading and unloading
 
     async def _live(self) -> None:
+        """Load the model, run batches while it is wanted or has requests, and unload it."""
         self._place = Place(self._runner, f"model-{self.model.name}", threads=1)
         self._isolated = IsolatedModel(self.model, self._runner) if self.model.isolated else None
         try:
@@ -267,6 +277,7 @@ class ModelReplica:
         return await self._load()
 
     async def _load(self) -> bool:
+        """Fetch the weights and load the model. On failure, fail all waiting requests, and return False."""
         try:
             weights = () if self._fetch is None else (await self._fetch(bool(self.error)),)
             instance = self._isolated or await self._invoke(self.model.target)
@@ -332,7 +343,10 @@ class ModelReplica:
         await asyncio.sleep(0)  # an `async def run` need not have yielded to the loop
 
     async def _measure_in(self, isolated: IsolatedModel) -> None:
-        """Replace the estimated sizes. If `size` ends the process, the estimates stay."""
+        """Replace the estimated sizes with the isolated model's own.
+
+        If `size` crashes the process, the estimates stay.
+        """
         jobs = [job for job in self.waiting if job.is_estimated]
         try:
             sizes = await isolated.sizes([job.value for job in jobs]) if jobs else []
@@ -382,10 +396,11 @@ class ModelReplica:
             results = await self._isolated.run(about, inputs)
         for job, result in self._paired(jobs, results):
             if not isinstance(result, Exception):
-                job.items.append(with_own_buffers(result))  # the next batch may refill them
+                job.items.append(with_own_buffers(result))  # the next batch may overwrite the model's buffers
             job.end(result if isinstance(result, Exception) else None)
 
     async def _generate(self, jobs: Sequence[_Job]) -> None:
+        """Run a generator batch step by step, until each of its requests has ended."""
         run: Any = self._instance.run if self._isolated is None else self._isolated.generate
         steps = run([job.value for job in jobs])
         is_async, position = inspect.isasyncgen(steps), 0
@@ -405,9 +420,10 @@ class ModelReplica:
                 await self._invoke(steps.close)
 
     def _take_item(self, job: _Job, item: Any, position: int) -> None:
+        """Give a job the item of step `position`. None ends its stream, and an exception fails it."""
         if isinstance(item, Exception):
             job.end(item)
-        elif position < len(job.items):  # a second run after another input's failure repeats the items that were sent
+        elif position < len(job.items):  # a rerun after another input's failure must repeat the items already sent
             if fingerprint(item) != fingerprint(job.items[position]):
                 message = f"{self.label}: another input broke the batch, and a second run generated other items"
                 job.end(Error(message, hint="yield an exception in the place of a bad input's item", transient=True))
@@ -420,6 +436,7 @@ class ModelReplica:
             job.changed.set()
 
     def _paired(self, jobs: Sequence[_Job], results: Any) -> list[tuple[_Job, Any]]:
+        """Pair each job with its result, or raise if the model has not returned one result for each input."""
         is_list = hasattr(results, "__len__") and not _is_no_list(results)
         if not is_list or len(results) != len(jobs):
             given = f"{len(results)} results" if is_list else f"a {type(results).__name__}"
@@ -429,7 +446,7 @@ class ModelReplica:
 
 
 def _is_no_list(results: Any) -> bool:
-    """Whether a value with a length iterates over characters, keys or columns, or in no order."""
+    """Return whether a value with a length iterates over characters, keys or columns, or in no order."""
     if isinstance(results, str | bytes | set | frozenset) or hasattr(results, "columns") or hasattr(results, "_fields"):
         return True
     return hasattr(results, "keys") and getattr(results, "ndim", 0) != 1  # a series iterates over its values

@@ -100,7 +100,7 @@ class ModelInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelList(msgspec.Struct, frozen=True):
-    """The models, and the reason for each member that did not answer."""
+    """The models, and the reason for each member that did not reply."""
 
     models: list[ModelInfo]
     missing: dict[str, dict[str, str]] = {}
@@ -108,7 +108,7 @@ class ModelList(msgspec.Struct, frozen=True):
 
 @request("fdn.model.ls", Permission("read", "fdn.model/{name}"), "read")
 class ListModels(Request[ModelList]):
-    """Asks for all models of the cluster, or for one."""
+    """Requests all models of the cluster, or one."""
 
     name: str = ""
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 2.0
@@ -116,14 +116,15 @@ class ListModels(Request[ModelList]):
 
 @request("fdn.model.replicas", ADMIN, "read")
 class ReportReplicas(Request[list[ReplicaInfo]]):
-    """Asks for the replicas of the answering node."""
+    """Requests the replicas of one node."""
 
 
 class Inference(msgspec.Struct, omit_defaults=True):
-    """One input on its way from a router to a replica.
+    """One input, sent from a router to a replica.
 
     Attributes:
-        cost_max: The replica declines if its work with this input would exceed this cost. 0 forbids that.
+        streams: Whether the caller expects generated items instead of one result.
+        cost_max: The replica declines if its work with this input would exceed this cost. With 0, it cannot decline.
         best_unit_s: The seconds per token of the fastest replica that the router knows.
     """
 
@@ -136,11 +137,12 @@ class Inference(msgspec.Struct, omit_defaults=True):
 
 
 class InferenceReply(msgspec.Struct, omit_defaults=True):
-    """A result or generated item, with the replica's present state.
+    """A result or generated item, with the replica's current load.
 
     Attributes:
+        is_declined: Whether the replica has refused the input, because of `Inference.cost_max`.
         size: The size of the input.
-        others: The work that other routers have at the replica.
+        others: The total size of the requests that other routers have at the replica.
         unit_s: The replica's seconds per token, or 0 if unknown.
     """
 
@@ -152,7 +154,12 @@ class InferenceReply(msgspec.Struct, omit_defaults=True):
 
 
 class WeightsWanted(msgspec.Struct):
-    """Asks a node for a model's weights. With `download`, the node fetches missing weights from the hub."""
+    """Requests a model's weights from a node.
+
+    Attributes:
+        source: The declared `weights` and `files`. A node with another declaration offers nothing.
+        download: Whether the node should fetch missing weights from the hub.
+    """
 
     model: str
     version: str
@@ -161,7 +168,13 @@ class WeightsWanted(msgspec.Struct):
 
 
 class WeightFiles(msgspec.Struct):
-    """The blobs of a model's weights, by relative path. Without files and `is_pending`, the node has no weights."""
+    """A node's offer of weights. Without files and `is_pending`, the node has no weights.
+
+    Attributes:
+        files: The blob of each file, by relative path.
+        is_file: Whether the weights are one file instead of a folder.
+        is_pending: Whether the node is still downloading or hashing, so the requester should poll.
+    """
 
     files: dict[str, Reference] = {}
     is_file: bool = False

@@ -1,8 +1,10 @@
-"""Serves a model's name on this node: picks a version and a replica for each call, and turns to the fallback.
+"""The load balancer of one model on this node: picks a version and a replica for each call.
 
-A router knows its own requests exactly, and learns of other routers' requests from replies. It sends each request with
-the cost of the second-best replica. A replica that has more work than that declines, so stale knowledge costs one
-round trip, and never a long wait.
+A router knows its own requests exactly, and learns of other routers' requests from replies. It sends each request to
+the least-loaded replica, with the cost of the second-best one. A replica that has more work than that declines, so
+stale knowledge costs one round trip, and never a long wait.
+
+Calls with the same key stay on one replica. If the model fails before its first result, the call goes to its fallback.
 """
 
 import collections
@@ -36,7 +38,14 @@ _NO_LIMIT_S: Final = 86_400.0
 
 @dataclasses.dataclass(slots=True)
 class _Known:
-    """The router's record of one replica."""
+    """The router's estimate of one replica's load.
+
+    Attributes:
+        mine: The total size of this router's requests in flight there.
+        others: The total size of other routers' requests, as of the last reply.
+        unit_s: The replica's seconds per token, or 0 if unknown.
+        heard_at: The loop time of the last reply.
+    """
 
     mine: int = 0
     others: int = 0
@@ -44,14 +53,16 @@ class _Known:
     heard_at: float = -math.inf
 
     def cost(self, size: float, best_unit_s: float, now: float) -> float:
+        """Return the estimated cost of one more input. Outdated reports of work and speed are ignored."""
         age_s = now - self.heard_at
-        fresh_s = min(max(self.others * self.unit_s / 2, _WORK_FRESH_S), _SLOW_FRESH_S)  # until half may be done
+        # The report of others' work holds until about half of that work may be done.
+        fresh_s = min(max(self.others * self.unit_s / 2, _WORK_FRESH_S), _SLOW_FRESH_S)
         work = self.mine + size + (self.others if age_s < fresh_s else 0)
         return cost_of(work, self.unit_s if age_s < _SLOW_FRESH_S else 0.0, best_unit_s)
 
 
 class Router:
-    """Belongs to the user's loop.
+    """The handler of a model's service name. Use it only on the user's event loop.
 
     Attributes:
         replicas: This node's versions of the model.
@@ -70,7 +81,7 @@ class Router:
         self._versions: dict[str, list[Placed]] = {}
         self._shares: dict[str, float] = {}
         self._known: dict[Any, _Known] = collections.defaultdict(_Known)  # by node and version
-        self._homes = collections.OrderedDict[tuple[Key, str], str]()  # the node of each key and version
+        self._homes = collections.OrderedDict[tuple[Key, str], str]()  # LRU: the sticky node of each key and version
         self._mean_size = 1.0
 
     @property
@@ -79,7 +90,7 @@ class Router:
         return next((it.model.fallback for it in self.replicas.values() if it.model.fallback), "")
 
     def versions(self) -> Mapping[str, Sequence[Placed]]:
-        """Return the possible replicas of each version, in rank order."""
+        """Return the candidate replicas of each version, in rank order."""
         if (instances := self._kernel.directory.index.instances(self.name)) is not self._instances:
             self._instances, self._versions = instances, placements(self.name, instances)
             self._shares = traffic_shares(self._versions)
@@ -100,6 +111,11 @@ class Router:
                 yield item
 
     async def _answers(self, value: Any, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
+        """Yield the result or the items of one call: from the chosen version, another version, or the fallback.
+
+        Nothing else is tried after the first item, a `BadRequest` or a passed deadline. A header lists the models that
+        were tried, which breaks a cycle of fallbacks.
+        """
         failure: Exception = Unreachable(f"no node can run the model {self.name}", hint="see `fdn model ls`")
         has_begun = False
         for version in self._versions_for(context):
@@ -135,6 +151,11 @@ class Router:
             raise NotFound(f"{message_of(failure)}, and its fallback is missing: {error.message}") from error
 
     def _versions_for(self, context: Context) -> list[str]:
+        """Return the versions to try, in order.
+
+        A header may pin one version. Otherwise the first is drawn by share, and calls with the same key draw the same
+        one.
+        """
         versions = self.versions()
         if (pinned := context.headers.get(f"{self.name}.version")) is not None:
             if pinned.strip() not in versions:
@@ -150,8 +171,9 @@ class Router:
     async def _ask_version(
         self, version: str, value: Any, context: Context, streams: bool
     ) -> AsyncGenerator[Any, None]:
+        """Yield the results from a replica of one version. Try another if it declines, or has not run the input."""
         own = self.replicas.get(version)
-        size = (own and own.size_of(value)) or round(self._mean_size)  # whole, so that `mine` returns to 0
+        size = (own and own.size_of(value)) or round(self._mean_size)  # an integer, so that `mine` returns to exactly 0
         failures: dict[str, Error] = {}
         declines = 0
         while len(failures) < _FAILURES_MAX and (
@@ -204,7 +226,7 @@ class Router:
         )
         me, own = self._kernel.identity.node, self.replicas.get(version)
         if own and me in nodes and size < first[0] and own.cost(size, best_unit_s) <= first[0] * _SLACK:
-            return me, 0.0, 0.0  # every replica has work, and the local one has about the least: save the hop
+            return me, 0.0, 0.0  # no replica is idle, and the local one is about the best: save the network hop
         return nodes[first[2]], second[0] * _SLACK, best_unit_s
 
     def _send(self, node: str, asked: Inference, context: Context) -> AsyncGenerator[InferenceReply, None]:
@@ -215,7 +237,7 @@ class Router:
     async def _send_away(self, node: str, asked: Inference, timeout_s: float) -> AsyncGenerator[InferenceReply, None]:
         kernel = self._kernel
         if not asked.streams:
-            with kernel.caller.attempts.begin(node, self.name, None):  # ends the wait for a suspect node
+            with kernel.caller.attempts.begin(node, self.name, None):  # ends the wait if the node becomes suspect
                 decoder = decoder_for(InferenceReply)
                 reply = await kernel.caller.call(f"fdn.replica.run@{node}", asked, timeout_s, decoder, None)
             yield reply

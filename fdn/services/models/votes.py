@@ -1,4 +1,4 @@
-"""A vote: one question goes to several models, and the first answer that a quorum gives is the result."""
+"""Quorum voting over models: one input goes to several models, and the first result that a quorum gives wins."""
 
 import asyncio
 import collections
@@ -19,10 +19,10 @@ fingerprint: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable, order="deter
 
 
 async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) -> dict[str, Any]:
-    """Ask all models at once. Return as soon as a quorum agrees, and cancel the other calls.
+    """Call all models at once. Return as soon as a quorum agrees, and cancel the other calls.
 
     Raises:
-        Conflict: No answer reached the quorum.
+        Conflict: No result reached the quorum.
     """
     answers: dict[str, Any] = {}
     errors: dict[str, str] = {}

@@ -1,6 +1,8 @@
-"""A model's weights on this node. They come from a local path, another node, the model hub, or the node's cache.
+"""Fetches a model's weights for this node, and offers them to other nodes.
 
-Between nodes each file is a blob. For a repository of the hub, the nodes ask the first node in rank order to download.
+The sources are, in order: a local path, another node, the model hub, and this node's cache. Between nodes, each file
+travels as a blob. For a repository of the hub, the other nodes ask the first node in rank order to download it, so the
+cluster normally downloads it once.
 """
 
 import asyncio
@@ -60,15 +62,18 @@ class Weights:
         self._settings = kernel.settings.section("models")
         self._cache: Path = self._settings.cache_folder()
         key = blake3.blake3(json.dumps([model.name, model.version, *self._identity]).encode()).hexdigest(16)
-        self._record = self._cache / ".copies" / f"{key}.json"  # names the last copy, and its digests
+        self._record = self._cache / ".copies" / f"{key}.json"  # names the last cached copy and its digests
         self._path: Path | None = None
-        self._copied: dict[Path, bytes] = {}  # the digest of each file, of `_path`
+        self._copied: dict[Path, bytes] = {}  # the expected digest of each file of `_path`
         self._downloading: asyncio.Future[Path] | None = None
         self._hashing: asyncio.Future[None] | None = None
         self._offered: tuple[object, dict[str, Blob]] = (None, {})  # the files' sizes and times, and their blobs
 
     async def fetch(self, is_retry: bool) -> Path:
-        """Return the local file or folder with the weights. A retry asks again, in case the source was mended.
+        """Return the local file or folder with the weights.
+
+        With `is_retry`, the last copy is not reused without asking the sources again, because they may have been
+        repaired.
 
         Raises:
             NotFound: No path, node, hub or cache has the weights.
@@ -109,12 +114,12 @@ class Weights:
         source = self._source
         if source.path is not None and os.path.exists(source.path):
             return {}
-        if source.repository:  # a node that cannot keep another node's copy asks the hub
+        if source.repository:  # if it cannot cache a peer's copy, the node uses the hub
             return {"HF_HOME": hub.cache_fault(source.repository)}
         return {"models.cache_dir": folder_fault(self._cache)}
 
     async def offer(self, wanted: WeightsWanted) -> WeightFiles:
-        """Answer another node's request for the weights."""
+        """Serve another node's request for the weights. The reply is pending while they are downloaded or hashed."""
         if wanted.source != self._identity:
             return WeightFiles()
         if (path := self._here()) is None:
@@ -141,6 +146,7 @@ class Weights:
         await cancel_all(self._downloading, self._hashing)
 
     def _here(self) -> Path | None:
+        """Return the path of the weights if this node has them already, or None."""
         if (path := self._source.path) is not None and path.exists():
             self.origin = "folder"
             return path
@@ -159,6 +165,7 @@ class Weights:
         return NotFound(f"{where} has no file{matching}", hint="check weights= and files=")
 
     async def _hash(self, path: Path, listing: dict[str, tuple[int, int]]) -> None:
+        """Make a blob of each file, and release the blobs of the previous offer."""
         blobs: dict[str, Blob] = {}
         is_file = await offload(path.is_file)
         try:
@@ -172,9 +179,11 @@ class Weights:
     # -- from the hub
 
     def _download(self) -> "asyncio.Future[Path]":
+        """Start the download from the hub on a thread, unless one is running. Return its future."""
         if self._downloading is None or self._downloading.done():
             self._downloading = self._kernel.loop.run_in_executor(_DOWNLOADS, self._snapshot)
-            self._downloading.add_done_callback(lambda it: it.cancelled() or it.exception())  # a peer asks no reason
+            # Retrieve the exception: nothing awaits a download that a peer has requested.
+            self._downloading.add_done_callback(lambda it: it.cancelled() or it.exception())
         return self._downloading
 
     def _snapshot(self) -> Path:
@@ -189,6 +198,7 @@ class Weights:
     # -- from another node
 
     async def _ask(self, node: str, download: bool) -> WeightFiles:
+        """Request the weights from a node, and poll while its reply is pending."""
         while True:
             wanted = WeightsWanted(self._model.name, self._model.version, self._identity, download)
             offer: WeightFiles = await self._kernel.node.call(
@@ -196,10 +206,11 @@ class Weights:
             )
             if not offer.is_pending:
                 return offer
-            download = False  # a failed download is not begun again
+            download = False  # do not restart a download that has failed
             await asyncio.sleep(_POLL_S)
 
     async def _copy(self, node: str, offer: WeightFiles) -> Path:
+        """Copy the offered files into the cache, in a folder that is named by their digest, and evict old copies."""
         digest = blake3.blake3(b"".join(name.encode() + b"\0" + it.id for name, it in sorted(offer.files.items())))
         folder, origin = self._cache / self._model.name / digest.hexdigest(16), "cache"
         for name, reference in offer.files.items():
@@ -218,7 +229,7 @@ class Weights:
         """Record the copy, and drop the records of deleted copies."""
         files = {os.path.relpath(file, self._cache): digest.hex() for file, digest in digests.items()}
         record = json.dumps({"path": os.path.relpath(path, self._cache), "files": files}).encode()
-        with contextlib.suppress(OSError, ValueError, KeyError):  # another node of this machine writes here too
+        with contextlib.suppress(OSError, ValueError, KeyError):  # other nodes on this machine share the cache
             self._record.parent.mkdir(exist_ok=True)
             replace_file(self._record, record)
             for other in self._record.parent.glob("*.json"):
@@ -226,7 +237,7 @@ class Weights:
                     other.unlink()
 
     def _cached(self) -> tuple[Path, dict[Path, bytes]] | None:
-        """Return the recorded copy with its digests, if it is whole."""
+        """Return the recorded copy with its digests, if every file is intact."""
         with contextlib.suppress(OSError, ValueError, KeyError):
             record = json.loads(self._record.read_bytes())
             digests = {self._cache / name: bytes.fromhex(it) for name, it in record["files"].items()}
@@ -235,7 +246,7 @@ class Weights:
         return None
 
     async def _save(self, reference: Reference, path: Path) -> bool:
-        """Bring one file into the cache, and return whether it had to travel."""
+        """Store one file in the cache, and return whether it had to be transferred."""
         path.parent.mkdir(parents=True, exist_ok=True)
 
         async def attempt() -> bool:
@@ -258,7 +269,7 @@ def _listing(path: Path, patterns: Iterable[str]) -> dict[str, tuple[int, int]]:
 
 
 def _files_below(folder: Path, above: tuple[Path, ...]) -> Iterator[Path]:
-    """Follow each link, unless it leads back to a folder above it."""
+    """Yield the visible files below a folder. Symbolic links are followed, unless they form a cycle."""
     real = Path(os.path.realpath(folder))
     if not any(it.is_relative_to(real) for it in above):
         _, folders, names = next(os.walk(folder), ("", [], []))
@@ -272,8 +283,9 @@ def _digest(path: Path) -> bytes:
 
 
 def _keep_newest(folder: Path, count: int) -> None:
+    """Mark `folder` as used, and delete its least recently used siblings until `count` folders remain."""
     os.utime(folder)
-    with contextlib.suppress(OSError):  # another node of this machine tidies too
+    with contextlib.suppress(OSError):  # other nodes on this machine evict too
         others = sorted((it for it in folder.parent.iterdir() if it != folder), key=lambda it: -it.stat().st_mtime)
         for old in others[count - 1 :]:
             shutil.rmtree(old)

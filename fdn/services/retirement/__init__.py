@@ -1,3 +1,3 @@
-"""Retires a node: moves its votes, copies and leaderships to other members, so that its machine can be discarded."""
+"""Decommissions a node: moves its votes, replicas and leaderships away, so that its machine can be discarded."""
 
 __all__ = ()

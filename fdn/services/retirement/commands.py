@@ -1,4 +1,4 @@
-"""`fdn retire`: moves a node's votes, copies and leaderships away, and returns when its machine can be discarded."""
+"""`fdn retire`: moves a node's votes, replicas and leaderships away, and returns when it can be discarded."""
 
 import contextlib
 import math
@@ -73,6 +73,7 @@ def _check(member: dict[str, Any]) -> None:
 
 
 def _retire(client: "Client", member: dict[str, Any], limit_s: float) -> dict[str, Any]:
+    """Start the retirement, and poll until it has ended. Cancel it on Ctrl-C or after `limit_s`."""
     name, told, ends_at = member["name"], "", time.monotonic() + limit_s
     try:
         status = _ask(client, member, "start")
@@ -108,7 +109,10 @@ def _progress(status: dict[str, Any]) -> str:
 
 
 def _ask(client: "Client", member: dict[str, Any], action: str, attempts: int = _ATTEMPTS) -> dict[str, Any]:
-    """Ask over a new connection, because a node that drains sends its clients away."""
+    """Send one `fdn.node.retire` action, with retries.
+
+    Each attempt opens a new connection, because a node that drains disconnects its clients.
+    """
     try:
         with member_client(client, member) as own:
             status: dict[str, Any] = ask(own, "fdn.node.retire", {"action": action})

@@ -1,4 +1,7 @@
-"""Retirement as a part of a node. It calls each part's `hand_over` until nothing depends on the node.
+"""The part that decommissions this node.
+
+A retirement marks the node as retiring, and calls each part's `hand_over` until nothing depends on the node. It then
+drains the node, and hands over once more. It can be cancelled until the drain begins.
 
 A retired node keeps running, drained, so that no supervisor restarts it. A restart ends the retirement.
 """
@@ -26,8 +29,9 @@ __all__ = ("RetirementPart", "RetirementStatus")
 
 _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.1
-_BLOCKED_S: Final = 10.0  # an election, or the record of a new member, ends an obstacle sooner
-_LISTED_MAX: Final = 100  # pending moves in one answer
+# Give up when all moves are blocked for this long. An election, or a new member's record, unblocks them sooner.
+_BLOCKED_S: Final = 10.0
+_LISTED_MAX: Final = 100  # pending moves in one reply
 
 
 class _Request(msgspec.Struct, forbid_unknown_fields=True):
@@ -35,7 +39,7 @@ class _Request(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RetirementStatus(msgspec.Struct, frozen=True):
-    """The answer to `fdn.node.retire`. `left` counts the pending moves, of which `pending` lists the first."""
+    """The reply to `fdn.node.retire`. `left` counts the pending moves, of which `pending` lists the first."""
 
     state: Literal["serving", "retiring", "retired", "failed"]
     pending: Sequence[PendingMove] = ()
@@ -52,7 +56,7 @@ class RetirementPart(Part):
         self._task: asyncio.Task[RetireReport] | None = None
         self._pending: Sequence[PendingMove] = ()
         self._seen: dict[str, None] = {}
-        self._is_draining = False  # a drain cannot be called off
+        self._is_draining = False  # a drain cannot be cancelled
 
     async def close(self) -> None:
         await stop_task(self._task)
@@ -99,6 +103,7 @@ class RetirementPart(Part):
         return RetirementStatus("retired", moved=task.result().moved)
 
     def _begin(self) -> "asyncio.Task[RetireReport]":
+        """Return the task of the running or successful retirement, or start a new one."""
         task = self._task
         if task is None or task.cancelled() or (task.done() and task.exception() is not None):
             # An empty context: the retirement must not inherit the deadline of its first requester.
@@ -114,7 +119,8 @@ class RetirementPart(Part):
         kernel, name = self.kernel, self.kernel.identity.name
         began_at, self._seen = kernel.loop.time(), {}
         try:
-            await self.ask_all("fdn.node.ping", timeout_s=_BLOCKED_S)  # a member that has just died must not inherit
+            # Detect members that have just died, so that none is chosen as a successor.
+            await self.ask_all("fdn.node.ping", timeout_s=_BLOCKED_S)
             await kernel.host.call(lambda: kernel.consensus.retire(True))
             self._note(f"{name} retires")
             await self._hand_over()
@@ -131,7 +137,13 @@ class RetirementPart(Part):
         return RetireReport(name, tuple(self._seen), round(kernel.loop.time() - began_at, 3))
 
     async def _hand_over(self) -> None:
-        """Empty the parts, the last in the list first: they need consensus for their moves."""
+        """Wait until each part has handed its state over.
+
+        The parts go in reverse order of declaration, because the later ones need consensus for their moves.
+
+        Raises:
+            Conflict: All pending moves have been blocked for `_BLOCKED_S`.
+        """
         parts, loop = self.kernel.parts, self.kernel.loop
         for name in reversed(parts.declared):
             moved_at = loop.time()

@@ -1,4 +1,4 @@
-"""`fdn schema`: exports signatures."""
+"""`fdn schema`: exports the signatures of apps or of a running cluster."""
 
 import contextlib
 import json
@@ -72,9 +72,11 @@ def _of_apps(names: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _of_cluster(invocation: Invocation) -> tuple[dict[str, Any], list[str]]:
+    """Return the cluster's document, and a warning for each missing member and each conflicting signature."""
     with connected(invocation) as client:
         found = ask_members(client, DescribeCluster())
-        if found.mixed:  # a node of 0.3.0 takes another version's description for other code
+        # A node of 0.3.0 mistakes another version's description for different code, so ask the newest node again.
+        if found.mixed:
             with contextlib.suppress(Error):
                 living = [it for it in members_of(client) if it["status"] == "alive" or it["me"]]
                 newest = max(living, key=lambda it: (rank(it["version"]), it["me"]))

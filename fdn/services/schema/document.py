@@ -1,4 +1,4 @@
-"""The document of signatures: made from apps, and merged from those of several members.
+"""The signature document: a JSON Schema of all handlers, built from apps and merged across members.
 
 Each of `SECTIONS` maps a name to a signature. A signature has `input`, the schema of a request's value, and `result`.
 `parameters` lists the parameters' names in order, and `is_optional` says whether the input may be omitted. A service
@@ -24,7 +24,7 @@ _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
 
 
 def describe_apps(apps: Iterable[AppContents], givens: Mapping[type, object]) -> Schema:
-    """Return the document of these apps. No handler runs. `givens` are the types that a node injects."""
+    """Return the document of these apps. No handler runs. `givens` holds the types that a node injects."""
     describer, document = TypeDescriber(), merge(())
     for contract, declared in (each for app in apps for each in contracts_of(app, givens)):
         if "request" not in contract.streams:
@@ -34,7 +34,7 @@ def describe_apps(apps: Iterable[AppContents], givens: Mapping[type, object]) ->
 
 
 def merge(documents: Sequence[Schema]) -> Schema:
-    """Join documents. A name keeps its first signature, and a class whose name is taken gets a number."""
+    """Merge documents. The first signature of a name wins, and a different class with a taken name gets a number."""
     merged: Schema = {"$schema": _DIALECT, **{section: {} for section in SECTIONS}, "$defs": {}}
     for document in documents:
         new = {
@@ -51,9 +51,10 @@ def merge(documents: Sequence[Schema]) -> Schema:
 
 
 def published(document: Schema) -> Schema:
-    """Return a document for validators. Among members, `additionalProperties` marks an object of arguments.
+    """Return the form of a document that external validators get.
 
-    A service or a subscription ignores an unknown argument, so its published schema allows one.
+    Between members, `"additionalProperties": false` marks an object of arguments. A service or a subscription ignores
+    an unknown argument, so the published schema omits that keyword.
     """
 
     def opened(signature: Schema) -> Schema:
@@ -66,9 +67,10 @@ def published(document: Schema) -> Schema:
 
 
 def mixed_names(by_version: Mapping[str, Sequence[Schema]]) -> list[str]:
-    """Return the names whose signatures differ between the documents, which are listed by their version of fdn.
+    """Return the names whose signatures differ between documents. `by_version` groups them by version of fdn.
 
-    Two versions may describe one type in different detail, so only a contradiction counts between them.
+    Within one version, any difference counts. Two versions may describe one type in different detail, so only a
+    contradiction counts between them.
     """
     seen: dict[tuple[str, str], dict[str, Schema]] = {}
     mixed = set()
@@ -85,9 +87,10 @@ def mixed_names(by_version: Mapping[str, Sequence[Schema]]) -> list[str]:
 
 
 def _contradict(one: Schema, other: Schema) -> bool:
-    """Return whether two signatures have different fields or JSON types in one place.
+    """Return whether two signatures have different fields or JSON types at the same position.
 
-    A result's classes do not count, because the release 7d94a01a describes a model's result in the form of its input.
+    The classes in a result are not compared, because the release 7d94a01a describes a pydantic result in its input
+    form.
     """
     waiting = [(one["input"], other["input"], True), (one["result"], other["result"], False)]
     followed = set()
@@ -112,7 +115,10 @@ def _contradict(one: Schema, other: Schema) -> bool:
 
 
 def _new_names(definitions: Mapping[str, Schema], taken: Mapping[str, Schema]) -> dict[str, str]:
-    """Rename the definitions that differ from their namesakes, also through a definition that they refer to."""
+    """Return a new name for each definition that differs from the one with its name in `taken`.
+
+    A definition also differs if a definition that it refers to has been renamed.
+    """
     names: dict[str, str] = {}
     while clashes := [
         name
@@ -126,7 +132,8 @@ def _new_names(definitions: Mapping[str, Schema], taken: Mapping[str, Schema]) -
 
 
 def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> Schema:
-    if declared is None:  # a model
+    """Return the signature of one contract. `declared` is its handler or declaration, from `contracts_of`."""
+    if declared is None:  # an `@app.model`, whose types are not described
         return {"input": {}, "result": {}, "parameters": ["input"]}
     function: Callable[..., Any] = declared
     if contract.kind == "task":

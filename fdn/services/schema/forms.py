@@ -1,9 +1,12 @@
-"""The JSON forms of scalars and keys, as JSON Schema. They hold for a value in a pydantic model and outside of one.
+"""The JSON Schema of scalars and map keys. It is the same inside and outside a pydantic model.
 
-Marks tell the gateway and the stubs what MessagePack sends natively. `contentEncoding` marks bytes, `x-decimal` a
-number that keeps its digits, and `x-array` a numpy array. `x-key` is the schema of a map's keys before they become
-text, and `x-keys` tells earlier releases that they are integers. `x-encoded` marks base64 that travels as text or
-as bytes.
+MessagePack carries some types natively that JSON lacks. These keywords mark them for the gateway and the stubs:
+
+- `contentEncoding`: bytes.
+- `x-decimal`: a number that keeps its digits.
+- `x-array`: a numpy array.
+- `x-key`: the schema of a map's keys before they become text. `x-keys` tells earlier releases that they are integers.
+- `x-encoded`: base64 that travels as text or as bytes.
 """
 
 import enum
@@ -30,11 +33,11 @@ _KEY_PATTERNS: Final = {
     "boolean": "true|false",
     "null": "null",
 }
-_FLAG_BITS_MAX: Final = 8  # up to which a schema lists every combination
+_FLAG_BITS_MAX: Final = 8  # the widest Flag for which a schema lists every combination
 
 
 def bytes_of(length_min: int | None, length_max: int | None) -> Schema:
-    """Return the schema of bytes. Base64 tells their number only to within three."""
+    """Return the schema of bytes. The length limits are approximate, because base64 encodes three bytes at a time."""
     lengths = {"minLength": length_min, "maxLength": length_max}
     limits = {key: 4 * math.ceil(it / 3) for key, it in lengths.items() if it is not None}
     return {"type": "string", "contentEncoding": "base64", "pattern": _BASE64, **limits}
@@ -59,7 +62,7 @@ def enum_of(cls: type[enum.Enum]) -> Schema:
 
 
 def keys_of(key: Schema, resolve: Callable[[Schema], Schema]) -> Schema:
-    """Return the keywords for a map's keys. A key that is no text in JSON stands as its JSON text."""
+    """Return the keywords that describe a map's keys. In JSON, a key that is no string is written as its JSON text."""
     if key in ({}, {"type": "string"}):
         return {}
     if key.get("type") != "integer":
@@ -75,6 +78,7 @@ def _padded(number: int) -> str:
 
 
 def _as_text(key: Schema, resolve: Callable[[Schema], Schema]) -> Schema:
+    """Return the schema of a key after it has become a JSON property name."""
     key = resolve(key) if "$ref" in key else key
     if "anyOf" in key:
         return {"anyOf": [_as_text(it, resolve) for it in key["anyOf"]]}

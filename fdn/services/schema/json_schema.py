@@ -1,4 +1,7 @@
-"""Descriptions of types as JSON Schema, with the forms and marks of `forms`."""
+"""Converts Python annotations to JSON Schema, and follows and renames references to `$defs`.
+
+`fdn.services.schema.forms` defines the schemas of scalars, and fdn's extra keywords.
+"""
 
 import inspect
 import json
@@ -83,7 +86,7 @@ def needed(part: Any, definitions: Mapping[str, Schema]) -> dict[str, Schema]:
 
 
 def _reference(value: Schema) -> str:
-    """A field, or a key of a default, may be named `$ref` too."""
+    """Return the name of the definition that `value` refers to, or "". A field or default may be named `$ref` too."""
     reference = value.get("$ref")
     return reference.removeprefix(REF) if isinstance(reference, str) and reference.startswith(REF) else ""
 
@@ -97,7 +100,7 @@ class TypeDescriber:
 
     def __init__(self) -> None:
         self.definitions: dict[str, Schema] = {}
-        self._names: dict[str, str] = {}  # by a definition's text, with the text of all that it refers to
+        self._names: dict[str, str] = {}  # by the JSON of a definition and of all definitions that it refers to
 
     def describe(self, annotation: Any, *, is_result: bool = False) -> Schema:
         """Return the schema of an annotation. A type that no message can hold gets the empty schema."""
@@ -108,7 +111,7 @@ class TypeDescriber:
             return {}
 
     def adopt(self, schema: Schema, definitions: Mapping[str, Schema]) -> Schema:
-        """Take over a schema's definitions, and return the schema with their names here."""
+        """Add a schema's definitions to `definitions`, and return the schema with their new names."""
         names = {}
         for name, body in definitions.items():
             whole = json.dumps([name, body, needed(body, definitions)], default=repr)
@@ -130,7 +133,7 @@ class TypeDescriber:
 
 
 class _SchemaWriter:
-    """Writes the schema of one description. A pydantic model may have another form as a result than as input."""
+    """Writes the schema of one type description. A pydantic model may have different forms as result and as input."""
 
     def __init__(self, is_result: bool) -> None:
         self.describer = TypeDescriber()
@@ -178,6 +181,7 @@ class _SchemaWriter:
         return self._named(kind) if isinstance(kind, kinds.EnumType | RecordType) else {}
 
     def _named(self, kind: kinds.EnumType | RecordType) -> Schema:
+        """Return a `$ref` to the definition of an Enum or a record class, which is added at its first use."""
         cls = kind.cls
         if cls not in self._names:
             name = self._names[cls] = self.describer.reserve(cls.__name__)  # the class may refer to itself

@@ -35,7 +35,7 @@ def schema_of(annotation: Any, *, is_result: bool) -> tuple[Schema, dict[str, Sc
         )
     except (TypeError, pydantic.PydanticUserError):
         return {}, {}
-    except Exception as error:  # such as from a model's own hook; the node's other signatures must survive it
+    except Exception as error:  # a model's own hook may raise; the other signatures must survive
         _log.warning("pydantic cannot describe %r, so its schema allows any value: %r", annotation, error)
         return {}, {}
     return holder["items"], holder.get("$defs", {})
@@ -58,7 +58,11 @@ def constraints_of(kind: Constrained, schema: Schema) -> Schema:
 
 
 class _Generator(GenerateJsonSchema):
-    """fdn dumps a model in pydantic's Python mode and for a round trip, and then writes the forms of `forms`."""
+    """Pydantic's schema generator, adjusted to fdn's encoding.
+
+    fdn dumps a model in pydantic's Python mode and for a round trip. It then writes scalars as
+    `fdn.services.schema.forms` describes.
+    """
 
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
 

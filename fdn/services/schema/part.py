@@ -1,4 +1,4 @@
-"""Describes this node's apps, and merges the descriptions of all members."""
+"""The part that serves `fdn.schema.*`: it describes this node's apps, and merges the documents of all members."""
 
 import asyncio
 from typing import Any
@@ -23,7 +23,7 @@ class SchemaPart(Part):
         kernel = self.kernel
         if self._own is None:
             self._own = as_future(offload(describe_apps, kernel.node._apps, kernel.injected))
-        own = await asyncio.shield(self._own)  # a request that times out leaves the work to the next one
+        own = await asyncio.shield(self._own)  # if this request times out, the next one reuses the work
         return kernel.wall() - (kernel.loop.time() - kernel.started_at), own
 
     @answers(DescribeCluster)

@@ -13,11 +13,12 @@ _SCHEMA: Final = Permission("admin", "schema.get")
 
 
 class ClusterSchema(msgspec.Struct, frozen=True):
-    """The signatures of the members that have answered.
+    """The merged signatures of the members that have replied.
 
     Attributes:
-        missing: The reason for each living member that has not answered.
-        mixed: The names whose signatures differ between members. The document has that of the youngest member.
+        missing: The reason for each living member that has not replied.
+        mixed: The names whose signatures differ between members. The document has the signature of the member that
+            started last.
     """
 
     document: dict[str, Any]
@@ -27,11 +28,11 @@ class ClusterSchema(msgspec.Struct, frozen=True):
 
 @request("fdn.schema.member", _SCHEMA, "read")
 class DescribeMember(Request[tuple[float, dict[str, Any]]]):
-    """Asks a member for its start time, and for the signatures of its apps."""
+    """Requests a member's start time, and the signatures of its apps."""
 
 
 @request("fdn.schema.get", _SCHEMA, "read")
 class DescribeCluster(Request[ClusterSchema]):
-    """Asks for the signatures of all members."""
+    """Requests the signatures of all members."""
 
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 4.0

@@ -94,6 +94,8 @@ def _tag_of(schema: Schema) -> str | None:
 
 
 class _StubWriter:
+    """Writes the source lines of Structs and functions from schemas, and keeps their names unique."""
+
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self.uses_numpy = False
         self._definitions = definitions
@@ -150,7 +152,7 @@ class _StubWriter:
         tags = [
             (tag, it["properties"][tag]["const"]) for it in map(self._body, members) if (tag := _tag_of(it)) is not None
         ]
-        # Members with one JSON type must agree in their second item.
+        # Pairs of a JSON type and what identifies the member. Members with one JSON type must agree in the second item.
         forms: set[tuple[str, Any]] = set()
         for member in members:
             it = self._body(member)
@@ -190,7 +192,10 @@ class _StubWriter:
         return written
 
     def _type(self, schema: Any, within: tuple[str, ...] = ()) -> str:
-        """`within` has the definitions that are being written in place, so that a circle ends."""
+        """Return the Python annotation for a schema.
+
+        `within` holds the definitions being inlined, which ends a cycle.
+        """
         match schema:
             case {"$ref": reference}:
                 name = reference.removeprefix(REF)

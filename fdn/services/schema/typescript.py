@@ -106,7 +106,7 @@ def _type(schema: Any) -> str:
             return f"{{ {'; '.join(members)} }}"
         case {"properties": _}:
             return "Record<string, never>"
-        case {"x-keys": "integer"}:  # an empty map does not tell the type of its keys
+        case {"x-keys": "integer"}:  # an empty map does not show the type of its keys
             return f"Map<number, {_type(schema['additionalProperties'])}> | Record<string, never>"
         case {"x-key": key} if not _is_text(key, schema["propertyNames"]):
             values = _type(schema["additionalProperties"])

@@ -14,15 +14,15 @@ from fdn.services.upgrade.requests import CheckRestart, RestartNode, RestartOutl
 __all__ = ("RestartPart",)
 
 _log = logging.getLogger("fdn.services.restart.part")
-_RISKS_S: Final = 2.0  # for the user's loop to name its risks
-_ANSWER_S: Final = 0.3  # for the answer and the journal's entry to leave
-_EXIT_S: Final = 5.0  # for the interpreter to exit after the node has stopped
+_RISKS_S: Final = 2.0  # the wait for the user's loop to report the risks of a stop
+_ANSWER_S: Final = 0.3  # the time to send the reply and the journal entry
+_EXIT_S: Final = 5.0  # the time for the interpreter to exit after the node has stopped
 _TEXT_MAX: Final = 200
 _SEEDS_MAX: Final = 5
 
 
 class RestartPart(Part):
-    """Stops the node in order, and has its process started again."""
+    """Serves `fdn.restart.*`: shuts the node down gracefully, and has its process started again."""
 
     @answers(CheckRestart)
     async def check(self, request: CheckRestart) -> RestartOutlook:
@@ -62,6 +62,7 @@ class RestartPart(Part):
         limit_s = _ANSWER_S if outlook.is_blocked else settings.drain_timeout_s + 2 * settings.stop_timeout_s + _EXIT_S
         restarter.begin(limit_s, [it.endpoints["coordination"] for it in others[:_SEEDS_MAX]])
         await kernel.control.ask(kernel.identity.node, "fdn.node.leave", None, _ANSWER_S)
-        if outlook.is_blocked:  # without a goodbye, the end of the process would count against its tasks
+        # Announce the departure, or the end of the process would count as a crash against its tasks.
+        if outlook.is_blocked:
             kernel.control.leave("restart")
         return outlook

@@ -1,4 +1,4 @@
-"""The requests that restart a node. The node that gets a request is the node that restarts."""
+"""The `fdn.restart.*` requests. The node that receives a request is the node that restarts."""
 
 import msgspec
 
@@ -9,11 +9,11 @@ __all__ = ("CheckRestart", "RestartNode", "RestartOutlook")
 
 
 class RestartOutlook(msgspec.Struct, frozen=True):
-    """What a restart of one node would do.
+    """The predicted effects of restarting one node.
 
     Attributes:
-        way: `supervisor`, `exec`, or empty if nothing would start the node again.
-        risks: What the cluster lacks while the node is down.
+        way: How the node starts again: `supervisor`, `exec`, or empty if nothing would start it.
+        risks: The reasons why the node is not safe to stop, such as the only replica of some data.
         is_blocked: Whether the node's event loop is blocked, so that it can neither drain nor name all risks.
         incarnation: The first number of the node's incarnation, which each start raises.
     """
@@ -31,7 +31,10 @@ class CheckRestart(Request[RestartOutlook]):
 
 @request("fdn.restart.begin", Permission("admin", "restart.node"), "never", audited=True)
 class RestartNode(Request[RestartOutlook]):
-    """Begin a restart, and answer at once. `Conflict` refuses a node without a way, or with risks and no `force`."""
+    """Begin a restart, and reply at once.
+
+    The node refuses with `Conflict` if nothing would start it again, or if there are risks and `force` is not set.
+    """
 
     why: str = ""
     by: str = ""

@@ -1,3 +1,6 @@
-"""Compares a new build with the running cluster. It runs in the pipeline's process, never on a node."""
+"""Finds breaking changes between a new build and the running cluster.
+
+It runs in the process of `fdn code breaks`, typically in a CI pipeline, and never on a node.
+"""
 
 __all__ = ()

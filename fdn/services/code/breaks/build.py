@@ -1,4 +1,4 @@
-"""A new build on the pipeline's disk: its source files, and its apps. Loading an app imports the build's code."""
+"""A new build on the local disk, with its source files and apps. Loading an app imports the build's code."""
 
 import contextlib
 import importlib
@@ -23,7 +23,7 @@ _FORMS: Final = "pass a folder, a wheel, a Python file, or MODULE:APP"
 
 
 class NewBuild:
-    """The files below one entry of `sys.path`.
+    """The source files of a build, which lie below one import root.
 
     Attributes:
         root: The folder from which the build's packages are imported.
@@ -94,6 +94,7 @@ def opened_build(given: str, apps: Sequence[str] = ()) -> Iterator[NewBuild]:
 
 
 def _import_root(folder: Path) -> Path:
+    """Return the folder for `sys.path`: the first one above any package, or its `src` if that holds Python files."""
     while (folder / "__init__.py").exists() and folder != folder.parent:
         folder = folder.parent
     has_sources = (folder / "src").is_dir() and not (folder / "src/__init__.py").exists()

@@ -8,15 +8,15 @@ __all__ = ("BuildBreak", "BuildReport")
 
 
 class BuildBreak(msgspec.Struct, frozen=True):
-    """One thing that a new build could not serve.
+    """One incompatibility between a new build and the cluster's callers or stored values.
 
     Attributes:
         kind: `service`, `subscription`, `task`, `actor`, `python`, `stored events`, `waiting tasks`, `histories`,
             `schedules`, `actor states`, `alarms` or `children`.
         name: The target, pattern, task, actor or Python name.
-        reasons: What does not fit.
+        reasons: A sentence for each incompatible detail.
         callers: The callers that the change affects.
-        count: The number of stored values that do not fit.
+        count: The number of stored values that the new build cannot read.
         examples: The first of those values, each as a sequence number, id or key.
     """
 
@@ -35,9 +35,9 @@ class BuildReport(msgspec.Struct):
         breaks: The findings that stop a rollout.
         unused: Incompatible changes without a known caller.
         allowed: The findings that `--allow` has selected.
-        incomplete: Why the comparison could not see everything. These also stop a rollout.
-        unchecked: The stored work that could not be judged. It stops a rollout only with `--strict`.
-        notes: What was left out on purpose.
+        incomplete: The reasons why the comparison could not see everything. These also stop a rollout.
+        unchecked: The stored work that could not be checked. It stops a rollout only with `--strict`.
+        notes: Remarks, such as on code that was left out on purpose.
         checked: The number of handlers, modules and stored values that were compared.
     """
 

@@ -1,4 +1,8 @@
-"""Compares the Python interface of running modules with a new build's, with griffe, and names the calls that fail."""
+"""Finds the Python calls that a new build would break.
+
+The library griffe compares the interface of each running module with its new version. A change is reported only if a
+known call site would fail with it.
+"""
 
 import builtins
 import inspect
@@ -29,7 +33,8 @@ def interface_changes(
 ) -> list[InterfaceChange]:
     """Return the removed definitions and imports of a module, and its incompatible functions.
 
-    `modules` are those of the new build. A submodule stays reachable without its import.
+    `modules` lists the modules of the new build. A removed import of one of them is no break, because a submodule stays
+    reachable without it.
     """
     old, new = (
         griffe.visit(module, Path(f"{module}.py"), stub, modules_collection=griffe.ModulesCollection())
@@ -45,6 +50,7 @@ def interface_changes(
 
 
 def _async_changes(old: Any, new: Any) -> Iterator[InterfaceChange]:
+    """Yield a change for each function that has become, or has ceased to be, an `async def`."""
     for name, before in old.members.items():
         if (after := new.members.get(name)) is not None and not before.is_alias and not after.is_alias:
             if before.is_function and after.is_function and ("async" in before.labels) != ("async" in after.labels):
@@ -53,7 +59,7 @@ def _async_changes(old: Any, new: Any) -> Iterator[InterfaceChange]:
 
 
 def function_breaks(changes: Iterable[InterfaceChange], lookup: CodeLookup) -> Iterator[BuildBreak]:
-    """Yield each changed definition that a call in `lookup` does not fit."""
+    """Yield a finding for each changed definition that breaks a call site in `lookup`."""
     by_name: dict[str, list[InterfaceChange]] = {}
     for change in changes:
         by_name.setdefault(change.obj.path, []).append(change)
@@ -72,6 +78,7 @@ def _reason(change: InterfaceChange) -> str:
 
 
 def _fails(site: CallSite, change: InterfaceChange) -> bool:
+    """Return whether a call site would fail after a change. A call that unpacks arguments passes any signature."""
     if change.kind is griffe.BreakageKind.OBJECT_REMOVED:
         return True
     if change.kind is griffe.BreakageKind.RETURN_CHANGED_TYPE:

@@ -1,4 +1,7 @@
-"""Compares the contracts of running handlers with those of a new build, and names the affected callers. Pure."""
+"""Finds the handlers whose callers a new build would break, by comparing contracts. Pure.
+
+A new handler must accept every request that the old one accepts, and its reply must decode as the old reply type.
+"""
 
 from collections.abc import Collection, Iterator, Sequence
 
@@ -12,7 +15,10 @@ __all__ = ("handler_breaks", "payload_misfits", "renamed_field")
 
 
 def payload_misfits(payload: WireShape, contract: Contract) -> list[str]:
-    """Return why a payload would not fit a handler: one parameter takes it whole, and several take a map or a list."""
+    """Return the reasons why a handler would reject a payload.
+
+    A handler with one parameter takes the payload whole. A handler with several takes a map or a list.
+    """
     if payload.kind == "union":
         return [reason for each in payload.items for reason in payload_misfits(each, contract)]
     parameters = contract.parameters
@@ -32,7 +38,7 @@ def payload_misfits(payload: WireShape, contract: Contract) -> list[str]:
 
 
 def renamed_field(running: Collection[Contract], new: Contract) -> str:
-    """Return why a handler's stored requests would lose a field although they decode, or an empty text."""
+    """Return a sentence if a handler's stored requests would still decode, but lose a renamed field; else ""."""
     versions = (it for it in running if (it.kind, it.name) == (new.kind, new.name))
     return next((str(it) for old in versions for it in _request_changes(old, new) if isinstance(it, RenamedField)), "")
 
@@ -95,6 +101,7 @@ def _request_changes(old: Contract, new: Contract) -> Iterator[str]:
 
 
 def _changes_for_all(old: Contract, new: Contract) -> Iterator[str]:
+    """Yield the changes that affect every caller, whatever it sends: those of streaming and of the reply's type."""
     if old.kind == "subscription":
         return
     for side in sorted({*old.streams} ^ {*new.streams}):
@@ -125,6 +132,9 @@ def _is_literal(payload: WireShape, pairs: Sequence[tuple[Contract, Contract]]) 
 def _is_cleared(
     seen: CodeCaller, affected: list[CodeCaller], unaffected: list[CodeCaller], members: Collection[NodeApps]
 ) -> bool:
-    """Return whether the source shows the calls of a calling service's handlers, and no call is affected."""
+    """Return whether the source shows that a service, which was seen to call the handler, is unaffected.
+
+    That needs a known call site in one of the service's handlers, and no affected call site anywhere.
+    """
     handlers = {it.definition for member in members for it in member.contracts if it.owner == seen.caller}
     return not affected and any(it.caller in handlers for it in unaffected)

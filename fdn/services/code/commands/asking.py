@@ -1,4 +1,4 @@
-"""Shared steps of the `fdn code` commands: send a question, and print the gaps in its answer."""
+"""Shared steps of the `fdn code` commands: send a query, and print why its reply may be incomplete."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -21,18 +21,18 @@ _NAMES_SHOWN: Final = 6
 
 
 def ask_code(client: "Client", query: CodeQuery[CodeAnswer[_Row]]) -> CodeAnswer[_Row]:
-    """Send a question. `--timeout` is the patience with a silent member; parsing may take longer."""
+    """Send a query. `--timeout` limits the wait for each member; the whole query may take longer, because it parses."""
     wait_s = min(float(client.timeout), 600.0)
     return ask(client, replace(query, wait_s=wait_s), timeout=max(SEARCH_TIMEOUT_S, 4 * wait_s))
 
 
 def lacks_of(answer: CodeAnswer[_Row]) -> list[str]:
-    """Return a sentence for each reason why an answer may be incomplete."""
+    """Return a sentence for each reason why a reply may be incomplete."""
     return [*(f"no answer from {name} ({why})" for name, why in answer.missing.items()), *answer.warnings]
 
 
 def note_lacks(answer: CodeAnswer[_Row]) -> None:
-    """Print why an answer may be incomplete."""
+    """Print why a reply may be incomplete."""
     for line in lacks_of(answer):
         note(printable(f"note: {line}"))
 

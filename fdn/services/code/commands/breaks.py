@@ -1,4 +1,4 @@
-"""`fdn code breaks`: what a new build could not serve."""
+"""`fdn code breaks`: lists the callers and stored values that a new build would break."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""`fdn code`: which code runs where, its definitions and its callers."""
+"""The command group `fdn code`: module versions by node, definitions, callers and source."""
 
 from typing import Final, TypeVar
 
@@ -57,6 +57,7 @@ def _rows(invocation: Invocation, query: CodeQuery[CodeAnswer[_Row]]) -> list[_R
 
 
 def _placed(rows: list[_Row]) -> list[dict[str, object]]:
+    """Return the rows as dicts, each with a column `place` of the form `MODULE:LINE`."""
     plain = msgspec.to_builtins(rows)
     return [row | {"place": f"{row['module']}:{row['line']}" if row["line"] else None} for row in plain]
 

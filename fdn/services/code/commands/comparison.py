@@ -1,4 +1,7 @@
-"""Collects the running code and the new build for `fdn code breaks`, and runs each comparison."""
+"""The driver of `fdn code breaks`: collects the running code and the new build, and runs each comparison.
+
+It compares the contracts of handlers, the Python interfaces of modules, and the stored values.
+"""
 
 import fnmatch
 from collections.abc import Collection, Sequence
@@ -31,7 +34,7 @@ _NAME_THE_APP: Final = "name the build's app with --app MODULE:APP"
 
 
 def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
-    """Return every finding under `breaks`."""
+    """Compare a build with the cluster. All findings go into `BuildReport.breaks`; `judged` then classifies them."""
     described = ask_code(client, DescribeApps())
     members, report = described.rows, BuildReport(incomplete=lacks_of(described))
     with build.importing(), mock.patch.object(App, "run"):  # a script may end with a bare `app.run()`
@@ -70,7 +73,7 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
 
 
 def judged(report: BuildReport, allow: Sequence[str], *, strict: bool) -> BuildReport:
-    """Move the findings that do not stop a rollout out of `breaks`."""
+    """Apply `--allow` and `--strict`: move the findings that do not stop a rollout to `allowed` or `unused`."""
     findings, report.breaks = report.breaks, []
     unmatched = dict.fromkeys(name.strip() for given in allow for name in given.split(",") if name.strip())
     patterns = [*unmatched]
@@ -152,6 +155,7 @@ def _changed_modules(client: "Client", build: NewBuild, report: BuildReport) -> 
 
 
 def _outlines(build: NewBuild, packages: Collection[str]) -> list[tuple[ModuleOutline, tuple[str, ...]]]:
+    """Index the build's own modules in `packages`, so that their call sites replace those of the running versions."""
     sources = (build.source(name) for name in build.paths if _package(name) in packages)
     return [
         (outline_of(it.name, it.digest, it.text, is_package=it.path.endswith("__init__.py")), ("new build",))

@@ -1,4 +1,8 @@
-"""Reads what the cluster has stored, and decodes or replays it as the handlers of a new build would."""
+"""Checks that a new build can read the cluster's stored values.
+
+It fetches durable events, unfinished tasks, workflow histories, schedules, actor states, alarms and the arguments of
+supervised children. It decodes or replays each value as the new build would.
+"""
 
 import asyncio
 import contextlib
@@ -29,10 +33,10 @@ if TYPE_CHECKING:
 
 __all__ = ("StoredCheck",)
 
-_SHOWN_MAX: Final = 5  # examples, and distinct reasons
+_SHOWN_MAX: Final = 5  # the limit for examples, and for distinct reasons, in one finding
 _GONE: Final = "the new build does not have it"
 _TOO_OLD: Final = "a node of version 0.2.0 does not send them"
-_Verdict = tuple[str, str]  # a stored value's label, and why it does not fit; empty if it fits
+_Verdict = tuple[str, str]  # a stored value's label, and why the new build cannot read it; empty if it can
 
 
 class StoredCheck:
@@ -72,7 +76,12 @@ class StoredCheck:
             self._tally("alarms", name, alarms, shows_none=False)
 
     def children(self, replaced: Collection[str], declared: Mapping[str, Any]) -> None:
-        """Check the children of the stored trees whose functions the build replaces or declares, by name."""
+        """Check the stored arguments of supervised children.
+
+        Args:
+            replaced: The names of the running child functions that the build replaces.
+            declared: The build's child functions, by name.
+        """
         verdicts: dict[str, list[_Verdict]] = {name: [] for name in sorted({*replaced, *declared})}
         if not verdicts:
             return
@@ -95,7 +104,7 @@ class StoredCheck:
     def _decoded_tasks(
         self, name: str, declared: tuple[Contract, Any] | None, fitting: list[TaskInfo]
     ) -> Iterator[_Verdict]:
-        """Judge each task's arguments, and add the workflows whose arguments fit to `fitting`."""
+        """Yield a verdict on each unfinished task's arguments. Append each workflow that passes to `fitting`."""
         query, known = ListTasks(name, ["scheduled", "waiting", "running"], limit=200, is_full=True), set[str]()
         loss = renamed_field(self._running, declared[0]) if declared else _GONE
         while True:
@@ -111,6 +120,7 @@ class StoredCheck:
             query.before = page.next
 
     def _played(self, workflow: Any, tasks: Iterable[TaskInfo]) -> Iterator[_Verdict]:
+        """Replay each workflow's history against the new code, and yield the verdicts. Note the unclear ones."""
         from fdn.services.workflows.checking import check_history, read_export
 
         doubts: dict[str, list[str]] = {}
@@ -135,7 +145,11 @@ class StoredCheck:
                 self._report.unchecked.append(f"the histories of {workflow.name} ({some_names(ids)}): {doubt}")
 
     def _scheduled(self, name: str, declared: tuple[Contract, Any] | None) -> Iterator[_Verdict]:
-        """A declaration replaces the stored schedule. Without one, the schedule goes on."""
+        """Yield a verdict on each schedule of a task.
+
+        The new build's declaration replaces a declared schedule. If the build lacks the task, the stored schedule goes
+        on.
+        """
         loss = renamed_field(self._running, declared[0]) if declared else _GONE
         for counts in ask(self._client, CountTasks(name)):
             if counts.schedule:
@@ -145,7 +159,7 @@ class StoredCheck:
                 yield it.id, (declared and _refusal(functools.partial(declared[1].signature.read, packed))) or loss
 
     def _decoded_states(self, name: str, declared: Any, alarms: list[_Verdict]) -> Iterator[_Verdict]:
-        """Judge each saved state, and add the verdicts on the actors' alarms to `alarms`."""
+        """Yield a verdict on each saved state of an actor class. Append the verdicts on its alarms to `alarms`."""
         page = SavedStates([], (0, ""))
         while page.next is not None:
             page = ask(self._client, ReadActorStates(name, page.next, has_alarms=True))
@@ -170,6 +184,7 @@ class StoredCheck:
             self._report.notes.append(f"in the states of {name}, {text}; it is carried along")
 
     def _events(self) -> None:
+        """Check the events of each durable subscription, and report a removed consumer group that has a backlog."""
         durable = [(it, handler) for it, handler in self._new if it.kind == "subscription" and it.owner]
         for contract, handler in durable:
             self._tally("stored events", contract.name, self._decoded_events(contract, handler))
@@ -192,10 +207,15 @@ class StoredCheck:
                 reason = _refusal(functools.partial(read, event.payload))
                 if reason and (olds := [it for it in former if reaches(event.subject, it)]):
                     shape = shape_of_value(decode(event.payload))
-                    reason *= not all(payload_misfits(shape, it) for it in olds)  # the running build refuses it too
+                    # it is no new break if the running build rejects the event too
+                    reason *= not all(payload_misfits(shape, it) for it in olds)
                 yield f"{event.stream} #{event.sequence}", reason or loss
 
     def _tally(self, kind: str, name: str, verdicts: Iterable[_Verdict], *, shows_none: bool = True) -> None:
+        """Count the verdicts up to the limit, and add one finding if any value has failed.
+
+        With `shows_none`, the report lists the kind as checked even if there was no value.
+        """
         reasons, examples, read, count = dict[str, None](), list[str](), 0, 0
         with self._noting_failure(kind, name):
             for label, reason in verdicts:
@@ -214,7 +234,7 @@ class StoredCheck:
 
     @contextlib.contextmanager
     def _noting_failure(self, kind: str, name: str, refusals: type[Error] | tuple[()] = ()) -> Iterator[None]:
-        """Note why values cannot be read. `refusals` leave them unchecked, and other errors stop a rollout."""
+        """Record why values cannot be read. An error in `refusals` leaves them unchecked; any other stops a rollout."""
         try:
             yield
         except Error as error:
@@ -223,6 +243,7 @@ class StoredCheck:
 
 
 def _task_refusal(task: TaskInfo, contract: Contract, declared: Any) -> str:
+    """Return why the new build cannot decode a task's arguments, or an empty string."""
     has_arrays = re.search(r"'<\d+ bytes>'", repr((task.args, task.kwargs)))  # as `TaskInfo` shows them
     if task.arguments_bytes <= INLINE_BYTES_MAX and not has_arrays:
         return _refusal(functools.partial(declared.signature.read, encode_inline((task.args, task.kwargs))))
@@ -241,7 +262,7 @@ def _alarm_refusal(declared: Any, name: str, args: list[bytes]) -> str:
 
 
 def _refusal(read: Callable[[], object]) -> str:
-    """Return why a value does not decode. A class's own validation may raise anything."""
+    """Call `read`, and return why it failed, or an empty string. A class's own validation may raise anything."""
     try:
         read()
     except Error as error:

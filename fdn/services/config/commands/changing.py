@@ -42,7 +42,7 @@ _OUTCOMES: Final = {
 
 
 def share(text: str) -> float:
-    """The type of an option that takes a share of the nodes."""
+    """Parse an option that takes a share of the nodes, such as 0.2 or 20%."""
     try:
         number = parse_share(text)
     except ValueError:
@@ -210,6 +210,7 @@ def learn(invocation: Invocation, /, path: str, stop: bool, **options: Any) -> N
 
 
 def _change(invocation: Invocation, change: ConfigWrite) -> None:
+    """Send a write request, and print its changes, its outcome and the members that did not reply."""
     change.author = author(invocation)
     row = request(invocation, change)
     if invocation.is_json:
@@ -224,7 +225,7 @@ def _change(invocation: Invocation, change: ConfigWrite) -> None:
 
 
 def _values(words: Sequence[str]) -> dict[str, str]:
-    """Read PATH=VALUE words, or PATH VALUE. No message repeats a word, which may be a secret."""
+    """Parse the arguments `PATH=VALUE...`, or `PATH VALUE`. No error quotes an argument, which may be a secret."""
     if "=" not in words[0] and (len(words) == 2 or (len(words) == 3 and words[1] == "=")):
         words = [f"{words[0]}={words[-1]}"]
     values = {}
@@ -237,13 +238,16 @@ def _values(words: Sequence[str]) -> dict[str, str]:
 
 
 def _unquoted(value: str) -> str:
-    """Drop the quotes of `'PATH="text"'`, as a file or a variable does."""
+    """Strip the double quotes of `'PATH="text"'`, as the parsers of files and environment variables do."""
     inner = value[1:-1]
     return inner if value == f'"{inner}"' and '"' not in inner else value
 
 
 def _from_stdin(place: int) -> str:
-    """Read one value. Empty input is refused, so that a failed command before the pipe erases no secret."""
+    """Read one value from standard input.
+
+    Empty input is refused, so that a failed command before the pipe does not erase a secret.
+    """
     if sys.stdin.isatty():
         return str(click.prompt(f"value {place}", hide_input=True, err=True))
     text = decode(read_stdin()).removesuffix("\n")
@@ -257,6 +261,7 @@ def _from_stdin(place: int) -> str:
 
 
 def _edits_again(error: Error) -> bool:
+    """Return whether the operator wants to correct a refused edit. Only a terminal is prompted."""
     if not (isinstance(error, BadRequest | ConfigError | Conflict | NotFound) and sys.stdin.isatty()):
         return False
     note(printable("; ".join(filter(None, (error.message, error.hint)))))
@@ -264,7 +269,7 @@ def _edits_again(error: Error) -> bool:
 
 
 def _read_edited(text: str, before: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return the values, and the problem of each unreadable line. A JSON value may span lines."""
+    """Parse the editor's text. Return the values, and an error for each invalid line. A JSON value may span lines."""
     values, problems, lines, number = dict[str, Any](), [], text.split("\n"), 0
     while number < len(lines):
         line, number = trim(lines[number]), number + 1

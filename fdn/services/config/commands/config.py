@@ -1,4 +1,8 @@
-"""`fdn config`: the settings in force here, and the live configuration of a cluster."""
+"""The command group `fdn config`, with its subcommands for this machine's settings.
+
+The subcommands for a cluster's live configuration are in `fdn.services.config.commands.reading` and
+`fdn.services.config.commands.changing`.
+"""
 
 import difflib
 from pathlib import Path

@@ -70,5 +70,6 @@ def command(invocation: Invocation, /, why: str, force: bool, dry_run: bool, yes
 
 
 def _is_back(before: dict[str, Any], now: dict[str, Any]) -> bool:
+    """Return whether a member has restarted since `before`, is reachable, and serves."""
     is_new = (now["node"], now["incarnation"][0]) != (before["node"], before["incarnation"][0])
     return bool(is_new and now["reachable"] and now["state"] == "serving")

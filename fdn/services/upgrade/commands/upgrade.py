@@ -49,6 +49,7 @@ def _version(text: str) -> str:
 
 
 def _selection(command: _Command) -> _Command:
+    """Add the options that select the nodes and the restart command, for `plan` and `run`."""
     return stacked(
         command,
         cluster_options,
@@ -141,7 +142,8 @@ def status(invocation: Invocation, /) -> None:
     """
     with connected(invocation) as client:
         found = upgrade_status(versioned_members(client))
-    with contextlib.suppress(Error), ClusterObserver(invocation) as observer:  # the versions need no majority
+    # the versions are shown even without a majority
+    with contextlib.suppress(Error), ClusterObserver(invocation) as observer:
         if (record := _store(invocation, observer).read()) is not None:
             progress = _progress(record)
             summary = f"{progress['state']}, {len(record.done)} of {len(record.nodes)} nodes done"
@@ -174,7 +176,13 @@ def _store(invocation: Invocation, observer: ClusterObserver) -> RestartRecordSt
 
 
 def _former(store: RestartRecordStore, health: ClusterHealth) -> RestartRecord | None:
-    """Return the unfinished run. Without a majority it is unknown, and only nodes that are down can restart."""
+    """Return the unfinished run, or None.
+
+    Without a majority, the record cannot be read. Only nodes that are down can then restart.
+
+    Raises:
+        Conflict: Another command drives the run.
+    """
     if any(log.name == "consensus" and log.outage for log in health.logs):
         return None
     found = store.read()
@@ -191,6 +199,7 @@ def _record(
     again: bool,
     given: dict[str, Any],
 ) -> RestartRecord:
+    """Return the record to run: the unfinished one with `resume`, or else a new one with the current baseline."""
     if resume:
         if former is None:
             raise NotFound("no unfinished run is known", hint="omit --resume; `fdn upgrade status` shows the last run")
@@ -216,7 +225,7 @@ def _chosen(
     to: str,
     first: str = "",
 ) -> list[str]:
-    """Return the names in their order. A node that is down counts if it is `first`, or named in full."""
+    """Return the selected nodes in restart order. A node that is down counts if it is `first`, or named in full."""
     if to and rank(to) < rank(confirmed := confirmed_version(observer.use(versioned_members))):
         raise Conflict(f"fdn {to} cannot read stores that are confirmed for {confirmed}", hint="restore a backup")
     patterns = [it.strip() for pattern in patterns for it in pattern.split(",") if it.strip()]

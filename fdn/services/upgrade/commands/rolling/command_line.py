@@ -14,7 +14,8 @@ from fdn.services.upgrade.commands.rolling.restart_order import MemberHealth
 __all__ = ("RestartCommand",)
 
 _PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(node|host)\}")
-# No shell, local or behind ssh, gives these characters a meaning, and no program reads such a word as an option.
+# Values that are safe to substitute. No shell, local or behind ssh, interprets these characters, and no program reads
+# such a word as an option.
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_.:][A-Za-z0-9_.:-]*")
 
 
@@ -26,10 +27,10 @@ class RestartCommand:
         self._words = ["sh", "-c", *words] if is_line else list(words)
 
     def words_for(self, member: MemberHealth) -> list[str]:
-        """Return the command for one member.
+        """Return the command's arguments for one member.
 
         Raises:
-            BadRequest: A shell or a program could take the member's name or host for more than text.
+            BadRequest: A shell or a program could read the member's name or host as code or as an option.
         """
 
         def value(found: re.Match[str]) -> str:

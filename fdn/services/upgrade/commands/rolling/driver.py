@@ -1,4 +1,9 @@
-"""Carries a rolling restart out: waits until a node may stop, restarts it, and compares the cluster's health."""
+"""Runs a rolling restart, one node at a time.
+
+For each node it waits until the node is safe to stop, restarts it, and waits for its return. It then compares the
+cluster's health with the baseline from before the run, and halts on a regression. The progress is stored before each
+restart, so an interrupted run can resume.
+"""
 
 import contextlib
 import signal
@@ -27,12 +32,12 @@ _SHOWN_MAX: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class RestartLimits:
-    """The patience of a run.
+    """The timeouts of a run, and the regressions that it ignores.
 
     Attributes:
-        wait_s: The limit for each of: a node becoming safe to stop, the command, and the node's return.
-        watch_s: The time after a node's return in which nothing may be worse.
-        grace_s: The time after a node's return in which something may still be worse.
+        wait_s: The timeout for each of: a node becoming safe to stop, the command, and the node's return.
+        watch_s: The time for which the cluster must show no regression after a node's return.
+        grace_s: The time after a node's return in which a regression does not yet halt the run.
         ignored: The ids and kinds of regressions that do not count.
     """
 
@@ -47,7 +52,11 @@ class _HaltError(Exception):
 
 
 class RollingRestart:
-    """One run, on the main thread. Without a command, each node restarts itself."""
+    """One run of a rolling restart. Without a command, each node is asked to restart itself.
+
+    Use it on the main thread, because it handles SIGINT and SIGTERM. The first signal ends the run after the current
+    command, and the second ends the command too.
+    """
 
     def __init__(
         self,
@@ -64,7 +73,7 @@ class RollingRestart:
         self._prefix = ""
 
     def run(self) -> None:
-        """Restart the remaining nodes. The record's `state` tells how the run has ended.
+        """Restart the remaining nodes. Afterwards, the record's `state` shows how the run has ended.
 
         Raises:
             Error: The record cannot be written, or another command has taken the run over.
@@ -85,6 +94,7 @@ class RollingRestart:
             self._write(must=False)
 
     def _step(self, name: str) -> None:
+        """Restart one node, and check the cluster's health. A resumed run skips a restart that has already happened."""
         record, began_at = self._record, time.monotonic()
         self._observer.avoid(name)
         member = self._member(name)
@@ -92,7 +102,7 @@ class RollingRestart:
             if member.is_running:
                 self._until("it is not safe to stop", lambda: self._why_unsafe(name), self._limits.wait_s)
             record.current, record.boot = name, self._member(name).boot
-            self._write(must=member.is_running)  # consensus may need the node that is down
+            self._write(must=member.is_running)  # the write may need the vote of this node, if it is down
             self._restart(member)
             self._until("it has not returned", lambda: self._why_away(name), self._limits.wait_s)
         self._observer.avoid("")
@@ -106,6 +116,7 @@ class RollingRestart:
         self._write(must=False)
 
     def _member(self, name: str) -> MemberHealth:
+        """Return a member's current health. An unknown name counts as a member that is down."""
         found: dict[str, MemberHealth] = {}
 
         def look() -> list[str]:
@@ -116,12 +127,14 @@ class RollingRestart:
         return found.get(name) or MemberHealth(name, "", "member", "", is_running=False)
 
     def _why_unsafe(self, name: str) -> list[str]:
+        """Return the reasons why a node must not stop yet: endangered majorities, and regressions."""
         health = self._observer.health()
-        # The node that has halted a run may restart although it is what has become worse.
+        # The node at which the run has halted may restart despite regressions, because it may be their cause.
         worse = {} if self._record.current == name else health.regressions(self._record.baseline, self._limits.ignored)
         return [*health.obstacles(name), *_described(worse)]
 
     def _why_away(self, name: str) -> list[str]:
+        """Return the reasons why a restarted node does not serve yet."""
         member = self._observer.members().get(name)
         if member is None or (member.is_running and member.boot == self._record.boot):
             return ["no new process has joined under this name"]
@@ -166,7 +179,7 @@ class RollingRestart:
         raise _HaltError(f"the command has not ended within {format_duration(self._limits.wait_s)}")
 
     def _compare(self, member: MemberHealth) -> None:
-        """Return when nothing has been worse for `watch_s` on end."""
+        """Wait until the cluster has shown no regression for `watch_s`. Halt if one is present after `grace_s`."""
         limits, began_at = self._limits, time.monotonic()
         well_since: float | None = None
         while True:
@@ -186,6 +199,10 @@ class RollingRestart:
                 return
 
     def _until(self, complaint: str, look: Callable[[], list[str]], limit_s: float) -> None:
+        """Poll until `look` returns no reason to wait, and print the progress.
+
+        Halt with `complaint` after `limit_s`.
+        """
         began_at, told_at = time.monotonic(), time.monotonic()
         told: list[str] = []
         while True:
@@ -212,10 +229,12 @@ class RollingRestart:
             raise KeyboardInterrupt
 
     def _keep_alive(self) -> None:
+        """Write the record as a heartbeat, so that other commands do not take the run for abandoned."""
         if time.monotonic() - self._written_at >= _WRITE_EVERY_S:
             self._try_to_write()
 
     def _write(self, *, must: bool = True) -> None:
+        """Store the record, with retries. If that fails, halt; without `must`, only print a warning."""
         ends_at = time.monotonic() + _WRITE_EVERY_S
         while failure := self._try_to_write():
             if time.monotonic() >= ends_at or self._signals > 1:
@@ -226,6 +245,7 @@ class RollingRestart:
             time.sleep(_POLL_S)
 
     def _try_to_write(self) -> str:
+        """Write the record once. Return the text of a transient error, or an empty string."""
         try:
             self._store.write(self._record)
         except (Conflict, Denied):

@@ -1,4 +1,4 @@
-"""Reads the cluster's health while its nodes restart, through whichever member answers."""
+"""Reads the cluster's health while its nodes restart, through any member that replies."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -20,7 +20,7 @@ __all__ = ("ClusterObserver",)
 
 _T = TypeVar("_T")
 _LIVING: Final = ("alive", "suspect")
-_DIALS_MAX: Final = 3  # behind forwarded ports, no member's own address answers
+_DIALS_MAX: Final = 3  # members to try; behind forwarded ports, no advertised address works
 _DIAL_S: Final = 2.0
 _ENTRIES_BEHIND_MAX: Final = 256  # a follower under load is always a little behind
 _BATCHES_BEHIND_MAX: Final = 16
@@ -29,11 +29,11 @@ _PAGE: Final = 200
 
 
 class ClusterObserver:
-    """Keeps one connection, to a member with the newest version if it can. Use it in `with`.
+    """Keeps one connection to the cluster, preferably to a member with the newest version. Use it in `with`.
 
     Attributes:
         cluster: The cluster's name.
-        has_consensus: Whether consensus had begun at the first look.
+        has_consensus: Whether the cluster had bootstrapped consensus when the `with` block began.
     """
 
     def __init__(self, invocation: Invocation) -> None:
@@ -55,7 +55,7 @@ class ClusterObserver:
         self._disconnect()
 
     def avoid(self, name: str) -> None:
-        """Connect anew, to another member than `name` if there is one."""
+        """Disconnect, and make the next connection prefer a member other than `name`."""
         self._avoided = name
         self._disconnect()
 
@@ -79,22 +79,23 @@ class ClusterObserver:
         return self.use(work)
 
     def members(self) -> dict[str, MemberHealth]:
-        """Return the members by name. A living member hides a dead namesake."""
+        """Return the members by name. Of a living and a dead member with one name, the living one counts."""
         known = {it["node"]: it.get("version") for it in self._rows}
         rows = self.use(members_of)
         if any(_boot(it) not in map(_boot, self._rows) for it in rows if "version" not in it):
-            rows = self.use(versioned_members)  # an old node lists no versions, and one may have changed
+            # A node of an old release lists no versions, and a restarted member may have a new one.
+            rows = self.use(versioned_members)
         self._rows = [{"version": known.get(it["node"])} | it for it in rows]
         return {it["name"]: _member(it) for it in sorted(self._rows, key=lambda it: it["status"] in _LIVING)}
 
     def health(self) -> ClusterHealth:
-        """Take one look at the members, logs, services and problems."""
+        """Return a snapshot of the members, replicated logs, services and problems."""
         members = self.members()
         logs = self.use(lambda it: [*_consensus(it), *_streams(it), *_partitions(it)]) if self.has_consensus else []
         return ClusterHealth(members, logs, self.use(_services), self.use(_problems))
 
     def client_services(self) -> dict[str, list[str]]:
-        """Return the names of the nodes through which clients serve, by service."""
+        """Return the nodes through which clients provide each service."""
         try:
             return self.use(_client_services)
         except Error as error:
@@ -102,6 +103,7 @@ class ClusterObserver:
             return {}
 
     def _connect(self) -> "Client":
+        """Connect to the most suitable living member, or else to the address of the command line."""
         from fdn.sync import Client
 
         rows = [it for it in self._rows if it["status"] == "alive" and it["endpoints"].get("coordination")]
@@ -178,7 +180,10 @@ def _partitions(client: "Client") -> Iterator[ReplicatedLog]:
 
 
 def _log(name: str, info: dict[str, Any]) -> ReplicatedLog:
-    """A leader that answers lists its followers in `behind`. `problem` names each copy that does not work."""
+    """Convert the row of a stream or partition to a `ReplicatedLog`.
+
+    A leader that replies lists its followers in "behind". The text "problem" names each replica that does not work.
+    """
     followers, words = [it for it in info["holders"] if it != info["leader"]], info["problem"].replace(",", " ").split()
     lagging = [it for it in followers if info["behind"].get(it, 0) > _BATCHES_BEHIND_MAX or it in words]
     is_out = not info["leader"] or (followers and not info["behind"])
@@ -194,7 +199,10 @@ def _services(client: "Client") -> dict[str, set[str]]:
 
 
 def _client_services(client: "Client") -> dict[str, list[str]]:
-    """An offer does not say who serves it. But since 0.2.0, each node lists the handlers that are its own."""
+    """Return the nodes that offer each function service on behalf of a client.
+
+    An offer does not show who serves it. But since 0.2.0, each node lists its own handlers, so the others are clients'.
+    """
     rows = ask(client, "fdn.node.services")
     functions = [it for it in rows if not (it["methods"] or it.get("external") or it.get("clusters"))]
     nodes = ask(client, "fdn.code.apps", {})["rows"] if functions else []

@@ -1,4 +1,8 @@
-"""The progress of a rolling restart. It lies in the key-value store, or in a file if the cluster has no consensus."""
+"""The stored progress of a rolling restart.
+
+It is in the key-value store, or in a local file if the cluster has no consensus. The record also names the process that
+drives the run, which keeps two commands from restarting nodes at once.
+"""
 
 import contextlib
 import os
@@ -24,11 +28,14 @@ _ABANDONED_S: Final = 60.0  # a running command writes every few seconds
 
 
 class RestartRecord(msgspec.Struct):
-    """One rolling restart. It holds no command, so a writer of this row cannot make an operator run one.
+    """The progress of one rolling restart.
+
+    It deliberately holds no command line, so whoever can write this entry cannot make an operator execute a command.
 
     Attributes:
-        nodes: The names of all nodes, in their order.
-        done: The nodes that have restarted and passed the comparison.
+        nodes: The names of all nodes, in restart order.
+        baseline: The cluster's health before the first restart.
+        done: The nodes that have restarted and passed the health check.
         current: The node whose restart has begun.
         boot: The current node's `MemberHealth.boot` before its restart.
         to: The version that each node must return with; empty accepts any.
@@ -52,7 +59,7 @@ class RestartRecord(msgspec.Struct):
 
     @property
     def is_driven(self) -> bool:
-        """Whether a command still works on this run."""
+        """Whether a command still drives this run: its last write is recent, and its process lives if it is local."""
         if self.state != "running" or time.time() - self.at > _ABANDONED_S:
             return False
         if self.host == socket.gethostname() and self.pid > 0:
@@ -78,7 +85,7 @@ class RestartRecordStore:
         return self._observer.use(self._read)[0]
 
     def write(self, record: RestartRecord) -> None:
-        """Store the record as this process's.
+        """Store the record, with this process as its driver.
 
         Raises:
             Conflict: Another command drives a run.
@@ -107,7 +114,7 @@ class RestartRecordStore:
         if self._observer.has_consensus:
             try:
                 client.kv.cas(KEY, data, revision=revision)
-            except Conflict as error:  # an old leader that stops also answers so; the next write sees a rival
+            except Conflict as error:  # also from a stopping old leader; a retry detects a real rival
                 raise NoQuorum(error.message) from None
         else:
             self._file.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,8 @@
-"""Decides from one look at a cluster which node restarts next, whether it may stop, and what has become worse. Pure."""
+"""The decisions of a rolling restart, from one snapshot of the cluster's health. Pure.
+
+It orders the nodes, checks that stopping a node costs no replicated log its majority, and finds regressions against the
+baseline from before the run.
+"""
 
 import fnmatch
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -12,11 +16,11 @@ _ORDER: Final = ("stateless", "member", "learner", "witness", "voter", "leader")
 
 
 class MemberHealth(msgspec.Struct, frozen=True):
-    """One member.
+    """The role and health of one member.
 
     Attributes:
         role: `stateless`, `member`, `learner`, `witness`, `voter` or `leader`.
-        boot: Text that changes with each start of the member.
+        boot: Identifies the member's incarnation, and changes with each start.
         fault: Why the member does not serve; empty if it does.
     """
 
@@ -31,12 +35,12 @@ class MemberHealth(msgspec.Struct, frozen=True):
 
 
 class ReplicatedLog(msgspec.Struct, frozen=True):
-    """The log of consensus, a stream, or a partition.
+    """The health of one replicated log: that of consensus, of a stream, or of a partition.
 
     Attributes:
-        holders: The names of the voters or copies.
-        lagging: The holders that have not caught up.
-        outage: Why the log does not answer; empty if it does.
+        holders: The names of the voters or replicas.
+        lagging: The replicas that have not caught up.
+        outage: Why the log is unavailable; empty if it is available.
     """
 
     name: str
@@ -49,6 +53,7 @@ class HealthBaseline(msgspec.Struct, frozen=True):
     """The health of the cluster before the first restart.
 
     Attributes:
+        serving: The names of the members that serve.
         services: The names of the nodes with a working instance, by service.
         problems: The ids of the problems; None if no node could list them.
         client_services: The part of `services` that clients serve.
@@ -61,12 +66,12 @@ class HealthBaseline(msgspec.Struct, frozen=True):
 
 
 class ClusterHealth(msgspec.Struct, frozen=True):
-    """One look at the cluster.
+    """A snapshot of the cluster's health.
 
     Attributes:
-        members: By name.
+        members: The members by name.
         services: The names of the nodes with a working instance, by service.
-        problems: Level and sentence by id; None if the answering node cannot list problems.
+        problems: The level and sentence of each problem by id; None if the queried node cannot list problems.
     """
 
     members: Mapping[str, MemberHealth]
@@ -75,12 +80,12 @@ class ClusterHealth(msgspec.Struct, frozen=True):
     problems: Mapping[str, tuple[str, str]] | None = None
 
     def in_order(self, names: Collection[str]) -> list[str]:
-        """Order restarts: nodes that are down first, then those that hold least, and the leader last."""
+        """Return the restart order: nodes that are down first, then by role from stateless nodes to the leader."""
         chosen = [self.members[name] for name in names]
         return [it.name for it in sorted(chosen, key=lambda it: (it.is_running, _ORDER.index(it.role), it.name))]
 
     def baseline(self) -> HealthBaseline:
-        """Return what later looks are compared with."""
+        """Return the baseline with which `regressions` compares later snapshots."""
         problems = self.problems and {key for key, (level, _) in self.problems.items() if level != "notice"}
         services = {service: sorted(nodes) for service, nodes in self.services.items()}
         return HealthBaseline(sorted(self._serving()), services, None if problems is None else sorted(problems))
@@ -101,8 +106,8 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         return found
 
     def interruptions(self, name: str) -> list[str]:
-        """Return what pauses while a node is down, however long the restart waits."""
-        # A voter passes its vote on, or gives it up, if any other member can hold the log.
+        """Return the logs and services that are unavailable while a node is down, however long the restart waits."""
+        # A stopping voter hands its vote over, or gives it up, if any other member can hold the log.
         heirs = [it for it in self.members.values() if it.is_running and it.role not in ("stateless", "witness")]
         has_heir = any(it.name != name and it.has_disk >= self.members[name].has_disk for it in heirs)
         logs = [it.name for it in self.logs if name in it.holders and len(it.holders) < 3]
@@ -111,11 +116,11 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         return [*dict.fromkeys("tasks and actors" if it.startswith("partition ") else it for it in logs), *services]
 
     def would_lose_data(self, name: str) -> bool:
-        """Return whether a node holds the only copy of consensus, in memory."""
+        """Return whether a node holds the only replica of the consensus log, and only in memory."""
         return not self.members[name].has_disk and "consensus" in self.interruptions(name)
 
     def regressions(self, before: HealthBaseline, ignored: Collection[str] = ()) -> dict[str, str]:
-        """Return what is worse than `before`, by id. `ignored` holds ids, kinds, and patterns of ids."""
+        """Return a sentence for each regression against `before`, by id. `ignored` holds ids, kinds, and patterns."""
         return {
             key: sentence
             for key, sentence in self._worse(before)
@@ -131,19 +136,20 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         for service in before.services:
             for name in sorted(serving & self._lost_instances(service, before)):
                 yield f"service:{service}@{name}", f"{name} has no working instance of {service}"
-        # Without a former list, a warning may be as old as the cluster.
+        # If the baseline has no list of problems, a warning may be older than the run.
         levels = ("critical",) if before.problems is None else ("critical", "warning")
         for key, (level, sentence) in (self.problems or {}).items():
             kind, _, subject = key.partition(":")
-            was_gone = kind == "node_gone" and subject not in before.serving  # a restart can undo its acknowledgement
+            # That node was gone before the run, and a restart can undo the acknowledgement of its problem.
+            was_gone = kind == "node_gone" and subject not in before.serving
             if level in levels and key not in (before.problems or ()) and not was_gone:
                 yield key, sentence
 
     def _lost_instances(self, service: str, before: HealthBaseline) -> set[str]:
-        """Return the nodes whose instance has ended, and has not moved.
+        """Return the nodes whose instance of a service has ended, and has not moved to another node.
 
-        A node's own instance moves with a supervised child or a leadership, and needs one new instance in its place.
-        The clients of one node share an instance, so one instance can stand for all clients.
+        A node's own instance may move with a supervised child or a leadership, so one new instance makes up for one
+        lost. All clients of one node share one instance, so any one instance makes up for all those of clients.
         """
         of_clients = {*before.client_services.get(service, ())}
         own = {*before.services[service]} - of_clients
