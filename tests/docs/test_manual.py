@@ -3,6 +3,7 @@
 import configparser
 import operator
 import re
+from pathlib import Path
 
 import pytest
 
@@ -42,7 +43,7 @@ TASKS = [
     ("take a lock", "Locks, leader election, semaphores and barriers", "take-a-lock", "async with node.lock("),
     ("elect a leader", "Locks, leader election, semaphores and barriers", "take-a-lock", "node.election("),
     ("limit concurrent work", "Locks, leader election, semaphores and barriers", "take-a-lock", "node.semaphore("),
-    ("retry failed jobs", "Job queues", "queue-jobs", "retry_failed()"),
+    ("retry failed jobs", "Background tasks: a job queue with retries and rate limits", "background-tasks", "retries="),
     ("watch a key", "Key-value store, counters and CRDTs", "keep-shared-state", "kv.watch("),
     ("test a partition", "Testing", "test-your-services", "cluster.partition("),
     ("deploy to Kubernetes", "Deployment", "deploy", "fdn deploy k8s"),
@@ -64,11 +65,24 @@ def test_task_takes_one_click(task, link, page, answer):
     assert answer in target.read_text(encoding="utf-8"), f"{page} does not answer: {task}"
 
 
-def test_index_links_every_page():
+def listed_in(text: str, folder: Path) -> list[Path]:
+    return [(folder / path).resolve() for path in re.findall(r"^- .*\]\((.+\.md)\)$", text, re.MULTILINE)]
+
+
+def test_index_stays_short():
+    assert len(listed_in(INDEX, ROOT / "docs")) <= 55
+
+
+def test_every_page_is_listed_once_in_the_index_or_below_a_guide():
     """Decisions and runbooks have an index of their own."""
-    pages = {name.removeprefix("docs/") for name in map(name_of, DOCUMENTS) if name.startswith("docs/")}
-    listed = {page for page in pages if not re.fullmatch(r"README.md|(adr|runbooks)/(?!README).*", page)}
-    assert not {page for page in listed if f"]({page}" not in INDEX}
+    listed = listed_in(INDEX, ROOT / "docs")
+    for page in listed:  # the list grows, so the loop also visits the pages below each page
+        further = listed_in(page.read_text(encoding="utf-8").partition("\n## Further reading\n")[2], page.parent)
+        assert not {*further} & {*listed}, f"{page.name} lists a page that has its place elsewhere"
+        listed += further
+    pages = {name for name in map(name_of, DOCUMENTS) if name.startswith("docs/")}
+    expected = {page for page in pages if not re.fullmatch(r"docs/(README.md|(adr|runbooks)/(?!README).*)", page)}
+    assert not {page for page in expected if (ROOT / page).resolve() not in listed}
 
 
 def test_every_comparison_cell_cites_a_version_and_page():
@@ -100,8 +114,8 @@ def test_dependencies_page_names_every_library():
 
 
 def test_the_guides_stay_short_and_speak_to_users_of_the_wheel():
-    listed = re.findall(r"^- .*\]\((.+\.md)\)$", INDEX.partition("## Reference")[0], re.MULTILINE)
-    guides = {ROOT / "docs" / path for path in listed} | {*ROOT.glob("docs/runbooks/*.md")}
+    patterns = ("first-*.md", "tutorial.md", "explanation/is-fdn-for-you.md", "how-to/*.md", "runbooks/*.md")
+    guides = {guide for pattern in patterns for guide in (ROOT / "docs").glob(pattern)}
     texts = {name_of(guide): guide.read_text(encoding="utf-8") for guide in guides}
     assert sum(len(text.split()) for text in texts.values()) <= 55_000
     assert [name for name, text in texts.items() if re.search("-m tools|30fc6cd|2b81f31b|453d22a0", text)] == []
