@@ -1,7 +1,7 @@
 """Forks a simulation into branches, so that several continuations start from the same state.
 
-To grow an overlay of ten thousand nodes takes minutes, and to copy it nearly as long. A forked process has it at once,
-shares the memory of all that its future does not touch, and may run beside others.
+Growing an overlay of ten thousand nodes takes minutes, and copying it takes nearly as long. A forked process has the
+overlay at once, shares all memory that it does not write, and can run in parallel with other branches.
 """
 
 import collections
@@ -21,14 +21,16 @@ _Branch = tuple[multiprocessing.context.ForkProcess, Connection]
 
 
 def play_branches(plays: Iterable[Callable[[], _Result]]) -> list[_Result]:
-    """Play each from what is now. Here nothing changes; what a play returns comes back, in their order.
+    """Run each function in a fork of this process, and return the results in order.
+
+    The caller's state does not change.
 
     Args:
-        plays: As many at a time as there are processors. What they return is plain data. An iterator may simulate on
-            between two of them, while those before play.
+        plays: Functions that return plain data. One runs per processor at a time. An iterator may advance the
+            simulation between two items, while earlier branches run.
 
     Raises:
-        RuntimeError: One of them raised; its traceback is on stderr.
+        RuntimeError: A function raised; its traceback is on stderr.
     """
     results: list[_Result] = []
     running: collections.deque[_Branch] = collections.deque()
@@ -36,7 +38,7 @@ def play_branches(plays: Iterable[Callable[[], _Result]]) -> list[_Result]:
         for play in plays:
             if len(running) == os.cpu_count():
                 results.append(_end(running.popleft()))
-            gc.freeze()  # a collection in a branch would touch, and thereby copy, all that is here
+            gc.freeze()  # a collection in a branch would touch, and so copy, all inherited objects
             running.append(_begin(play))
         while running:
             results.append(_end(running.popleft()))
@@ -52,7 +54,7 @@ def _begin(play: Callable[[], Any]) -> _Branch:
     receiver, sender = _FORK.Pipe(duplex=False)
     process = _FORK.Process(target=lambda: sender.send(play()))
     with warnings.catch_warnings():
-        # From 3.12 on: of threads that exist here, only their locks exist there. A play takes none.
+        # Python 3.12 warns that a fork inherits the locks of other threads. A branch takes none of them.
         warnings.simplefilter("ignore", DeprecationWarning)
         process.start()
     sender.close()

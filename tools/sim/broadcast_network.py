@@ -23,18 +23,18 @@ __all__ = ("BroadcastNetwork",)
 
 
 class BroadcastNetwork:
-    """A Plumtree for each host of a network.
+    """Runs one Plumtree instance on each host of an overlay network.
 
     Args:
-        network: With its hosts.
-        settings: Of all.
+        network: The overlay network. Its live hosts are adopted at once.
+        settings: The Plumtree settings of every host.
 
     Attributes:
-        trees: By host.
-        hops: Of each broadcast, the hop count at which each host delivered it.
-        missed: Which host missed what.
-        twice: Deliveries that were not the first.
-        sent: Messages by kind; clear it at will.
+        trees: Each host's Plumtree.
+        hops: For each broadcast, the hop count at which each host delivered it.
+        missed: Each `Missed` effect, with its host.
+        twice: The number of duplicate deliveries.
+        sent: Message counts by kind. Callers may clear it.
     """
 
     def __init__(self, network: OverlayNetwork, settings: PlumtreeSettings) -> None:
@@ -58,7 +58,7 @@ class BroadcastNetwork:
             self.feed(host, NeighborUp(peer))
 
     def broadcast(self, node: NodeId, payload: bytes = b"") -> BroadcastId:
-        """Send one; `network.settle` or `run` carries it."""
+        """Start a broadcast from a node; `network.settle` or `run` propagates it."""
         before = len(self.hops)
         self.feed(self.network.hosts[node], Broadcast(payload))
         assert len(self.hops) == before + 1

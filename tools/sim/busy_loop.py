@@ -1,6 +1,6 @@
-"""One event loop under several simulated processes: what one of them does takes time, and the others wait for it.
+"""An event loop that several simulated processes share: each action takes time, and delays the others.
 
-That is what many real nodes in one process look like, or one node on a machine that has other things to do.
+It models many nodes in one process, or one node on an overloaded machine.
 """
 
 import collections
@@ -13,11 +13,11 @@ __all__ = ("BusyLoop",)
 
 
 class BusyLoop:
-    """Does one thing after the other.
+    """Runs queued actions one at a time.
 
     Args:
-        world: Time.
-        cost_s: How long the loop is busy with each thing.
+        world: The source of virtual time.
+        cost_s: How long each action occupies the loop.
     """
 
     def __init__(self, world: World, cost_s: float) -> None:
@@ -27,7 +27,7 @@ class BusyLoop:
         self._is_busy = False
 
     def do(self, act: Callable[..., bool], *arguments: Any) -> None:
-        """Have something done in its turn; `act` returns whether it took time."""
+        """Queue an action; `act` returns whether it took time."""
         self._waiting.append((act, arguments))
         if not self._is_busy:
             self._go_on()

@@ -1,6 +1,6 @@
 """The clock of one simulated machine: it may run too fast or too slow, and jump ahead.
 
-It is monotonic, as what a core is handed must be: it never goes back.
+It never goes back, because protocol cores require monotonic time.
 """
 
 import math
@@ -11,18 +11,18 @@ __all__ = ("Clock",)
 
 
 class Clock:
-    """What one machine takes for the time.
+    """One machine's local time, derived from the simulation's true time.
 
     Args:
         world: Holds the true time.
-        offset_s: How far ahead it starts. Clocks of two machines have no common zero.
+        offset_s: How far ahead the clock starts. Clocks of two machines have no common zero.
     """
 
     def __init__(self, world: World, offset_s: float = 0.0) -> None:
         self._world = world
         self._rate = 1.0
-        self._true = world.now  # when this stretch of even running began
-        self._shown = world.now + offset_s  # and what the clock said then
+        self._true = world.now  # the true time of the last jump or change of rate
+        self._shown = world.now + offset_s  # the clock's reading at that time
 
     @property
     def now(self) -> float:
@@ -43,14 +43,14 @@ class Clock:
         """Jump ahead.
 
         Raises:
-            ValueError: Back.
+            ValueError: `seconds` is negative.
         """
         if seconds < 0.0:
             raise ValueError(f"a jump of {seconds} s; a monotonic clock only jumps ahead")
         self._shown, self._true = self.now + seconds, self._world.now
 
     def when(self, shown: float) -> float:
-        """The true time at which the clock will show at least this, now at the earliest."""
+        """Return the earliest true time, not before now, at which the clock shows at least `shown`."""
         if shown <= self.now:
             return self._world.now
         true = self._true + (shown - self._shown) / self._rate

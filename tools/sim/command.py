@@ -1,6 +1,7 @@
-"""`sim`: plays a scenario of `tools.sim` with many seeds; of one that fails it says how to see it again.
+"""The command `sim`: runs a scenario with many seeds, and prints how to replay a failed seed.
 
-Or it makes a study: measures what a paper measured, and prints the figures of both.
+It also runs studies, which repeat a paper's measurements and print both sets of figures. Subcommands such as `cluster`
+and `options` are dispatched to their own modules.
 """
 
 import argparse
@@ -81,13 +82,14 @@ def play(arguments: Sequence[str]) -> int:
 
 def _study(study: Study, options: argparse.Namespace) -> int:
     live, begun_at = sys.stderr.isatty(), time.monotonic()
-    gc.set_threshold(200_000, 20, 20)  # millions of objects live to the end, and are searched again and again in vain
+    # millions of objects live until the end, so frequent collections would waste time
+    gc.set_threshold(200_000, 20, 20)
 
     def progress(text: str) -> None:
         if live:
             print(f"\r\x1b[K{study.name}: {text}", end="", file=sys.stderr, flush=True)
         else:
-            # In one piece: branches speak at the same time.
+            # A single write, because branches print concurrently.
             print(f"{study.name}: {text}, {time.monotonic() - begun_at:.0f} s\n", end="", file=sys.stderr, flush=True)
 
     request = StudyRequest(
@@ -122,7 +124,7 @@ def _study(study: Study, options: argparse.Namespace) -> int:
 
 
 def _cpu_s() -> float:
-    """Of this process and of those that it has waited for."""
+    """Return the CPU seconds of this process and of the children that it has waited for."""
     return sum(os.times()[:4])
 
 
@@ -169,7 +171,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     options.study_seeds = options.seeds
     if options.seeds is None:
-        # A seed that is named is meant alone, as in the command that replays a failure.
+        # `--seed` alone means one seed, as in the command that replays a failure.
         options.seeds = 1 if any(it == "--seed" or it.startswith("--seed=") for it in arguments) else 10
     if options.faults is not None and options.seeds != 1:
         parser.error("--faults names places in the schedule of one seed; say --seed S")
@@ -213,14 +215,14 @@ def _play_patched(patch: Path, arguments: Sequence[str]) -> int:
 
 
 def _runs(scenario: Scenario, options: argparse.Namespace) -> Iterator[Run]:
-    """In the order of the seeds, whichever is done first."""
+    """Yield the runs in the order of their seeds, even if they finish out of order."""
     begun = time.monotonic()
     live = sys.stderr.isatty()
     seeds = range(options.seed, options.seed + options.seeds)
     play_one = functools.partial(
         run, scenario, nodes=options.nodes, only=options.faults, shrink_runs_max=0 if options.no_shrink else 100
     )
-    # Each seed is a world of its own, so they are spread over the processors once there are enough to be worth it.
+    # Seeds are independent, so they run in parallel once there are enough to pay for a pool.
     jobs = min(os.cpu_count() or 1, options.seeds // _SEEDS_PER_JOB)
     with concurrent.futures.ProcessPoolExecutor(jobs) if jobs > 1 else contextlib.nullcontext() as pool:
         done = map(play_one, seeds) if pool is None else pool.map(play_one, seeds)
@@ -239,7 +241,7 @@ def _runs(scenario: Scenario, options: argparse.Namespace) -> Iterator[Run]:
 
 
 def _summary(scenario: Scenario, runs: Sequence[Run]) -> dict[str, Any]:
-    """Everything in virtual time, as the name of each says."""
+    """Return the JSON summary of the runs. All its times are virtual."""
     good = [it for it in runs if it.failure is None]
     reasons = [it.failure.reason for it in runs if it.failure is not None]
     figures = {

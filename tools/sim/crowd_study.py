@@ -1,8 +1,8 @@
-"""`sim crowd`: all nodes start at once, on processors that they share.
+"""`sim crowd`: a join storm, in which all nodes start at once on shared processors.
 
-SWIM and HyParView are the code of production. Links, processor time and the scheduler are a model. Records and
-Plumtree enter only as costs of a member change and of a new link. The variant `unguarded` turns off all that
-`topologies.swim.crowd` adds: batches, longer timeouts in a crowd, and the direct choice of neighbours.
+SWIM and HyParView are the production code. Links, processor time and the scheduler are a model. Records and Plumtree
+enter only as costs of a member change and of a new link. The variant `unguarded` turns off all that
+`topologies.swim.crowd` adds: batches, longer timeouts in a join storm, and the direct choice of neighbours.
 """
 
 import collections
@@ -62,7 +62,7 @@ class _Machine:
         heapq.heappush(self._events, (when, next(self._order), act, arguments))
 
     def post(self, node: "_Node", act: Callable[..., None], *arguments: Any) -> None:
-        """Have a node do something when it gets a processor."""
+        """Queue an action that the node runs when it gets a processor."""
         node.inbox.append((act, arguments))
         if not node.is_runnable:
             node.is_runnable = True

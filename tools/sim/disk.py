@@ -1,11 +1,11 @@
-"""A simulated disk: what was synced survives a crash; what was not is kept, lost or torn, write by write.
+"""A simulated disk: synced writes survive a crash, and each unsynced write is kept, lost or torn.
 
-It holds one list of records. `persist` writes records and syncs them; it comes back as durable, as failed, or as "disk
-full". After a sync that failed the disk's content is unknown, and syncing again does not help, though it says that it
-did: the kernel has marked the pages clean (the finding of 2018 about PostgreSQL and `fsync`). So the records of a
-failed sync are readable until the process ends, and then as uncertain as any unsynced write, while later ones last.
+The disk holds one list of records. `persist` writes and syncs records, and reports durable, failed or full. After a
+failed sync the content is unknown. Another sync reports success but repairs nothing, because the kernel has marked the
+pages clean (PostgreSQL's `fsync` finding of 2018). So the records of a failed sync are readable until the process ends,
+and are then as uncertain as any unsynced write. Later records stay durable.
 
-`Journal` reads records the way a write-ahead log is read: a chain of checksums, and nothing after the first bad link.
+`Journal` reads records like a write-ahead log: it follows a chain of checksums, and stops at the first bad one.
 """
 
 import dataclasses
@@ -24,7 +24,7 @@ _CHECK_BYTES: Final = 8
 
 
 class DiskOutcome(enum.Enum):
-    """What came of a write."""
+    """The outcome of a write."""
 
     DURABLE = "durable"
     FULL = "full"  # nothing was written
@@ -33,12 +33,12 @@ class DiskOutcome(enum.Enum):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DiskConditions:
-    """What a disk is like.
+    """The latency, failure rate and capacity of a disk.
 
     Attributes:
-        latency: Of each sync. They do not overlap: one waits for the one before.
-        sync_failure: Chance that a sync fails.
-        bytes_max: Past this it is full; None: never.
+        latency: The duration of each sync. Syncs run one at a time.
+        sync_failure: The probability that a sync fails.
+        bytes_max: The capacity, or None for no limit.
     """
 
     latency: Latency = dataclasses.field(default_factory=functools.partial(LogNormal, 0.0005, 0.5, 0.05))
@@ -49,7 +49,7 @@ class DiskConditions:
 @dataclasses.dataclass(slots=True, eq=False)
 class _Write:
     records: tuple[bytes, ...]
-    rewrite: bool  # in the place of everything before: a new file, synced and then renamed
+    rewrite: bool  # replaces all earlier records: a new file, synced and then renamed
     durable: bool = False
     failed: bool = False
 
@@ -76,7 +76,7 @@ class Disk:
         self._life = 0
 
     def records(self) -> list[bytes]:
-        """What a reader sees: after a crash what survived it, and before also what is not yet synced."""
+        """Return the records that a reader sees: the durable ones, and unsynced ones that no crash has lost."""
         records = list(self._durable)
         for write in self._uncertain:
             records = [*write.records] if write.rewrite else [*records, *write.records]
@@ -88,9 +88,9 @@ class Disk:
         """Write records and sync them.
 
         Args:
-            records: Appended to what there is.
-            done: Called when it is over; never if a crash comes first.
-            rewrite: They take the place of all there is, at once or not at all (a compacted log).
+            records: The records to append.
+            done: Called with the outcome; never called if a crash comes first.
+            rewrite: Whether the records atomically replace the whole content, as in log compaction.
         """
         starts = max(self._world.now, self._free_at)
         ends = self._free_at = starts + self.conditions.latency.draw(self._latency_rng)
@@ -104,11 +104,11 @@ class Disk:
         self._world.at(ends, self._finish, self._life, write, done)
 
     def crash(self, *, power: bool = True) -> None:
-        """The process ended; with the machine (`power`), what became of each write that was not synced is decided."""
+        """Cancel pending syncs. With `power`, also decide whether each unsynced write is kept, lost or torn."""
         self._life += 1
         self._free_at = self._world.now
         if not power:
-            return  # it stays in the kernel, where the next process reads it; a crash may still lose it
+            return  # unsynced data stays in the page cache for the next process; a power loss may still lose it
         uncertain, self._uncertain = self._uncertain, []
         for write in uncertain:
             if write.durable:
@@ -119,7 +119,7 @@ class Disk:
                 self._settle(write)
 
     def wipe(self) -> None:
-        """Lose everything: a new disk in the old machine."""
+        """Erase all records, as if the disk were replaced."""
         self._life += 1
         self._durable.clear()
         self._uncertain.clear()
@@ -160,15 +160,15 @@ class Disk:
 
 
 class Journal:
-    """Frames values as records of a chain, so that a reader knows where it is broken.
+    """Frames values as checksum-chained records, so that a reader detects torn and missing records.
 
     Args:
-        records: What the disk holds. Everything from the first broken link on is left out of `values`.
+        records: The disk's records. `values` omits everything from the first bad checksum on.
 
     Attributes:
-        values: What could be read, in order.
-        broken_count: Records that could not. Before anything is appended, those must go (`persist(rewrite=True)`), or
-            no reader will ever get past them.
+        values: The readable values, in order.
+        broken_count: The number of unreadable records. Remove them with `persist(rewrite=True)` before appending, or no
+            reader will get past them.
     """
 
     def __init__(self, records: Sequence[bytes] = ()) -> None:
@@ -183,7 +183,7 @@ class Journal:
         self.broken_count = len(records) - len(self.values)
 
     def frame(self, value: bytes) -> bytes:
-        """The next record of the chain."""
+        """Return the next record of the chain: the checksum, followed by `value`."""
         self._link = self._check(value)
         return self._link + value
 

@@ -1,8 +1,7 @@
-"""Scenarios for CRDTs: after concurrent changes of counters, sets and maps, all replicas are equal and nothing is
-missing.
+"""CRDT scenario: after concurrent updates of counters, sets and maps, replicas converge and lose nothing.
 
-Each process changes its own replica, whatever happens to it and to the network. What it was told is on its disk must be
-everywhere afterwards.
+Each process updates its own replica despite process and network faults. Every set element and counter increment that
+its disk acknowledged as durable must reach all replicas.
 """
 
 import functools
@@ -46,12 +45,12 @@ _decoder = msgspec.msgpack.Decoder(VersionedEntry)
 
 
 class Changer:
-    """The program of one process: a replica that its user changes all the time.
+    """The program of one process: a CRDT replica that receives random local updates.
 
     Args:
-        names: Of all processes.
-        kept: Elements that were said to be kept, and the sum of what was counted: filled in.
-        process: Where it runs.
+        names: The names of all processes.
+        kept: Filled in with the durable updates: a count for each set element, and the counter's total under "".
+        process: The process that runs the program.
     """
 
     def __init__(self, names: Sequence[str], kept: dict[str, int], process: Process) -> None:
@@ -67,15 +66,15 @@ class Changer:
                 self.replica.handle(RestoreEntry(_decoder.decode(record[_CHECK_BYTES:])), process.now)
 
     def on_start(self) -> None:
-        """Compare with all others now and then."""
+        """Begin periodic anti-entropy with all other replicas."""
         self._feed(Peers(frozenset(map(NodeId, self._others))))
 
     def on_message(self, sender: str, message: Any) -> None:
-        """Another replica has said something."""
+        """Handle an anti-entropy message from another replica."""
         self._feed(AntiEntropyReceived(NodeId(sender), message))
 
     def on_tick(self) -> None:
-        """Change something, or go on comparing."""
+        """Make a random update if one is due; otherwise tick anti-entropy."""
         process = self._process
         if process.now < self._changes_at:
             self._feed(Tick())

@@ -1,7 +1,7 @@
 """Shared member tables for simulating large, static clusters in which every member knows all others.
 
-Ten thousand members with tables of ten thousand entries would be a hundred million entries, and gigabytes. Here each
-has a table of its own changes over one that all share, and a place in one order in which all are probed.
+Ten thousand tables of ten thousand entries would take gigabytes. Here each member has a copy-on-write layer over one
+shared table, and an offset into one shared probe order.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,11 +17,11 @@ _ABSENT: Final[Any] = object()
 
 
 class Layer(dict[NodeId, _Value]):
-    """What one node has written, over what all have; itself left out. Nothing that is shared can be taken away.
+    """One node's copy-on-write view of a shared table, without the node itself. Shared keys cannot be deleted.
 
     Args:
-        below: Shared.
-        me: Whose table it is.
+        below: The shared table.
+        me: The node that owns this view.
     """
 
     __slots__ = ("_below", "_me")
@@ -52,7 +52,7 @@ class Layer(dict[NodeId, _Value]):
         return (key for key in self._below if key != self._me)
 
     def values(self) -> Any:
-        """In the order of what is shared."""
+        """Return the values in the order of the shared table."""
         return [self[key] for key in self]
 
 
@@ -60,7 +60,7 @@ class Everybody:
     """The member table and the probe order that all members share.
 
     Args:
-        claims: What each says of itself.
+        claims: Each member's claim about itself.
     """
 
     def __init__(self, claims: Mapping[NodeId, MemberClaim]) -> None:
@@ -71,13 +71,13 @@ class Everybody:
         self._order = 2 * list(claims)
 
     def known_to(self, me: NodeId) -> Layer[MemberClaim]:
-        """The others, for the table of members."""
+        """Return the member table of `me`."""
         return Layer(self._claims, me)
 
     def watched_by(self, me: NodeId) -> Layer[float | None]:
-        """The others, for the prober."""
+        """Return the prober's table of the members that `me` watches."""
         return Layer(self._unmeasured, me)
 
     def order_for(self, me: NodeId) -> tuple[list[NodeId], int]:
-        """In which order to probe, and from which place on: in each interval everybody is probed once."""
+        """Return the probe order and the start offset of `me`. Each member is probed once per interval."""
         return self._order, self._places[me] + 1

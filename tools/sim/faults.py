@@ -1,8 +1,8 @@
 """The nemesis: a schedule of faults, drawn from the seed before the run begins.
 
-Each fault begins at a time and ends by itself, so that any of them can be left out without changing what the others
-mean; the seed and the places in the schedule of those that matter replay a failure. The dice of the schedule are not
-those of the network, the disks and the programs.
+Each fault has its own start and end, so shrinking can omit any fault without changing the others. The seed and the
+indexes of the relevant faults replay a failure. The schedule's random generator is separate from those of the network,
+the disks and the programs.
 """
 
 import dataclasses
@@ -31,7 +31,7 @@ __all__ = (
 
 
 class Fault(Protocol):
-    """Something that goes wrong for a while. Times are seconds since the schedule was unleashed."""
+    """A temporary fault. Times are seconds since `unleash` started the schedule."""
 
     @property
     def at_s(self) -> float: ...
@@ -60,7 +60,7 @@ class Crash:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Pause:
-    """A process is stopped, and goes on."""
+    """A process is paused (SIGSTOP), and later resumed."""
 
     at_s: float
     lasts_s: float
@@ -74,7 +74,7 @@ class Pause:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Cut:
-    """Nothing gets from these to those; nor back, unless it is a cut in one direction."""
+    """A network partition between `sources` and `targets`. With `one_way`, only traffic to `targets` is cut."""
 
     at_s: float
     lasts_s: float
@@ -97,7 +97,7 @@ class Cut:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BadPath:
-    """What goes from these to those gets there slowly, or doubled, or out of order, or not at all."""
+    """Messages from `sources` to `targets` are delayed, duplicated, reordered or lost, as `path` specifies."""
 
     at_s: float
     lasts_s: float
@@ -163,7 +163,7 @@ def _sides(rng: random.Random, names: Sequence[str]) -> tuple[tuple[str, ...], t
 
 
 def _bridge(rng: random.Random, names: Sequence[str], at_s: float, lasts_s: float) -> Fault:
-    """Two halves that do not see each other, and one in the middle whom both see."""
+    """Return a partition into two sides that both still reach one middle node."""
     middle = rng.choice(names)
     left, right = _sides(rng, [name for name in names if name != middle] or names)
     return Cut(at_s, lasts_s, left, right)
@@ -177,7 +177,7 @@ def _some_paths(path: Path) -> _Make:
     return make
 
 
-# A name for the command line -> makes one fault of that kind.
+# The factory of each kind of fault, by the kind's name.
 KINDS: Final[Mapping[str, _Make]] = {
     "crash": lambda rng, names, at_s, lasts_s: Crash(at_s, lasts_s, rng.choice(names)),
     "kill": lambda rng, names, at_s, lasts_s: Crash(at_s, lasts_s, rng.choice(names), power=False),
@@ -216,18 +216,18 @@ def plan(
     per_minute: float = 20.0,
     lasts_s: tuple[float, float] = (0.1, 5.0),
 ) -> tuple[Fault, ...]:
-    """Draw a schedule.
+    """Draw a schedule of faults.
 
     Args:
-        rng: `world.rng("faults")`, say.
-        names: The processes that things may happen to.
-        seconds: All faults are over by then.
-        kinds: Of `KINDS`.
-        per_minute: How many, about.
-        lasts_s: How long each lasts, least and most.
+        rng: The random generator, such as `world.rng("faults")`.
+        names: The processes that faults may affect.
+        seconds: The time by which all faults have ended.
+        kinds: Keys of `KINDS`.
+        per_minute: The mean number of faults per minute.
+        lasts_s: The minimum and maximum duration of a fault.
 
     Raises:
-        ValueError: A kind that there is not.
+        ValueError: A kind is unknown.
     """
     unknown = sorted({*kinds} - {*KINDS})
     if unknown:
@@ -243,9 +243,9 @@ def plan(
 
 
 def unleash(simulation: Simulation, faults: Sequence[Fault]) -> None:
-    """Let a schedule begin now.
+    """Start a schedule of faults now.
 
-    A process under two faults that both keep it down, or stopped, comes back when the last of them ends.
+    If several crashes, or several pauses, of one process overlap, the process returns when the last of them ends.
     """
     holds: dict[tuple[type[Fault], str], int] = {}
 

@@ -1,8 +1,8 @@
-"""Broadcasts over an overlay at rest, at the price of a graph search.
+"""Computes floods over a quiescent overlay by graph search, which is cheaper than simulating messages.
 
-A flood that meets only open links to living nodes changes nothing: who gets it, and after how many hops, can be read
-off the graph. Only one that meets a dead neighbour is played message by message, as the links it uses then fail and the
-views are repaired. The hops are those of `OverlayNetwork.flood` with a constant latency.
+A flood that uses only open links to live nodes changes no state, so the graph gives its receivers and hop counts. Only
+a flood that meets a dead neighbour is simulated message by message, because its links fail and the views are repaired.
+The hop counts equal those of `OverlayNetwork.flood` with a constant latency.
 """
 
 from collections.abc import Mapping
@@ -15,10 +15,10 @@ __all__ = ("Floods",)
 
 
 class Floods:
-    """Broadcasts one after the other, while nothing else happens.
+    """Runs floods one at a time on an otherwise idle overlay.
 
     Args:
-        network: At rest, and left alone but for these floods.
+        network: A quiescent network. Nothing but these floods may change it.
     """
 
     def __init__(self, network: OverlayNetwork) -> None:
@@ -35,7 +35,7 @@ class Floods:
         return flood.hops
 
     def reached(self, origin: NodeId) -> int:
-        """Send one; returns how many got it, the origin included."""
+        """Send one broadcast. Return the number of nodes that got it, the origin included."""
         return self._sizes[origin] if self._is_quiet(origin) else len(self.hops(origin))
 
     def _is_quiet(self, origin: NodeId) -> bool:
@@ -48,8 +48,8 @@ class Floods:
     def _read(self) -> None:
         hosts = self._network.hosts
         self._open: dict[NodeId, tuple[NodeId, ...]] = {}
-        self._broken: set[NodeId] = set()  # they will find a neighbour dead
-        self._sizes: dict[NodeId, int] = {}  # of the components that were asked for; 0: some link is broken
+        self._broken: set[NodeId] = set()  # nodes with an open link to a dead neighbour
+        self._sizes: dict[NodeId, int] = {}  # the cached size of each node's component; 0 if it has a broken link
         for host in self._network.living():
             linked = [peer for peer in host.overlay.neighbours() if peer in host.links and host.links[peer].open]
             self._open[host.id] = tuple(peer for peer in linked if hosts[peer].up)

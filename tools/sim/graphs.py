@@ -1,4 +1,4 @@
-"""Measures of graphs, as the papers on overlays take them, and the random graph to compare with."""
+"""Graph metrics from the papers on overlays, and a random regular graph as a baseline."""
 
 import random
 from collections import deque
@@ -8,7 +8,7 @@ from fdn.topologies.identity import NodeId
 
 __all__ = ("Graph", "clustering", "components", "distances", "path_length", "random_regular")
 
-Graph = Mapping[NodeId, Sequence[NodeId]]  # the neighbours of each; all neighbours are in it
+Graph = Mapping[NodeId, Sequence[NodeId]]  # adjacency lists; every neighbour is also a key
 
 
 def distances(graph: Graph, source: NodeId) -> dict[NodeId, int]:
@@ -25,7 +25,7 @@ def distances(graph: Graph, source: NodeId) -> dict[NodeId, int]:
 
 
 def components(graph: Graph) -> list[int]:
-    """Sizes, largest first."""
+    """Return the sizes of the connected components, largest first."""
     seen: set[NodeId] = set()
     sizes = []
     for node in graph:
@@ -49,7 +49,7 @@ def clustering(graph: Graph) -> float:
 
 
 def path_length(graph: Graph, sources: Sequence[NodeId]) -> float:
-    """The mean shortest path from these to all others."""
+    """Return the mean length of the shortest paths from `sources` to all other reachable nodes."""
     total = count = 0
     for source in sources:
         found = distances(graph, source)

@@ -1,7 +1,7 @@
-"""Records client operations with their answers and times. This history is the input of every consistency checker.
+"""Records client operations with their replies and times: the input of every consistency checker.
 
-An operation that was not answered has an unknown outcome: it may have had its effect, may have it later, or never.
-Histories are written as JSON lines, one operation each, which other checkers can read.
+An operation without a reply has an unknown outcome: it may have taken effect, may do so later, or never. Histories are
+written as JSON lines, one per operation, which other checkers can read.
 """
 
 import dataclasses
@@ -17,7 +17,7 @@ __all__ = ("History", "Operation", "Outcome", "from_json_lines", "write_gap_s")
 
 
 class Outcome(enum.StrEnum):
-    """What the client knows."""
+    """The outcome of an operation, as far as the client knows."""
 
     OK = "ok"
     FAIL = "fail"  # certainly without effect
@@ -29,13 +29,13 @@ class Operation:
     """One operation of one client.
 
     Attributes:
-        process: The client; it has one operation at a time.
-        op: What it does: "put", "get", "cas" and so on.
-        key: What it does it to.
-        input: With what: JSON values. Of a "cas" a pair, the value expected and the one to be put.
-        output: What it was told.
-        invoke_ns: When it was asked for, nanoseconds of one clock.
-        return_ns: When it was answered; None while or if it was not.
+        process: The client's number. A client runs one operation at a time.
+        op: The kind of operation, such as "put", "get" or "cas".
+        key: The key that it acts on.
+        input: Its argument, as JSON values. For "cas", the pair of the expected and the new value.
+        output: Its result.
+        invoke_ns: The time of the invocation, in nanoseconds of one common clock.
+        return_ns: The time of the reply, or None without one.
         outcome: See `Outcome`.
     """
 
@@ -56,7 +56,7 @@ class Operation:
 
 
 class Clock(Protocol):
-    """What tells the time: a `World`, or a real clock."""
+    """A source of time: a `World`, or a real clock."""
 
     @property
     def now(self) -> float:
@@ -64,10 +64,10 @@ class Clock(Protocol):
 
 
 class History:
-    """Writes down operations as they happen.
+    """Records operations as they happen.
 
     Args:
-        world: Holds the time.
+        world: The source of time.
     """
 
     def __init__(self, world: Clock) -> None:
@@ -76,21 +76,21 @@ class History:
         self._last_ns = 0
 
     def invoke(self, process: int, op: str, key: str, input: Any = None) -> Operation:
-        """A client asks."""
+        """Record the invocation of an operation, and return the operation."""
         operation = Operation(process, op, key, input, self.now_ns())
         self.operations.append(operation)
         return operation
 
     def ok(self, operation: Operation, output: Any = None) -> None:
-        """It was done."""
+        """Record that the operation succeeded."""
         operation.outcome, operation.output, operation.return_ns = Outcome.OK, output, self.now_ns()
 
     def fail(self, operation: Operation) -> None:
-        """It certainly was not and will not be done."""
+        """Record that the operation failed, and will never take effect."""
         operation.outcome, operation.return_ns = Outcome.FAIL, self.now_ns()
 
     def json_lines(self) -> Iterator[str]:
-        """One line an operation, in the order in which they were asked for."""
+        """Yield one JSON line per operation, in the order of invocation."""
         for operation in self.operations:
             fields = dataclasses.asdict(operation)
             if operation.return_ns is None:
@@ -98,17 +98,17 @@ class History:
             yield json.dumps(fields, sort_keys=True)
 
     def now_ns(self) -> int:
-        """The time of something that happens now."""
-        # What happens in one instant has an order all the same.
+        """Return a strictly increasing timestamp for an event that happens now."""
+        # Events of the same instant still get distinct, ordered timestamps.
         self._last_ns = max(round(self._world.now * 1e9), self._last_ns + 1)
         return self._last_ns
 
 
 def from_json_lines(lines: Iterable[str]) -> list[Operation]:
-    """Read operations; lines may come from anywhere.
+    """Parse operations from JSON lines of any origin.
 
     Raises:
-        ValueError: A line is none.
+        ValueError: A line is not a valid operation.
     """
     operations = []
     for number, line in enumerate(lines, start=1):

@@ -1,14 +1,14 @@
-"""HyParView as its paper measured it (DSN 2007, section 5), on virtual time.
+"""Repeats the measurements of the HyParView paper (DSN 2007, section 5) in virtual time.
 
-Nodes join one by one through the first, with no cycle in between; then come cycles, in each of which every node starts
-one shuffle. The graph of active views is measured, and how much of the survivors broadcasts reach when a share of all
-nodes has died at one instant, in three ways:
+Nodes join one by one through the first node, with no cycle in between. In each later cycle, every node starts one
+shuffle. The study measures the graph of active views. It then kills a share of the nodes at one instant, and measures
+the share of survivors that broadcasts reach, in three modes:
 
-- `reactive`: connections tell of their end, as those of a process that died do, and views are repaired from that.
-- `on_use`: nothing tells; a link fails when a broadcast uses it, as in the paper, and is repaired then.
-- `off`: nothing is repaired. This is what the graph itself carries, to be laid beside the random graph (`control`).
+- `reactive`: connections report their closing, as after a process's death, and this triggers the repair of views.
+- `on_use`: a link fails only when a broadcast uses it, as in the paper, and is repaired then.
+- `off`: nothing is repaired. This measures the graph itself, for comparison with a random graph (`control`).
 
-No time passes between the broadcasts that would let a shuffle begin.
+No shuffle begins between the broadcasts.
 """
 
 import functools
@@ -50,7 +50,7 @@ _PAPER: Final[Mapping[str, Any]] = {
 
 
 def paper_settings() -> HyParViewSettings:
-    """Those of section 5.1; trading neighbours for the sake of mixing is ours, and is off here."""
+    """Return the settings of the paper's section 5.1. fdn's own mixing of neighbours is off."""
     return HyParViewSettings(mix_interval_s=float("inf"))
 
 
@@ -158,7 +158,7 @@ def _mean_reach(graph: Graph) -> float:
 
 
 def _after_failures(network: OverlayNetwork, mode: str, dead: Collection[NodeId], messages: int) -> list[float]:
-    """Which share of the survivors each of the broadcasts reaches."""
+    """Kill the nodes, and return the share of survivors that each broadcast reaches."""
     network.is_frozen = mode == "off"
     network.kill(dead, notice=mode == "reactive")
     network.settle()

@@ -1,7 +1,7 @@
-"""A small key-value store to hang on a replicated log, and clients that use it and write down what they were told.
+"""A small key-value state machine for a replicated log, and clients that record their history.
 
-Each client numbers its requests, and the store remembers the last one of each client with its result: a request that
-the network doubled, or that the client sent again, has its effect once (dissertation section 6.3).
+Each client numbers its requests, and the store keeps each client's last number and result. So a duplicated or retried
+request takes effect once (Raft dissertation, section 6.3).
 """
 
 import dataclasses
@@ -19,7 +19,7 @@ __all__ = ("Command", "KvClient", "KvClientSettings", "KvStore", "Reply", "Reque
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True):
-    """What goes into the log. `op` is put, delete or cas; the input of a cas is the pair of expected and new value."""
+    """A log entry. `op` is put, delete or cas; the input of a cas is the pair of expected and new value."""
 
     client: str
     serial: int
@@ -34,10 +34,10 @@ class _Image(msgspec.Struct, array_like=True):
 
 
 class KvStore(StateMachine):
-    """The state machine.
+    """The key-value state machine.
 
     Args:
-        data: What an earlier one dumped.
+        data: A snapshot from `dump`.
     """
 
     def __init__(self, data: bytes = b"") -> None:
@@ -72,7 +72,7 @@ class KvStore(StateMachine):
         return self.get(request.key)
 
     def dump(self) -> bytes:
-        """All of it; equal for equal stores."""
+        """Return a snapshot of the whole state. Equal stores give equal bytes."""
         return msgspec.msgpack.encode(_Image(self._values, self._last), order="deterministic")
 
     def _carry_out(self, command: Command) -> Any:
@@ -95,15 +95,15 @@ class KvStore(StateMachine):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class KvClientSettings:
-    """How a client behaves.
+    """The settings of a `KvClient`.
 
     Attributes:
-        servers: The members that it may ask.
-        keys: Those it uses. Fewer keys make more conflicts, and longer searches for the checker.
-        pause_s: At most, between operations.
-        patience_s: After this long without an answer an operation's outcome is unknown.
-        retry_s: After a refusal another member is asked after this pause, until patience ends.
-        repeat_s: Without an answer another member is asked after this pause: the same request, under the same number.
+        servers: The members that the client may send requests to.
+        keys: The keys that it uses. Fewer keys make more conflicts, and longer searches for the checker.
+        pause_s: The maximum think time between operations.
+        patience_s: The timeout of an operation. Its outcome is then unknown, unless every attempt was refused.
+        retry_s: The mean backoff after a refusal, before the client tries another member.
+        repeat_s: The wait for a reply, before the same request with the same number goes to another member.
         ends_at_s: No operation begins after this much virtual time.
     """
 
@@ -117,20 +117,20 @@ class KvClientSettings:
 
 
 class KvClient:
-    """The program of one client: one operation at a time, chosen by chance.
+    """The program of one client: it runs random operations, one at a time.
 
-    A refusal is taken to mean that the request did nothing, so the paths from clients to members must not double
-    messages: the second copy might do something yet.
+    The client assumes that a refused request had no effect. So paths from clients to members must not duplicate
+    messages, because the duplicate could still take effect.
 
     Args:
         settings: The client's behaviour.
-        history: Where it writes down what it does.
-        number: Its number in the history.
-        process: Where it runs.
+        history: Records the operations.
+        number: The client's number in the history.
+        process: The process that runs the program.
 
     Attributes:
-        answered_count: Operations that were done.
-        answered_at: When the last one was, by the world's clock.
+        answered_count: The number of successful operations.
+        answered_at: The time of the last success, by the world's clock.
     """
 
     def __init__(self, settings: KvClientSettings, history: History, number: int, process: Process) -> None:
@@ -145,7 +145,7 @@ class KvClient:
         self._operation: Operation | None = None
         self._request: Request | None = None
         self._unanswered = 0  # attempts that may have had, or may yet have, their effect
-        self._is_silent = False  # the last of them was not refused
+        self._is_silent = False  # the last attempt has had no reply
         self._act_at: float | None = None
         self._gives_up_at = 0.0
         self.answered_count = 0
@@ -159,7 +159,7 @@ class KvClient:
     def on_message(self, sender: str, message: Reply) -> None:
         operation = self._operation
         if operation is None or message.serial != self._serial or self._request is None:
-            return  # too late, or once more
+            return  # a late or duplicate reply
         if message.refused:
             self._unanswered -= 1
             self._is_silent = False

@@ -16,7 +16,7 @@ class Latency(Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fixed:
-    """Always the same."""
+    """A constant latency."""
 
     seconds: float
 
@@ -27,7 +27,7 @@ class Fixed:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Uniform:
-    """Anything between the two, equally likely."""
+    """A latency that is uniformly distributed between `least_s` and `most_s`."""
 
     least_s: float
     most_s: float
@@ -38,12 +38,12 @@ class Uniform:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LogNormal:
-    """Mostly near the median, now and then far above: what networks and disks are like.
+    """A long-tailed latency, typical of networks and disks.
 
     Attributes:
-        median_s: Half of all take longer.
-        sigma: Width; at 0.5 one in a hundred takes 3.2 times the median, at 1.0 ten times.
-        most_s: Nothing takes longer.
+        median_s: The median.
+        sigma: The width. The 99th percentile is 3.2 times the median at 0.5, and ten times at 1.0.
+        most_s: The upper limit.
     """
 
     median_s: float

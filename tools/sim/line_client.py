@@ -1,10 +1,10 @@
-"""Clients that take locks, permits, leadership and items, and meet at a barrier, and write down what they were told.
+"""Simulated clients of locks, semaphores, elections, queues and barriers, which record their history.
 
-Each has two sessions, as a node has: one asks, lasts, and makes sure that nothing is done twice; the other is the lease
-on which its claims stand, and ends when the client is stopped for too long. While it holds a lock a client counts up a
-number that is not its own: it reads, waits, and writes one more, guarded by its token or not.
+Like a node, each client has two sessions. A long-lived session deduplicates its requests. The other session is the
+lease of its claims, and expires if the client is paused for too long. While it holds a lock, a client increments a
+shared counter by read, wait and write, with or without a fencing token.
 
-A wait whose request stays unanswered may fail. The client then closes its lease's session, and waits again.
+A wait may time out if its request gets no reply. The client then closes its lease's session, and waits again.
 """
 
 import dataclasses
@@ -38,11 +38,12 @@ COUNTER: Final = "counter"
 SEMAPHORE_SIZE: Final = 3
 BARRIER_SIZE: Final = 2
 SIZES: Final = {ClaimKind.SEMAPHORE: SEMAPHORE_SIZE, ClaimKind.BARRIER: BARRIER_SIZE}
-VERBS: Final = {ClaimKind.QUEUE: ("take", "done"), ClaimKind.BARRIER: ("meet", "part")}  # to get in, and out again
+# the history's names for acquiring and releasing
+VERBS: Final = {ClaimKind.QUEUE: ("take", "done"), ClaimKind.BARRIER: ("meet", "part")}
 _LONG_S: Final = 10_000.0
-_REPEAT_S: Final = 0.3  # without an answer another member is asked
-_LOOK_S: Final = 0.05  # between two looks at a claim that waits
-_PATIENCE_S: Final = (0.5, 2.0, _LONG_S)  # for which the requests of one wait may stay unanswered
+_REPEAT_S: Final = 0.3  # without a reply, the request is resent after this long
+_LOOK_S: Final = 0.05  # between two polls of a waiting claim
+_PATIENCE_S: Final = (0.5, 2.0, _LONG_S)  # the choices for the request timeout of one wait
 _UNANSWERED: Final = object()
 
 Script = Generator["Request | tuple[Request, float] | float", Any, Any]
@@ -50,15 +51,15 @@ Script = Generator["Request | tuple[Request, float] | float", Any, Any]
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class LineClientSettings:
-    """How a client behaves.
+    """The settings of a `LineClient`.
 
     Attributes:
-        servers: The members that it may ask.
-        kinds: What it uses.
-        ttl_s: Of its lease.
-        guarded: Writes carry the token.
-        clocks_hold: No clock goes wrong, so no lease may end before its time.
-        ends_at_s: It takes nothing new after this much virtual time.
+        servers: The members that the client may send requests to.
+        kinds: The kinds of claim that it makes.
+        ttl_s: The time to live of its lease.
+        guarded: Whether writes carry the fencing token.
+        clocks_hold: Whether all clocks are correct, so that no lease may expire early.
+        ends_at_s: No claim begins after this much virtual time.
     """
 
     servers: Sequence[str]
@@ -72,17 +73,19 @@ class LineClientSettings:
 class LineClient:
     """The program of one client that takes locks, permits, leadership and items.
 
+    Its logic is a generator (`_live`). It yields a request, a request with a timeout, or seconds to sleep.
+
     Args:
         settings: The client's behaviour.
-        history: Where it writes down what it does.
-        number: Its number in the history.
-        process: Where it runs.
+        history: Records the operations.
+        number: The client's number in the history.
+        process: The process that runs the program.
 
     Attributes:
-        counted: Writes to the counter that it was told were done.
-        failed_waits: Waits that failed in an outage, and were repeated.
+        counted: The number of acknowledged writes to the counter.
+        failed_waits: The number of waits that timed out, and were retried.
         leftovers: The claims of failed waits that still existed after their session was closed.
-        answered_at: When it was last answered, by the world's clock.
+        answered_at: The time of the last reply, by the world's clock.
     """
 
     def __init__(self, settings: LineClientSettings, history: History, number: int, process: Process) -> None:
@@ -92,7 +95,8 @@ class LineClient:
         self._process = process
         self._serial = 0
         self._server = settings.servers[number % len(settings.servers)]
-        self._asked: dict[int, tuple[Request, float, Callable[[Any], None]]] = {}  # and when to ask again
+        # by serial: request, resend time, callback
+        self._asked: dict[int, tuple[Request, float, Callable[[Any], None]]] = {}
         self._script: Script = self._live()
         self._wakes_at: float | None = None
         self._session = 0
@@ -117,7 +121,7 @@ class LineClient:
     def on_message(self, sender: str, message: Reply) -> None:
         asked = self._asked.get(message.serial)
         if asked is None:
-            return  # answered before
+            return  # a duplicate reply
         if message.refused or (message.output is None and asked[0].op == "renew"):
             self._server = message.leader or self._another()
             self._asked[message.serial] = (asked[0], self._process.now + _LOOK_S, asked[2])
@@ -150,10 +154,10 @@ class LineClient:
     def on_closed(self, peer: str) -> None:
         """It holds no links."""
 
-    # -- asking
+    # -- requests
 
     def _go_on(self, answer: Any) -> None:
-        """Run the script up to its next question, or its next pause. A question may come with a time limit."""
+        """Resume the script until it yields its next request, which may have a timeout, or its next sleep."""
         self._wakes_at = self._abandons = None
         try:
             wanted = self._script.send(answer)
@@ -214,7 +218,7 @@ class LineClient:
     def _is_safe(self) -> bool:
         return self._lease.state(self._process.now) is not LeaseState.EXPIRED
 
-    # -- what it does
+    # -- the script
 
     def _live(self) -> Script:
         settings, rng = self._settings, self._process.rng
@@ -268,7 +272,7 @@ class LineClient:
         return None
 
     def _clean_up(self, kind: ClaimKind, name: str, me: str, number: int) -> Script:
-        """End a failed wait, whose request may still be under way. Return `kind`, for the retry."""
+        """End a failed wait, whose request may still be in flight. Return `kind`, for the retry."""
         self.failed_waits += 1
         self._lease = self._lease.ended()
         self._expiries.clear()
@@ -288,7 +292,7 @@ class LineClient:
             return
         for _ in range(rng.randint(1, 3)):
             if not self._is_safe:
-                return  # it looks, and may be stopped right after
+                return  # the client may still be paused right after this check
             value = int((yield self._request("get", COUNTER)) or b"0")
             yield 0.3 * rng.random()
             guards = (Guard(kind, name, claim.token),) if self._settings.guarded else ()

@@ -1,11 +1,10 @@
 """Sequential models of a lock, a semaphore, an election and a queue, for the linearizability checker.
 
-A lease may end at any time after its owner fell silent, or never. That is an operation without an answer: the writer of
-the history adds an `expire` for each claim, called when the lease can have ended at the earliest. No model knows
-anything else of time.
+A lease may expire at any time after its owner fell silent, or never. The history models this as an `expire` operation
+without a reply, one per claim, invoked at the earliest possible expiry. The models have no other notion of time.
 
-Claims are named by their input: any value that no other claim has. Of a claim whose `acquire` or `take` had no answer
-the token or the item is not known.
+An operation's input identifies its claim, and may be any unique value. If an `acquire` or `take` had no reply, its
+token or item is unknown.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,12 +18,12 @@ __all__ = ("Holders", "WorkQueue")
 class Holders:
     """A lock, a semaphore or an election: an admitted claim holds it until its release or the end of its lease.
 
-    `acquire` has a claim as input, or the pair of a claim and its permits, and the token as output; `release` has the
-    claim, and whether it was held; `write` the claim, and whether what it protects let it write; `observe` has all
-    holders as output, in the order in which they came.
+    `acquire` takes a claim, or the pair of a claim and its permits, and returns the token. `release` takes the claim,
+    and returns whether it was held. `write` takes the claim, and returns whether the protected resource accepted the
+    write. `observe` returns all holders, in the order of their admission.
 
     Args:
-        size: Permits. Where it is 1, as for locks and elections, tokens rise.
+        size: The number of permits. If it is 1, as for locks and elections, tokens must increase.
     """
 
     def __init__(self, size: int = 1) -> None:

@@ -1,8 +1,8 @@
-"""Scenarios for locks, semaphores, elections and queues under every kind of fault, clients included.
+"""Scenarios for locks, semaphores, elections and queues, with faults of both members and clients.
 
-Members and clients are stopped, killed and cut off while clients take what they can get. Afterwards the history must
-have an order that the models explain, leases ending no earlier than promised; and the counter that is written under the
-lock must have lost nothing.
+Processes are paused, killed and partitioned while clients compete for claims. Afterwards the history must be
+linearizable under the models, with no lease expiring early. The counter that the lock protects must have lost no
+update.
 """
 
 import functools
@@ -133,7 +133,7 @@ def _served(client: Process) -> float:
 
 
 def _counter(simulation: Simulation) -> int:
-    """What all members say in the end."""
+    """Return the counter's final value, after checking that all members have the same state."""
     stores = [it.program.store for it in simulation.processes.values() if isinstance(it.program, RaftMember)]
     if len({store.dump() for store in stores}) > 1:
         raise Violation(f"the state machines differ after {_SERVES_AGAIN_S:g} s of quiet")

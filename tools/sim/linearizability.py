@@ -1,15 +1,15 @@
 """A linearizability checker: could each operation have happened at one instant between its call and its return?
 
-The search is Wing and Gong's (1993) with Lowe's memory (2017): try to take an operation that nothing still untaken
-must precede, go on from the state it leaves, and step back when stuck; a set of operations taken and the state reached
-are never tried twice, nor with further unanswered operations. Keys are checked one by one (locality: Herlihy and Wing,
-1990), which keeps each search short.
+The search is Wing and Gong's (1993) with Lowe's memoization (2017). It takes an operation that no remaining operation
+must precede, continues from the resulting state, and backtracks when stuck. A pair of taken operations and state is
+never explored twice, not even with additional unanswered operations. Keys are checked separately (locality: Herlihy and
+Wing, 1990), which keeps each search short.
 
-An operation without an answer may be taken at any time after its call, or never.
+An operation without a reply may be taken at any time after its call, or never.
 
-Of a bad history the shortest failing window is found: first the earliest return at which it is already bad, then the
-latest call from which on it still is, whatever the state before. Both steps are sound: what is cut off at the end could
-only have been left unanswered, and what is cut off at the front is replaced by every state that it could have left.
+For a bad history, the checker finds the shortest failing window. It first finds the earliest return at which the
+history fails, and then the latest call from which it fails in any prior state. Both steps are sound: operations cut off
+at the end count as unanswered, and those cut off at the front are replaced by every state that they could have left.
 """
 
 import dataclasses
@@ -24,27 +24,27 @@ State = Hashable
 
 
 class Model(Protocol):
-    """What one key does when only one client uses it."""
+    """The sequential specification of one key."""
 
     def initial(self) -> State:
-        """Before the first operation."""
+        """Return the state before the first operation."""
 
     def step(self, state: State, operation: Operation) -> tuple[State, ...]:
-        """Take one operation.
+        """Apply one operation.
 
         Returns:
-            The state after it; nothing if it could not have been answered so. An unanswered one can always be taken.
+            The possible next states; empty if the operation's output is impossible in `state`.
         """
 
     def states(self, operations: Sequence[Operation]) -> Iterable[State]:
-        """Every state that these operations could leave, in whatever order; none if they are too many to go through."""
+        """Return every state that these operations could leave in any order, or none if there are too many."""
 
 
 class Register:
-    """A value that is put, got, deleted, and replaced if it is what was expected.
+    """A register with put, get, delete and compare-and-swap.
 
-    `put` has the value as input; `get` has it as output; `delete` has neither; `cas` has the pair of the expected and
-    the new value as input, and as output whether it was replaced. What was never put is None.
+    `put` has the value as input; `get` has it as output; `delete` has neither. `cas` has the pair of the expected and
+    the new value as input, and returns whether it swapped. The initial value is None.
     """
 
     def initial(self) -> State:
@@ -79,13 +79,13 @@ class Register:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """What the check found.
+    """The result of a check.
 
     Attributes:
-        linearizable: All is well; None: `steps_max` was not enough to tell.
-        key: Of the first key that is not linearizable.
-        window: The fewest of its operations, one after another, that no order explains.
-        steps: States that were tried.
+        linearizable: Whether the history is linearizable; None if the search reached `steps_max`.
+        key: The first key that is not linearizable, or is undecided.
+        window: The shortest run of that key's operations that has no valid order.
+        steps: The number of states explored.
     """
 
     linearizable: bool | None
@@ -139,14 +139,14 @@ def _search(
     steps_max: int,
     optional: frozenset[Operation] = frozenset(),
 ) -> tuple[bool, int]:
-    """Look for an order. Returns whether there is one from any of these states, and how many were tried.
+    """Search for a linearization. Return whether one exists from any of the states, and the steps taken.
 
     Args:
-        operations: By the time of their call.
+        operations: Sorted by the time of their call.
         model: See `check`.
-        states: Of which one was there before.
+        states: The possible initial states.
         steps_max: See `check`.
-        optional: Operations that need not be taken though they were answered.
+        optional: Operations that need not be taken although they had a reply.
     """
     count = len(operations)
     calls = [operation.invoke_ns for operation in operations]
@@ -174,7 +174,7 @@ def _search(
 
 
 def _minimal(taken: int, calls: Sequence[int], returns: Sequence[int | None]) -> list[int]:
-    """The untaken operations that were called before any untaken one returned; of one instant counts as before."""
+    """Return the untaken operations that were called no later than the first return of an untaken one."""
     first = (~taken & (taken + 1)).bit_length() - 1  # all before it are taken
     earliest: int | None = None
     found = []
@@ -213,7 +213,7 @@ def _window(operations: Sequence[Operation], model: Model, steps_max: int) -> tu
 
     if not states:
         return tuple(until)
-    if not fails_from(starts[0]):  # what is wrong is that it began in another state
+    if not fails_from(starts[0]):  # the history fails only because of its initial state
         return tuple(it for it in until if it.return_ns is not None or _has_effect(it, model, states))
     low, high = 0, len(starts) - 1  # fails_from(starts[low])
     while low < high:
@@ -231,7 +231,7 @@ def _has_effect(operation: Operation, model: Model, states: Iterable[State]) -> 
 
 
 def _until(operations: Sequence[Operation], end: int) -> list[Operation]:
-    """The history as it was at that time: what had not returned had no answer."""
+    """Return the history as of time `end`: operations that returned later count as unanswered."""
     return [
         operation
         if operation.return_ns is not None and operation.return_ns <= end
@@ -242,7 +242,7 @@ def _until(operations: Sequence[Operation], end: int) -> list[Operation]:
 
 
 def _from(operations: Sequence[Operation], start: int) -> tuple[list[Operation], frozenset[Operation]]:
-    """What was not over by then. What was called before may have happened before: it need not be taken."""
+    """Return the operations still open at `start` or later, and the optional ones: those called earlier."""
     window = [operation for operation in operations if operation.return_ns is None or operation.return_ns >= start]
     return window, frozenset(operation for operation in window if operation.invoke_ns < start)
 

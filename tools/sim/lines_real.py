@@ -1,8 +1,7 @@
-"""`sim lines-real`: no simulation. Real nodes are killed, stopped and cut off while clients use everything that a
-cluster is coordinated with; then the history of each is checked.
+"""`sim lines-real`: checks every coordination primitive on real nodes that are killed, paused and partitioned.
 
-Locks, elections, semaphores, queues and barriers, registers on replicas, and a set that converges. As in the simulator,
-the end of a lease is an operation that may happen at any time after its owner was heard last.
+This is not a simulation. It covers locks, elections, semaphores, queues, barriers, quorum registers and a CRDT set. As
+in the simulator, a lease's expiry is an operation that may happen at any time after its last renewal has run out.
 """
 
 import asyncio
@@ -35,7 +34,7 @@ _SETTLED_S: Final = 60.0
 
 
 def play(arguments: Sequence[str]) -> int:
-    """Play, and return 1 if something is not as it must be."""
+    """Run the test, and return 1 if a check fails."""
     return raft_real.play(arguments, LineClients)
 
 
@@ -58,7 +57,7 @@ class LineClients(raft_real.Clients):
         return await self._hold(client, number, ClaimKind(what), name, me, rng)
 
     async def _hold(self, client: Client, number: int, kind: ClaimKind, name: str, me: str, rng: random.Random) -> bool:
-        """Stand in line, hold for a moment, and give back."""
+        """Acquire a claim, hold it briefly, and release it."""
         history, size = self.history, SIZES.get(kind, 0)
         if kind is ClaimKind.QUEUE:
             push = history.invoke(number, "push", name, me)
@@ -74,7 +73,7 @@ class LineClients(raft_real.Clients):
         try:
             await claim.acquire()
         except Error:
-            return False  # what it may have got it has given back at any time since, or its lease ends
+            return False  # any grant may be released at any time from now on, or expires with its lease
         history.ok(taken, claim.value.decode() if kind is ClaimKind.QUEUE else claim.token)
         try:
             await asyncio.sleep(_HELD_S * rng.random())
@@ -85,7 +84,7 @@ class LineClients(raft_real.Clients):
         except Error:
             return False
         finally:
-            # The leader has heard it when that was sent, or later. It may have ended before we heard that we got it.
+            # The leader got the renewal no earlier than it was sent. The lease may expire before we see the grant.
             expire.invoke_ns = int((claim.heard_at + _TTL_S) * 1e9)
         return True
 
@@ -130,7 +129,7 @@ class LineClients(raft_real.Clients):
         return True
 
     def judge(self) -> Verdict:
-        """Each kind by its model; then that nothing is missing in the set, anywhere."""
+        """Check each kind against its model, and then that every node has all elements of the set."""
         kinds: dict[str, list[Operation]] = {}
         for operation in self.history.operations:
             kinds.setdefault(operation.key.partition("/")[0], []).append(operation)

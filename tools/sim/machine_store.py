@@ -1,8 +1,8 @@
-"""The real state machine under simulated Raft: sessions, keys and lines, with the leader's leases.
+"""The production state machine under simulated Raft: sessions, keys, wait queues and the leader's leases.
 
-Operations: `command` has an encoded command as input and goes into the log; `get` reads a key; `claim` reads a claim,
-given as [kind, name, number]; `line` reads the values of a line's holders, given as [kind, name]; `renew` tells that a
-session's owner lives, and is answered by the leader alone: others answer None.
+Operations: `command` appends an encoded command to the log. `get` reads a key. `claim` reads a claim, given as [kind,
+name, number]. `line` reads the values of a wait queue's holders, given as [kind, name]. `renew` renews a session's
+lease on the leader; other members reply None.
 """
 
 from typing import Any
@@ -20,7 +20,7 @@ class MachineStore(StateMachine):
     """The production state machine and leases, behind the simulator's `StateMachine` interface.
 
     Args:
-        data: What an earlier one dumped.
+        data: A snapshot from `dump`.
     """
 
     def __init__(self, data: bytes = b"") -> None:

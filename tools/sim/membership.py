@@ -1,9 +1,8 @@
-"""The membership of production in a simulated process: SWIM, an overlay and the healer, and a driver for them.
+"""A simulated driver for the production membership cores: SWIM, an overlay and the healer.
 
-With an overlay, messages travel over links as they do in production: dialled with a handshake, redialled when lost, and
-what a link tells is evidence for SWIM. Without one each message is a datagram to the process that runs under that name:
-that is the setting of the SWIM and Lifeguard papers, and a thousand members fit in one process because there are no
-links.
+With an overlay, messages travel over links as in production: a link is dialled with a handshake and redialled when
+lost, and its failures are evidence for SWIM. Without an overlay, each message is a datagram. That is the setting of the
+SWIM and Lifeguard papers, and it lets a thousand members fit in one process.
 """
 
 import dataclasses
@@ -62,20 +61,20 @@ _LATE_S: Final = 0.05  # as in `fdn.runtime.loops.pump`
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class MemberSettings:
-    """What a member is made of.
+    """The components and settings of a simulated member.
 
     Attributes:
-        swim: Its settings.
-        healer: Its settings.
+        swim: The settings of SWIM.
+        healer: The settings of the healer.
         seeds: Names of processes to join through.
-        overlay: Makes the overlay at each start, from our own claim and a random generator; None: no links, every
-            message is a datagram.
-        is_partial: The overlay is no full mesh, so SWIM is told its neighbours. What it has to say to others goes over
-            a connection made for it, in the place of the relays of production.
+        overlay: Makes the overlay at each start, from the member's own claim and a random generator. With None there
+            are no links, and every message is a datagram.
+        is_partial: Whether the overlay is not a full mesh, so that SWIM is notified of its neighbours. Messages to
+            other members use a one-off connection, instead of production's relays.
         core: Makes the SWIM core at each start.
-        redial_least_s: Pause before the first redial of a lost link. It doubles each time, jittered by half.
-        redial_most_s: At most.
-        keeps_changes: For `Member.changes`. Of a thousand members they fill gigabytes.
+        redial_least_s: The backoff before the first redial of a lost link. It doubles each time, jittered by half.
+        redial_most_s: The maximum backoff.
+        keeps_changes: Whether to fill `Member.changes`. With a thousand members, this takes gigabytes.
     """
 
     swim: SwimSettings = dataclasses.field(default_factory=SwimSettings)
@@ -101,12 +100,12 @@ class Member:
 
     Args:
         settings: The member's components.
-        process: Where it runs; its name is the node id, and its start count the boot generation.
+        process: The process that runs it. Its name is the node id, and its start count the boot generation.
 
     Attributes:
-        swim: The core, to be looked at.
-        changes: All that it came to believe since its start, unless the settings say otherwise.
-        on_changed: Called after each of them.
+        swim: The core, for inspection.
+        changes: Every membership change since the start, if `keeps_changes` is set.
+        on_changed: Called after each change.
     """
 
     def __init__(self, settings: MemberSettings, process: Process) -> None:
@@ -120,12 +119,12 @@ class Member:
         self.on_changed: Callable[[], object] = lambda: None
         self._healer = Healer(me, [_SCHEME + seed for seed in settings.seeds], _CHANNEL, settings.healer, process.rng)
         self._overlay = settings.overlay(claim, process.rng) if settings.overlay is not None else None
-        self._noticed = math.nan  # a time to be woken, at which it was late
-        self._due = math.inf  # when this process is to be woken, until it was noticed that it is late
-        self._links_due: float | None = None  # when the healer, the overlay or a redial is due next; None: to be found
+        self._noticed = math.nan  # the last deadline whose lateness was reported
+        self._due = math.inf  # the next deadline; infinite once its lateness was reported
+        self._links_due: float | None = None  # the next deadline of healer, overlay or redials; None: recompute
         self._links: dict[NodeId, _Link] = {}
         self._redials: dict[NodeId, float] = {}  # lost links, and when each is dialled again
-        self._asides: dict[NodeId, list[Any]] = {}  # for peers that are no neighbours, until a dial is answered
+        self._asides: dict[NodeId, list[Any]] = {}  # messages for non-neighbours, until their dial succeeds
         self._neighbours: frozenset[NodeId] = frozenset()
         self._believed: set[str] = set()  # peers that have greeted, and have not been declared dead since
 
@@ -138,7 +137,7 @@ class Member:
         return {peer for peer, link in self._links.items() if link.opened}
 
     def learn(self, claims: Mapping[NodeId, MemberClaim]) -> None:
-        """Know these members as if we had for long: saves simulating how a large cluster forms, and the news of it."""
+        """Preload these members as long known, which skips simulating the formation of a large cluster."""
         others = dict(claims)
         others.pop(NodeId(self._process.name), None)
         if self._overlay is None:
@@ -180,7 +179,7 @@ class Member:
     def on_message(self, sender: str, message: Any) -> None:
         self._notice_lag()
         if self._overlay is not None and sender not in self._believed:
-            self._process.hang_up(sender)  # it takes us for one that knows it, and has to greet again
+            self._process.hang_up(sender)  # the sender assumes that we know it, and must handshake again
             return
         if isinstance(message, OverlayMessage):
             self._feed_overlay(OverlayReceived(NodeId(sender), message))
@@ -220,7 +219,7 @@ class Member:
                         self._dial(peer, link)
 
     def next_deadline(self) -> float | None:
-        if self._links_due is None:  # asked after everything that happens, most of which is SWIM's business
+        if self._links_due is None:  # cached: this is called after every event, and most concern only SWIM
             others = [self._healer.next_deadline(), *self._redials.values()]
             if self._overlay is not None:
                 others.append(self._overlay.next_deadline())
@@ -235,7 +234,7 @@ class Member:
     # -- carrying out
 
     def _notice_lag(self) -> None:
-        """As the driver of production does: before anything else is heard."""
+        """Report a late wake-up to SWIM before any other input, as the production driver does."""
         lag_s = self._process.now - self._due
         if lag_s >= _LATE_S:
             self._noticed, self._due = self._due, math.inf

@@ -1,7 +1,7 @@
-"""Planted bugs: a scratch copy of the source with a patch in it, and whether the simulator sees it.
+"""Mutation testing: applies a planted bug to a scratch copy of the source, and checks that a scenario fails.
 
-A patch may begin with text: what it plants, and a line `scenario: NAME` that says which scenario is to see it. With
-`scenario: NAME, seed N` it is looked for from that seed on, which saw it when the line was written.
+A patch begins with text that describes the bug, and a line `scenario: NAME` that names the scenario that must catch it.
+With `scenario: NAME, seed N`, the search starts at seed N, which caught the bug when the line was written.
 """
 
 import concurrent.futures
@@ -26,7 +26,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 MUTANTS: Final = ROOT / "tests" / "mutants"
 _PACKAGES: Final = ("fdn", "transports", "topologies", "consensus", "tools")
 _SCENARIO: Final = "scenario: "
-_SEEDS: Final = 100  # to see one that a run in ten shows is as good as certain then
+_SEEDS: Final = 100  # almost certainly catches a bug that one run in ten shows
 _PLAY: Final = "import sys; from tools.sim.command import play; sys.exit(play(sys.argv[1:]))"
 
 
@@ -35,9 +35,9 @@ class Mutant:
     """A planted bug.
 
     Attributes:
-        what: In words.
-        scenario: Which is to see it.
-        seed: The first to try.
+        what: The description of the bug.
+        scenario: The scenario that must catch it.
+        seed: The first seed to try.
     """
 
     path: Path
@@ -51,10 +51,10 @@ class Mutant:
 
 
 def read(path: Path) -> Mutant:
-    """The mutant in a file.
+    """Parse the header of a mutant's patch file.
 
     Raises:
-        ValueError: It names no scenario.
+        ValueError: The file names no scenario.
     """
     text = path.read_text(encoding="utf-8").partition("--- ")[0]
     lines = [line.strip() for line in text.splitlines() if line.strip()]
@@ -67,10 +67,10 @@ def read(path: Path) -> Mutant:
 
 @contextlib.contextmanager
 def patched(patch: Path) -> Iterator[Path]:
-    """A copy of the source, with the patch in it; gone afterwards.
+    """Yield a temporary copy of the source with the patch applied.
 
     Raises:
-        ValueError: It does not fit; says where.
+        ValueError: The patch does not apply.
     """
     with tempfile.TemporaryDirectory(prefix="fdn-mutant-") as folder:
         copy = Path(folder)
@@ -136,7 +136,7 @@ def hunt(names: Sequence[str] = (), seeds: int = _SEEDS, as_json: bool = False) 
 
 
 def _hunt(mutant: Mutant, seeds: int) -> tuple[int | None, float, str]:
-    """After how many seeds it was seen, or None; seconds; and what was seen."""
+    """Return the seeds needed to catch the mutant (None if it survived), the seconds taken, and the reason."""
     begun = time.monotonic()
     with patched(mutant.path) as copy:
         summary = _play(mutant, copy, mutant.seed, seeds)
@@ -161,7 +161,7 @@ def _play(mutant: Mutant, source: Path, seed: int, seeds: int) -> Any:
     )
     try:
         summary = json.loads(done.stdout)
-    except ValueError:  # it fell over, and not in the simulation
+    except ValueError:  # the command crashed outside the simulation
         raise RuntimeError(f"{mutant.name} could not be played:\n{done.stderr[-2000:]}") from None
     if "failures" in summary:
         return summary

@@ -1,15 +1,16 @@
-"""The network between simulated processes: messages, handshakes, connections, and all that goes wrong with them.
+"""The network between simulated processes: messages, handshakes, connections, and their faults.
 
 Each direction of each pair has its own conditions (`Path`). A fault is a rule over sources and targets that replaces
 the path for a while, or cuts it: a partition is two rules, a one-way cut is one.
 
-Two ways to talk, and a program may mix them:
+A program may mix two kinds of communication:
 
 - `send` alone is a datagram: the process under that name gets it, unless it is lost.
-- `dial` shakes hands: it is answered, refused (no process runs there) or not answered in time. `link` keeps the
-  connection that an answered dial has made: from then on `send` uses it, and its loss is told, as a kernel does: at
-  once when the peer's process ends, never while the path is cut, and with the next message when the peer has started
-  again or hung up meanwhile.
+- `dial` is a handshake: it is accepted, refused (no process runs there) or times out. `link` keeps the connection of an
+  accepted dial, and `send` then uses it.
+
+The loss of a link is reported as with TCP: at once when the peer's process ends, never while the path is cut, and on
+the next message if the peer has restarted or hung up meanwhile.
 """
 
 import dataclasses
@@ -27,12 +28,12 @@ if TYPE_CHECKING:
 
 __all__ = ("DialOutcome", "Network", "NetworkStats", "Path", "Rule")
 
-_ARRIVALS_MAX: Final = 65536  # past this, what has arrived is forgotten
-_HUNG_UP: Final = 0  # no life has this number
+_ARRIVALS_MAX: Final = 65536  # above this size, past arrival times are pruned
+_HUNG_UP: Final = 0  # no incarnation has this number
 
 
 class DialOutcome(enum.Enum):
-    """What came of dialling."""
+    """The outcome of a dial."""
 
     ANSWERED = "answered"
     REFUSED = "refused"  # the machine is there, but has no listener
@@ -41,15 +42,15 @@ class DialOutcome(enum.Enum):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Path:
-    """What one direction between two processes is like.
+    """The conditions of one direction between two processes.
 
     Attributes:
-        latency: Of each message.
-        loss: Chance that a message does not arrive.
-        duplication: Chance that it arrives a second time, one more latency later.
-        reordering: Chance that it is held up by `held_up_s`, while later ones overtake it.
-        held_up_s: At most; any time up to it is equally likely.
-        ordered: Nothing overtakes but what `reordering` holds up, as on one TCP connection.
+        latency: The latency of each message.
+        loss: The probability that a message is lost.
+        duplication: The probability that a message arrives a second time, one more latency later.
+        reordering: The probability that a message is delayed, so that later ones overtake it.
+        held_up_s: The maximum of that delay, which is uniformly distributed.
+        ordered: Whether all other messages arrive in order, as on one TCP connection.
     """
 
     latency: Latency = dataclasses.field(default_factory=functools.partial(Uniform, 0.0002, 0.002))
@@ -68,7 +69,7 @@ class Path:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Rule:
-    """For what goes from any of `sources` to any of `targets`: another path, or none at all."""
+    """Overrides the path from any of `sources` to any of `targets`. A `path` of None cuts it."""
 
     sources: frozenset[str]
     targets: frozenset[str]
@@ -105,9 +106,9 @@ class Network:
         self._dial_timeout_s = dial_timeout_s
         self._processes: dict[str, Process] = {}
         self._rules: list[Rule] = []
-        self._ruled: dict[tuple[str, str], Path | None] = {}  # what the rules say of pairs that were asked for
+        self._ruled: dict[tuple[str, str], Path | None] = {}  # caches the result of the rules for each pair
         self._arrivals: dict[tuple[str, str], float] = {}  # the last one of each pair, for `ordered`
-        self._links: dict[str, dict[str, int]] = {}  # target -> source -> the life of the target that was dialled
+        self._links: dict[str, dict[str, int]] = {}  # target -> source -> the target's incarnation when dialled
         self._latency_rng = world.rng("network latency")
         self._loss_rng = world.rng("network loss")
         self._duplication_rng = world.rng("network duplication")
@@ -126,9 +127,9 @@ class Network:
     # -- faults
 
     def impose(self, sources: Collection[str], targets: Collection[str], path: Path | None) -> Rule:
-        """Replace the path from these to those, until `lift`; None cuts it.
+        """Replace the path from `sources` to `targets` until `lift`; None cuts it.
 
-        Of several rules for one pair the latest holds, unless one of them cuts.
+        If several rules match a pair, a cut wins, and otherwise the latest rule.
         """
         rule = Rule(frozenset(sources), frozenset(targets), path)
         self._rules.append(rule)
@@ -141,7 +142,7 @@ class Network:
         self._ruled.clear()
 
     def path(self, source: str, target: str) -> Path | None:
-        """What holds from `source` to `target` now; None where nothing goes through."""
+        """Return the current path from `source` to `target`, or None if it is cut."""
         if not self._rules:
             return self._path
         pair = (source, target)
@@ -163,7 +164,8 @@ class Network:
         if self.weigh is not None:
             self._bytes += self.weigh(message)
         path = self.path(source, target)
-        latency_s = (path or self._path).latency.draw(self._latency_rng)  # also for the lost: the next draw stays put
+        # drawn even if lost, so later draws do not shift
+        latency_s = (path or self._path).latency.draw(self._latency_rng)
         if path is None or (path.loss and self._loss_rng.random() < path.loss):
             self._dropped += 1
             return
@@ -181,7 +183,7 @@ class Network:
             self._world.at(arrives + later_s, self._arrive, source, target, message, life)
 
     def dial(self, source: str, target: str, attempt: int, greeting: Any) -> None:
-        """Shake hands; the source's process is told the outcome of its `attempt`."""
+        """Start a handshake. The source's process is notified of the outcome of its `attempt`."""
         self._dials += 1
         dialler = self._processes[source]
         self._world.after(
@@ -200,7 +202,7 @@ class Network:
         self._links.get(target, {}).pop(source, None)
 
     def hang_up(self, source: str, target: str) -> None:
-        """The listener's end: `target` ends the connection from `source`, who hears of it by using it at the latest."""
+        """Close the connection from `source` at `target`'s end. `source` notices at the latest on its next send."""
         links = self._links.get(target, {})
         if source in links:
             links[source] = _HUNG_UP
@@ -213,7 +215,7 @@ class Network:
         for source in self._links.get(name, {}):
             self._tell_closed(name, source)
 
-    # -- on its way
+    # -- in flight
 
     def _arrive(self, source: str, target: str, message: Any, life: int | None) -> None:
         process = self._processes.get(target)
@@ -259,17 +261,17 @@ class Network:
         life = links.get(source)
         process = self._processes[target]
         if life is None or (life == process.life and process.up):
-            return  # given up, or made anew, in the meantime
+            return  # the link was dropped or redialled in the meantime
         if self.path(target, source) is not None:
             del links[source]
             self._processes[source].on_closed(target)
 
     def _one_way_s(self, source: str, target: str) -> float | None:
-        """How long a packet that the kernel repeats takes; None when it gets through neither now nor soon."""
+        """Return the latency of a packet that the kernel retransmits, or None if it does not get through."""
         path = self.path(source, target)
         latency_s = (path or self._path).latency.draw(self._latency_rng)
         if path is None or (path.loss and self._loss_rng.random() < path.loss**3):
-            return None  # repeated twice, in vain
+            return None  # lost, and so were both retransmissions
         return latency_s
 
     def _in_order(self, source: str, target: str, arrives: float) -> float:

@@ -1,7 +1,7 @@
 """A study of coordination overhead: the messages and bytes that a node sends per second, in virtual time.
 
-Whole members (SWIM, overlay, healer) with the settings of one site, first idle, then while members are killed and
-started again all the time. A full mesh up to fifty members, HyParView above, as in production.
+It runs whole members (SWIM, overlay, healer) with the `lan` settings, first idle, then under churn of kills and
+restarts. As in production, the overlay is a full mesh up to fifty members, and HyParView above.
 """
 
 import functools
@@ -18,9 +18,9 @@ from tools.sim.study import Study, StudyRequest
 
 __all__ = ("OVERHEAD",)
 
-_SIZES: Final = (10, 30, 100, 300, 1000)  # those below the one that was asked for are measured, too
+_SIZES: Final = (10, 30, 100, 300, 1000)  # sizes below the requested one are measured too
 _SETTLES_S: Final = 15.0
-_CHURN_PERCENT: Final = 1.0  # of the members are killed in a second
+_CHURN_PERCENT: Final = 1.0  # the percentage of members killed per second
 _DOWN_S: Final = 10.0
 
 

@@ -1,7 +1,8 @@
-"""Bare overlays on a virtual clock: links that are dialled, lose what is in flight when they close, and fail when used.
+"""A lightweight network for overlay cores alone, on a virtual clock.
 
-Only the overlay's core runs on each node, which is what the papers measure, and ten thousand of them fit into one
-process. Membership is what `tell`, `bury` and `start_member` say it is. Whole members are in `tools.sim.membership`.
+Links are dialled, lose their in-flight messages when they close, and fail when used towards a dead peer. Only the
+overlay's core runs on each node, as in the papers, so ten thousand nodes fit into one process. There is no failure
+detector: `tell`, `bury` and `start_member` inject membership changes. `tools.sim.membership` simulates whole members.
 """
 
 import dataclasses
@@ -35,25 +36,25 @@ _REDIAL_S: Final = 0.5
 
 @functools.cache  # one shared object: ten thousand equal copies would take most of the memory
 def claim_of(node: str, status: Status = Status.ALIVE, generation: int = 1, reason: str = "") -> MemberClaim:
-    """What membership says of a node."""
+    """Return the membership claim about a node."""
     endpoints = {"gossip": f"tcp://{node}:{generation}"}
     tags = {"server": ""} if is_server(node) else {}
     return MemberClaim(NodeId(node), (generation, 0), status, node, endpoints, tags, NodeId(node), reason)
 
 
 def is_server(node: str) -> bool:
-    """Every fourth one, for overlays to which that means something."""
+    """Return whether the node has the tag `server`, as every fourth node does."""
     return node[1:].isdigit() and int(node[1:]) % 4 == 0
 
 
 def peer_of(node: str, generation: int = 1) -> Peer:
-    """A node as it stands in the views of HyParView."""
+    """Return the node's entry for HyParView's views."""
     claim = claim_of(node, generation=generation)
     return Peer(claim.subject, claim.incarnation, claim.endpoints)
 
 
 class Link:
-    """One direction of what joins two nodes."""
+    """One direction of a connection between two nodes."""
 
     __slots__ = ("closed", "last_arrival", "open", "pending")
 
@@ -82,7 +83,7 @@ class Host:
 
 @dataclasses.dataclass(slots=True)
 class Flood:
-    """One message on its way through all active views."""
+    """One flooded message, with the hop count at which each node received it."""
 
     hops: dict[NodeId, int] = dataclasses.field(default_factory=dict)
 
@@ -93,19 +94,19 @@ class OverlayNetwork:
     Args:
         seed: The random seed.
         make: Makes the overlay of a node.
-        settings: Of HyParView, which is made if `make` is None.
-        latency: Of one message in seconds, uniformly drawn; a constant if both are equal; or a function of both ends.
-        own_rng: Each node has a generator of its own, as in production; else all share one, which saves memory.
+        settings: The settings of HyParView, which is the overlay if `make` is None.
+        latency: A message's latency in seconds: the bounds of a uniform distribution, or a function of both ends.
+        own_rng: Whether each node has its own random generator, as in production. Sharing one saves memory.
 
     Attributes:
         world: The clock and randomness.
         hosts: By id, dead ones included.
-        cut: Whether nothing gets from one node to another.
-        drop: Whether the network loses this message.
-        is_frozen: No node hears of links that are lost, so that none repairs anything.
-        messages: Of overlays, by all hosts.
-        app_lost: Messages of applications on links that were closed or absent while both ends lived.
-        on_neighbours: Told of every change of a host's neighbours, with those before and after.
+        cut: Returns whether the path from one node to another is cut.
+        drop: Returns whether the network loses a message.
+        is_frozen: Whether lost links go unreported, so that no node repairs its views.
+        messages: The number of overlay messages that all hosts have sent.
+        app_lost: The number of application messages lost on closed or absent links between live nodes.
+        on_neighbours: Called on every change of a host's neighbours, with the sets before and after.
     """
 
     def __init__(
@@ -130,16 +131,16 @@ class OverlayNetwork:
         self.app_lost = 0  # of applications, on links that were closed or absent while both ends lived
         self.on_neighbours: Callable[[Host, frozenset[NodeId], frozenset[NodeId]], None] | None = None
         self.is_frozen = False
-        self._in_flight = 0  # what is under way, timers excluded
+        self._in_flight = 0  # pending deliveries and dials, without timers
 
     @property
     def now(self) -> float:
         return self.world.now
 
-    # -- what happens
+    # -- driving the network
 
     def start(self, name: str, contacts: Sequence[str] = (), generation: int = 1) -> Host:
-        """A new node, which is told of its contacts and joins through one of them."""
+        """Start a node that knows these contacts, and joins through one of them."""
         me = peer_of(name, generation)
         rng = random.Random(self.rng.getrandbits(64)) if self.own_rng else self.rng
         host = self.hosts[me.node] = Host(me.node, self.make(me, rng), generation)
@@ -148,7 +149,7 @@ class OverlayNetwork:
         return host
 
     def start_member(self, name: str, generation: int = 1) -> Host:
-        """Start a node. Membership tells it of every member, and every member of it."""
+        """Start a node, and introduce it and all live members to each other."""
         former = self.hosts.get(NodeId(name))
         before = None if former is None else Status.DEAD
         others = [host for host in self.living() if host.id != name]
@@ -158,13 +159,13 @@ class OverlayNetwork:
         return host
 
     def bury(self, names: Iterable[NodeId], status: Status = Status.DEAD) -> None:
-        """Let membership tell every node that these nodes are gone."""
+        """Notify every live node that these nodes are gone."""
         for node in names:
             for host in self.living():
                 self.tell(host, node, status, before=Status.ALIVE)
 
     def tell(self, host: Host, about: str, status: Status = Status.ALIVE, before: Status | None = None) -> None:
-        """What membership says to a host about another."""
+        """Feed a host's overlay a membership change about another node."""
         subject = NodeId(about)
         other = self.hosts.get(subject)
         generation = other.generation if other is not None else 1
@@ -172,7 +173,7 @@ class OverlayNetwork:
         self.feed(host, MemberChanged(subject, former, claim_of(about, status, generation), self.now))
 
     def kill(self, names: Iterable[NodeId], notice: bool = False) -> None:
-        """Some die at once. Without notice their peers find out when they use a link."""
+        """Kill these nodes at once. Without `notice`, their peers find out only when they use a link."""
         dead = set(names)
         for node in dead:
             self.hosts[node].up = False
@@ -190,7 +191,7 @@ class OverlayNetwork:
         self.world.run(seconds)
 
     def settle(self) -> None:
-        """Run until nothing is under way but timers."""
+        """Run until nothing is in flight. Timers may remain."""
         self.world.run(math.inf, lambda: not self._in_flight)
 
     def flood(self, origin: NodeId) -> Flood:
@@ -200,7 +201,7 @@ class OverlayNetwork:
         return flood
 
     def send_app(self, host: Host, peer: NodeId, payload: Any) -> None:
-        """An application's message, over the link that there is."""
+        """Send an application message over the existing link, or count it as lost."""
         link = host.links.get(peer)
         if link is None:
             self.app_lost += 1
@@ -225,13 +226,13 @@ class OverlayNetwork:
         self.world.after(delay, self._do, act, args)
 
     def timer(self, at: float, act: Callable[..., None], *args: Any) -> None:
-        """As `at`, at a point in time; `settle` does not wait for it."""
+        """Schedule an action at a point in time; `settle` does not wait for it."""
         self.world.at(max(at, self.now), act, *args)
 
-    # -- what can be seen
+    # -- inspection
 
     def graph(self) -> Graph:
-        """The neighbours of each living node that live."""
+        """Return the live neighbours of each live node."""
         hosts = self.hosts
         return {
             host.id: tuple(sorted(peer for peer in host.overlay.neighbours() if hosts[peer].up))
@@ -317,7 +318,7 @@ class OverlayNetwork:
             link.pending.append(message)
             return
         delay = self._delay(host.id, peer)
-        arrival = max(self.now + delay, link.last_arrival)  # one after the other
+        arrival = max(self.now + delay, link.last_arrival)  # a link is FIFO
         link.last_arrival = arrival
         self._after(arrival - self.now, self._arrive, host, peer, link, message)
 

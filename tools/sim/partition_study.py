@@ -1,14 +1,14 @@
-"""A study of partition healing: the time until a split cluster is one again, stage by stage, in virtual time.
+"""A study of partition healing: the time until a split cluster has merged, stage by stage, in virtual time.
 
-Whole members (SWIM, overlay, healer) as in production, with the settings of one site. The network is cut in four ways,
-for seconds to a day, and mended; then the clock runs. The stages:
+It runs whole members (SWIM, overlay, healer) with the `lan` settings. The network is partitioned in four ways, for
+seconds up to a day. Each stage is timed from the end of the partition:
 
-- `contact`: a member holds a member of another side alive again.
-- `views`: every member holds all others alive.
-- `links`: and all links that the overlay asks for are open, so that it joins all.
+- `contact`: some member considers a member of the other side alive again.
+- `views`: every member considers all others alive.
+- `links`: in addition, open links connect all members.
 
-Of a long cut all processes live through the beginning, in which views change, and sleep through the rest, as laptops
-do, while their clocks go on. A cluster of five lives through the whole of each, once.
+To save time, processes run only through the beginning of a long partition, in which views change. They are paused for
+the rest, while their clocks advance. One run with five members simulates each partition in full.
 """
 
 import dataclasses
@@ -34,11 +34,11 @@ from tools.sim.study import Study, StudyRequest
 
 __all__ = ("PARTITION", "settings_for")
 
-_SIZES: Final = (5, 50, 1000)  # those below the one that was asked for are measured, too
+_SIZES: Final = (5, 50, 1000)  # sizes below the requested one are measured too
 _MESH_MAX: Final = 50  # larger clusters have HyParView, as in production
 _LASTS_S: Final = (5.0, 60.0, 600.0, 86400.0)
 _AWAKE_S: Final = 30.0
-_LIVES_THROUGH: Final = (5, "halves")  # with the first seed
+_LIVES_THROUGH: Final = (5, "halves")  # the size and split that the first seed simulates without a pause
 _PROMISE_S: Final = 10.0
 _GIVES_UP_S: Final = 60.0
 _LOOK_S: Final = 0.05
@@ -54,13 +54,13 @@ _FEW_LINKS: Final = dataclasses.replace(_MESH, overlay=_hyparview, is_partial=Tr
 
 
 def settings_for(count: int) -> MemberSettings:
-    """Of a member of a cluster of that size."""
+    """Return the member settings for a cluster of this size."""
     return _MESH if count <= _MESH_MAX else _FEW_LINKS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Split:
-    """The members of each side. A member on both sides is a bridge."""
+    """The members of each side. A member on neither side reaches both, and is a bridge."""
 
     one: tuple[str, ...]
     other: tuple[str, ...]
@@ -121,7 +121,7 @@ def _row(
 
 
 class _Cluster:
-    """All members know and reach one another, until they are parted, once."""
+    """A fully formed cluster that can be partitioned once."""
 
     def __init__(
         self, seed: int, count: int, *, is_traced: bool, progress: Callable[[str], object] = lambda text: None
@@ -140,10 +140,10 @@ class _Cluster:
         self._until(self._is_whole)
 
     def part(self, kind: str, awake_s: float) -> list[tuple[dict[str, float], list[str]]]:
-        """Cut, and mend after each of the times that a partition lasts.
+        """Partition the cluster, and heal it after each duration of `_LASTS_S`, each in a forked branch.
 
         Returns:
-            For each, the seconds from then to each link of the chain, and the lines of the trace.
+            For each duration, the seconds from the healing to each stage, and the lines of the trace.
         """
         simulation = self._simulation
         split = _splits(self._names, simulation.world.rng("split"))[kind]
@@ -156,7 +156,7 @@ class _Cluster:
 
         def mends() -> Iterator[Callable[[], tuple[dict[str, float], list[str]]]]:
             lived_s = 0.0
-            for lasts_s in _LASTS_S:  # what a longer partition begins with is simulated once, while shorter ones heal
+            for lasts_s in _LASTS_S:  # the durations share one simulated beginning, and each forks off
                 simulation.run(min(lasts_s, awake_s) - lived_s)
                 lived_s = min(lasts_s, awake_s)
                 labels = {"seed": simulation.world.seed, "nodes": len(self._names), "split": kind, "lasts_s": lasts_s}
@@ -192,7 +192,7 @@ class _Cluster:
         ends_at = self._simulation.world.now + _GIVES_UP_S
         while not condition():
             if self._simulation.world.now >= ends_at:
-                return  # the figure says so: it is above every promise
+                return  # the reported time then exceeds the promised bound
             self._simulation.run(_LOOK_S)
 
     def _member(self, name: str) -> Member:

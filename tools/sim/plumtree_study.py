@@ -1,9 +1,11 @@
-"""Plumtree as its paper measured it (SRDS 2007, section 4), on virtual time, over HyParView with the paper's settings.
+"""Repeats the measurements of the Plumtree paper (SRDS 2007, section 4) in virtual time, over HyParView.
 
-One broadcast in each cycle. Measured are RMR (payload messages for each receiver, minus one: 3 for a flood with fan-out
-4, 0 for a tree), the last delivery hop, and all messages of a broadcast by kind; for one sender and for many, without
-and with the optimisation of section 3.8, and with trees of single roots, which the paper does not have. Announcements
-go out at once, as there. Then, nodes are killed in every cycle.
+Each cycle has one broadcast. The study measures the last delivery hop, the messages per broadcast by kind, and the
+relative message redundancy (RMR). RMR is the payload messages per receiver, minus one: 3 for a flood with fan-out 4,
+and 0 for a tree.
+
+It covers one sender and many, in three variants: plain, with the optimisation of section 3.8, and with one tree per
+sender, which the paper lacks. As in the paper, announcements are not batched. A last run kills nodes in every cycle.
 """
 
 import dataclasses
@@ -40,7 +42,7 @@ _KINDS: Final[Mapping[str, PlumtreeSettings]] = {
     "own_trees": PlumtreeSettings(ihave_interval_s=0.0, own_tree_after=0),
 }
 _MANY_THRESHOLD: Final = 7  # the paper's for many senders; 3 for one
-_SENDERS: Final = 32  # of the many; as many as there are trees of single roots
+_SENDERS: Final = 32  # in the case "many"
 
 
 def _measure(request: StudyRequest) -> Mapping[str, Any]:
@@ -64,7 +66,7 @@ def _measure(request: StudyRequest) -> Mapping[str, Any]:
 def _steady(
     network: OverlayNetwork, name: str, who: str, senders: Sequence[NodeId], request: StudyRequest
 ) -> dict[str, Any]:
-    """Figures of the second half of the broadcasts; the tree is built by the first."""
+    """Return the steady-state figures: those of the second half of the broadcasts, when the tree exists."""
     messages = request.messages
     request.progress(f"{name}, {who}")
     settings = _KINDS[name]
@@ -102,7 +104,7 @@ def _steady(
 
 
 def _churn(network: OverlayNetwork, sender: NodeId, request: StudyRequest) -> dict[str, Any]:
-    """Some are killed just before each broadcast."""
+    """Return the figures under churn: some nodes are killed just before each broadcast."""
     request.progress("churn")
     broadcasts = BroadcastNetwork(network, _KINDS["plain"])
     rng = network.world.rng("churn")

@@ -1,8 +1,8 @@
-"""One simulated machine: a process that runs a program, with its clock and its disk; killed, stopped, started again.
+"""One simulated machine: a process with a program, a clock and a disk, which can be killed, paused and restarted.
 
-A program is the shell around one or several cores, and the counterpart of a driver in `fdn.runtime`: it feeds them what
-comes in and carries out their effects with what the process offers. It never waits. What takes time is given a
-function, which is called when it is over, unless the process has ended meanwhile.
+A program wraps one or more pure cores, like a driver in `fdn.runtime`: it feeds them inputs, and carries out their
+effects through the process. It never blocks. A slow operation takes a callback, which is dropped if the process ends
+first.
 """
 
 import dataclasses
@@ -28,7 +28,7 @@ _Effect = TypeVar("_Effect")
 
 
 class Program(Protocol):
-    """What a process runs during one of its lives. The factory that makes it is handed the process."""
+    """The code that a process runs during one incarnation. Its factory receives the process."""
 
     def on_start(self) -> None:
         """Called when the process starts. The data of earlier runs is on `process.disk`."""
@@ -37,10 +37,10 @@ class Program(Protocol):
         """A message came in."""
 
     def on_tick(self) -> None:
-        """`next_deadline()` has come."""
+        """Called when `next_deadline()` is due."""
 
     def next_deadline(self) -> float | None:
-        """When to be called next, by the clock of this machine; asked after everything that the program does."""
+        """Return the time of the next tick, by this machine's clock. It is polled after every callback."""
 
     def on_greeting(self, sender: str, greeting: Any) -> Any:
         """Return the answer to a peer that has dialled this process."""
@@ -54,16 +54,16 @@ class Process:
 
     Args:
         world: The clock and randomness.
-        network: Where it is reachable under its name.
-        name: Its name.
+        network: The network on which the process is reachable.
+        name: Its name and address.
         program: Makes the program at each start.
 
     Attributes:
-        life: The number of starts so far.
-        up: It runs, or is stopped; it has not ended.
-        stopped: It exists and gets no processor.
+        life: The incarnation: the number of starts so far.
+        up: Whether the process exists, running or paused.
+        stopped: Whether it is paused.
         program: The running program, or the last one.
-        loop: What it shares with others, and waits for; None: what it does takes no time.
+        loop: The event loop that it shares with other processes. With None, its actions take no time.
     """
 
     def __init__(self, world: World, network: Network, name: str, program: Callable[["Process"], Program]) -> None:
@@ -73,16 +73,16 @@ class Process:
         self.life = 0
         self.up = False
         self.stopped = False
-        self._held: list[tuple[bool, str, Any]] | None = None  # messages that wait: outward or not, whom with, what
+        self._held: list[tuple[bool, str, Any]] | None = None  # held messages: is outbound, peer, message
         self.clock = Clock(world, offset_s=world.rng("clock offsets").uniform(0.0, 1e5))
         self.disk = Disk(world, name)
         self.rng: random.Random = world.rng(f"{name}, life 0")
         self.program: Program
         self.loop: BusyLoop | None = None
         self._make = program
-        self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] = []  # what waits while it is stopped
-        self._armed: float | None = None  # when it will be woken
-        self._armed_for = 0.0  # what that is by its own clock
+        self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] = []  # callbacks that wait while it is paused
+        self._armed: float | None = None  # the true time of the next wake-up
+        self._armed_for = 0.0  # the same time by its own clock
         self._idle_ticks = (0.0, 0)
         self._attempts: dict[int, Callable[[DialOutcome, Any], object]] = {}
         self._attempt_count = 0
@@ -92,7 +92,7 @@ class Process:
 
     @property
     def now(self) -> float:
-        """What this machine takes for the time."""
+        """The time by this machine's clock."""
         return self.clock.now
 
     def send(self, peer: str, message: Any) -> None:
@@ -138,10 +138,10 @@ class Process:
         self.world.after(restart_after_s, self.start)
 
     def note(self, what: str, *facts: Any) -> None:
-        """Have something in the report of the run."""
+        """Add an event to the run's trace."""
         self.world.note(what, self.name, *facts)
 
-    # -- what happens to it
+    # -- lifecycle, faults and inputs
 
     def start(self) -> None:
         """Start the process, unless it is up."""
@@ -179,7 +179,7 @@ class Process:
             self.stopped = True
 
     def resume(self) -> None:
-        """SIGCONT. Whether it finds its timers or its messages first is chance."""
+        """Resume the process (SIGCONT). Whether its timers or its messages run first is random."""
         if not self.stopped:
             return
         self.note("goes on")
@@ -197,16 +197,16 @@ class Process:
         self._arm()
 
     def hold_messages(self) -> None:
-        """From now on messages wait, those that it sends and those that it gets, while its timers run on.
+        """Hold all inbound and outbound messages, while timers keep running.
 
-        That is what a member looks like whose threads starve each other: the anomaly of the Lifeguard paper.
+        This models a member whose threads starve each other: the anomaly of the Lifeguard paper.
         """
         if self.up and self._held is None:
             self.note("holds messages")
             self._held = []
 
     def release_messages(self) -> None:
-        """All that waited goes its way, what it had sent first."""
+        """Deliver all held messages, outbound ones first."""
         waiting, self._held = self._held or [], None
         self.note("releases messages", len(waiting))
         waiting.sort(key=lambda it: not it[0])
@@ -217,27 +217,27 @@ class Process:
                 self.on_message(peer, message)
 
     def call(self, act: Callable[..., object], *arguments: Any) -> None:
-        """Have something done inside, as by the user of the program; waits while it is stopped, or is lost."""
+        """Run `act` inside the process. It is deferred while the process is paused, and dropped if it is down."""
         self._in_life(self.life, act, *arguments)
 
     def on_message(self, sender: str, message: Any) -> None:
-        """From the network."""
+        """Receive a message from the network."""
         if self._held is not None:
             self._held.append((False, sender, message))
         else:
             self._in_life(self.life, self.program.on_message, sender, message)
 
     def on_greeting(self, sender: str, greeting: Any, reply: Callable[[Any], object]) -> None:
-        """From the network."""
+        """Receive a handshake from the network, and pass the program's response to `reply`."""
         self._in_life(self.life, lambda: reply(self.program.on_greeting(sender, greeting)))
 
     def on_dialled(self, life: int, attempt: int, outcome: DialOutcome, reply: Any) -> None:
-        """From the network: the first of answer, refusal and timeout counts."""
+        """Receive the outcome of a dial. Only the first of reply, refusal and timeout counts."""
         if life == self.life and attempt in self._attempts:
             self._in_life(life, self._attempts.pop(attempt), outcome, reply)
 
     def on_closed(self, peer: str) -> None:
-        """From the network."""
+        """Receive the network's notice that the link to `peer` is closed."""
         self._in_life(self.life, self.program.on_closed, peer)
 
     def on_clock_changed(self) -> None:
@@ -278,7 +278,7 @@ class Process:
             return
         due = self.program.next_deadline()
         if due is None or (self._armed is not None and due >= self._armed_for > self.clock.now):
-            return  # it will be woken before, and asks again
+            return  # no deadline, or an earlier wake-up will poll it again
         when = self.clock.when(due)
         if self._armed is None or when < self._armed:
             self._armed, self._armed_for = when, due
@@ -315,13 +315,13 @@ class Process:
 
 
 class Core(Protocol[_Input_contra, _Effect_co]):
-    """A pure core: decides, and does nothing."""
+    """A pure protocol core: it returns effects, and performs no I/O."""
 
     def handle(self, input: _Input_contra, now: float) -> Iterable[_Effect_co]:
         """Take in one input; returns what is to be done."""
 
     def next_deadline(self) -> float | None:
-        """When to be handed a tick."""
+        """Return the time at which the core needs a tick."""
 
 
 @dataclasses.dataclass(slots=True)

@@ -25,15 +25,15 @@ class _Effect:
 
 @dataclasses.dataclass
 class Book:
-    """What an outside provider knows of one workflow.
+    """An external provider's record of one workflow's side effects.
 
     Attributes:
         dead: The names of the killed nodes. They have no effects.
         round: The number of retries.
         done: The last key of each effect, by label.
         tickets: The ticket that the code has received at each place, by label and round.
-        is_edited: Whether code with an added ticket has run. Later tickets say nothing, since a roll-back removes it.
-        findings: Each begins with its kind.
+        is_edited: Whether code with an added ticket has run. Later tickets prove nothing, since a rollback removes it.
+        findings: The violations, each prefixed with its kind.
     """
 
     note: Callable[..., None]

@@ -229,7 +229,7 @@ class _Story:
 
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
     story, disabled = _Story(simulation, nodes), logging.root.manager.disable
-    logging.disable(logging.ERROR)  # failed steps and killed nodes are the story
+    logging.disable(logging.ERROR)  # failed steps and killed nodes are expected
     try:
         with repeatable(simulation.world.rng("random").randrange(2**32)):
             virtual(story.play)(faults)

@@ -1,6 +1,6 @@
 """Raft faults that an operator causes: membership changes and leadership transfers.
 
-These are faults like any other, in the schedule of a seed, so a failing run is shrunk to the changes that it takes.
+They are part of a seed's fault schedule, so shrinking reduces a failing run to the changes that it needs.
 """
 
 import dataclasses
@@ -18,7 +18,7 @@ __all__ = ("Change", "HandOver", "changes")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Change:
-    """Ask the leader to make these the members."""
+    """A request to the leader to change the voters and learners."""
 
     at_s: float
     voters: tuple[str, ...]
@@ -47,7 +47,7 @@ class HandOver:
 
 
 def changes(rng: random.Random, names: Sequence[str], seconds: float, per_minute: float) -> tuple[Fault, ...]:
-    """Draw changes of members, three or five of these names voting, and hand-overs."""
+    """Draw leadership transfers, and membership changes to three or five voters among `names`."""
     made: list[Fault] = []
     at_s = rng.expovariate(per_minute / 60.0)
     while at_s < seconds:
@@ -62,7 +62,7 @@ def changes(rng: random.Random, names: Sequence[str], seconds: float, per_minute
 
 
 def _ask_all(simulation: Simulation, make: Callable[[int], ChangeMembers | TransferLeadership]) -> None:
-    """Those that do not lead refuse."""
+    """Submit the request to every running member. All but the leader refuse it."""
     for process in simulation.processes.values():
         if process.up and isinstance(process.program, RaftMember):
             process.call(process.program.ask, make)

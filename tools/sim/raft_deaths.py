@@ -1,9 +1,8 @@
-"""A study of the autopilot: how fast may voters die for good, one after the other, while the group stays writable?
+"""A study of the autopilot: how fast may voters fail permanently, one by one, while the group stays writable?
 
-Raft alone stops when a majority of its voters is dead, whether they died at once or over a year. Autopilot takes the
-dead out as they die, so the majority is always one of the living. What it needs between two deaths is the time to
-believe in them, and to change the members. The study looks for the shortest interval at which a client can always
-write: no second passes without a write that is answered.
+Raft alone stops when a majority of its voters is dead, whether they died at once or over a year. The autopilot removes
+dead voters, so the live ones remain a majority. Between two deaths it needs time to confirm the failure and to change
+the configuration. The study searches for the shortest interval at which no second passes without an acknowledged write.
 """
 
 import functools
@@ -34,7 +33,7 @@ _SETTINGS: Final = {"as it comes": AutopilotSettings(), "eager": AutopilotSettin
 def _measure(request: StudyRequest) -> Mapping[str, Any]:
     rows = []
     for name, settings in _SETTINGS.items():
-        low, high = 0, _STEPS_MAX  # of steps: too few, and enough
+        low, high = 0, _STEPS_MAX  # binary search, in steps: `low` is too short, and `high` is long enough
         gaps: dict[int, float] = {}
         while high - low > 1:
             middle = (low + high) // 2
@@ -53,7 +52,7 @@ def _measure(request: StudyRequest) -> Mapping[str, Any]:
 
 
 def _deaths(nodes: int) -> int:
-    """More than half."""
+    """Return the number of voters to kill: a majority."""
     return nodes // 2 + 1
 
 
@@ -67,7 +66,7 @@ def _worst_gap_s(request: StudyRequest, settings: AutopilotSettings, interval_s:
 
 
 def _gap_s(seed: int, nodes: int, settings: AutopilotSettings, interval_s: float) -> float:
-    """The longest time without a write that is answered, until a while after the last death."""
+    """Return the longest time without an acknowledged write, until shortly after the last death."""
     simulation, watch = Simulation(seed), RaftWatch()
     names = [f"n{number}" for number in range(nodes)]
     members = RaftMemberSettings(raft=RaftSettings(defer_s=0.005), voters=tuple(names))

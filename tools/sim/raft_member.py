@@ -1,8 +1,8 @@
-"""Raft in a simulated process: the core of production, a driver for it, a store behind it, and what must always hold.
+"""A simulated Raft member: the production core, a driver for it, a state machine, and invariant checks.
 
-The driver keeps the core's state as a journal on the simulated disk. Whatever it reads at the start it first writes
-anew and syncs: after a failed sync the kernel shows records that the disk does not hold, and to answer for those would
-be to answer from memory.
+The driver keeps the core's state as a journal on the simulated disk. At each start it rewrites and syncs all that it
+has read. The reason: after a failed sync the kernel shows records that the disk does not hold, and the member must not
+acknowledge those.
 """
 
 import collections
@@ -65,15 +65,15 @@ from tools.sim.state_machine import Reply, Request, StateMachine
 
 __all__ = ("RaftMember", "RaftMemberSettings")
 
-_RESTART_S: Final = 1.0  # a supervisor's pause before it starts a member again that gave up
+_RESTART_S: Final = 1.0  # the supervisor's delay before it restarts a failed member
 _REDIAL_S: Final = 0.05
-_JUMP_S: Final = 0.05  # a clock that is so much further off than before has jumped
-_TURN_S: Final = 0.002  # of a loop that has more to apply, and looks after its sockets between
+_JUMP_S: Final = 0.05  # a larger change of the clock's offset counts as a jump
+_TURN_S: Final = 0.002  # the mean time between two batches of applying, in which the loop serves its sockets
 _FILE_S: Final = 0.01  # to write, read or load a snapshot
 
 
 class _Base(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A record of the journal: all of it up to here."""
+    """A journal record with the complete state up to this point."""
 
     snapshot: Snapshot
     data: bytes  # of the state machine
@@ -103,15 +103,15 @@ _records: msgspec.msgpack.Decoder[_Record] = msgspec.msgpack.Decoder(_Record)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RaftMemberSettings:
-    """What a member is made of.
+    """The configuration of a simulated member.
 
     Attributes:
         raft: Settings of the core.
-        voters: The founding members.
+        voters: The initial voters.
         spares: The nodes that know nothing of the group until they are added.
-        witnesses: Those of the founders that hold no data: one at most.
-        lease_reads: Gets are content with a lease.
-        store: Makes the state machine from what an earlier one dumped, or from nothing.
+        witnesses: The initial voters that hold no data: one at most.
+        lease_reads: Whether reads may be served under the leader's lease.
+        store: Makes the state machine from a snapshot, or from empty bytes.
     """
 
     raft: RaftSettings = dataclasses.field(default_factory=RaftSettings)
@@ -122,7 +122,7 @@ class RaftMemberSettings:
     store: Callable[[bytes], StateMachine] = KvStore
 
     def founding(self, name: str) -> Snapshot:
-        """What a member begins with: founders with their group, spares with none."""
+        """Return a member's bootstrap snapshot: with the initial configuration, or without one for a spare."""
         if name in self.spares:
             return Snapshot(LogIndex(0), Term(0))
         voters = tuple(sorted(map(NodeId, self.voters)))
@@ -134,8 +134,8 @@ class RaftMember:
 
     Args:
         settings: The member's configuration.
-        watch: Of the whole group.
-        process: Where it runs; its name is the node id.
+        watch: The invariant checker that the whole group shares.
+        process: The process that runs it; its name is the node id.
 
     Attributes:
         raft: The core; None while the disk is being read.
@@ -148,23 +148,23 @@ class RaftMember:
         self._process = process
         self._journal = Journal()
         self._base = _Base(settings.founding(process.name), b"", Term(0), None, ())
-        self._entries: list[Entry] = []  # as they will be on the disk when all that was written is
+        self._entries: list[Entry] = []  # the log on disk, once all pending writes have finished
         self._inputs: collections.deque[Input] = collections.deque()
         self._is_feeding = False
         self._chunks: list[bytes] = []
         self._file: tuple[LogIndex, bytes] = (LogIndex(0), b"")  # of the newest snapshot that was taken
         self._requests: dict[int, tuple[str, Request]] = {}
-        self._floors: dict[int, LogIndex] = {}  # of reads: what had been answered when they came
+        self._floors: dict[int, LogIndex] = {}  # for each read, the highest acknowledged index at its arrival
         self._applied_index = LogIndex(0)
         self._request_count = 0
         self._threads_rng = process.world.rng(f"threads of {process.name}, life {process.life}")
-        self._turns_at = process.now  # when what is left may be applied
+        self._turns_at = process.now  # when the next batch of entries may be applied
         self._files_free_at = process.world.now
         self._clock_offset_s = process.now - process.world.now
         self._open: set[str] = set()
         self._redials: dict[str, float] = {}
         self.raft: Raft | None = None
-        self._own_request = 0  # what the state machine had to put into the log itself
+        self._own_request = 0  # the last request that the state machine itself proposed
         self.store = settings.store(b"")
 
     # -- the program
@@ -238,7 +238,7 @@ class RaftMember:
             self._entries = [entry for entry in self._entries if entry.index < first] + list(entries)
 
     def _rewrite(self, done: Any) -> None:
-        """Put everything that we know in the place of what is on the disk."""
+        """Atomically replace the journal by one record with the current state."""
         index = self._base.snapshot.index
         entries = tuple(entry for entry in self._entries if entry.index > index)
         self._entries = list(entries)
@@ -315,8 +315,8 @@ class RaftMember:
     # -- the core
 
     def _feed(self, input: Input) -> None:
-        """Hand the core an input, and those that carrying it out brings, one after the other."""
-        offset_s = self._process.now - self._process.world.now  # in earnest: of a second clock of the machine
+        """Feed the core an input, and then, in order, the inputs that its effects cause."""
+        offset_s = self._process.now - self._process.world.now  # production compares two clocks of the machine
         if abs(offset_s - self._clock_offset_s) > _JUMP_S:
             self._clock_offset_s = offset_s
             self._inputs.append(ClockJumped())
@@ -408,7 +408,7 @@ class RaftMember:
         self._feed(Propose((Proposal(self._request_count, command),)))
 
     def ask(self, make: Callable[[int], ChangeMembers | TransferLeadership]) -> None:
-        """Request a change of the group, if this member leads it. The answer is not awaited."""
+        """Request a membership change or a leadership transfer, without awaiting the result."""
         if self.raft is not None:
             self._request_count += 1
             self._feed(make(self._request_count))

@@ -1,9 +1,8 @@
-"""`sim raft-real`: no simulation. Real nodes are killed, stopped and cut off while clients use their key-value store;
-then the history of the clients is checked.
+"""`sim raft-real`: checks the key-value store of real nodes for linearizability, under kills, pauses and partitions.
 
-Each client has one operation at a time, through any node: a put, a get, a compare-and-set, or a transaction over two
-keys. It writes down what it asked and what it was told; of what it was not told the outcome is unknown. Every few
-seconds other keys are used, so that the search for an order that explains them all stays short.
+This is not a simulation. Each client runs one operation at a time, through any node: a put, a get, a compare-and-set,
+or a transaction over two keys. It records each request and reply; without a reply the outcome is unknown. The keys
+change every few seconds, which keeps the checker's search short.
 """
 
 import asyncio
@@ -28,15 +27,15 @@ __all__ = ("play", "verdict")
 
 _KEY_LASTS_S: Final = 2.0
 _KEYS: Final = 4  # at a time
-_PAIR: Final = "ab"  # what transactions are about
+_PAIR: Final = "ab"  # the two keys of a transaction
 _TIMEOUT_S: Final = 2.0
-_PAUSE_S: Final = 0.02  # a client's, after an error
+_PAUSE_S: Final = 0.02  # a client's backoff after an error
 _READY_S: Final = 120.0
 _KINDS: Final = ("kill", "pause", "cut")
 
 
 class _Clock:
-    """The one by which leases are counted."""
+    """The real clock that leases use."""
 
     @property
     def now(self) -> float:
@@ -44,30 +43,30 @@ class _Clock:
 
 
 class Clients:
-    """Clients of all nodes, on a loop in a thread of their own, until they are told to stop.
+    """Concurrent clients of all nodes, which run on an event loop in their own thread until `stop`.
 
     Args:
-        endpoints: Where to dial.
-        count: How many.
-        seed: Of what they choose.
+        endpoints: Returns the endpoints to dial.
+        count: The number of clients.
+        seed: The seed of their random choices.
     """
 
     def __init__(self, endpoints: Callable[[], Sequence[str]], count: int, seed: int) -> None:
         self.history = History(_Clock())
         self._endpoints = endpoints
-        self._seen: dict[tuple[int, str], dict[str, Any]] = {}  # by client and pair: what it was
+        self._seen: dict[tuple[int, str], dict[str, Any]] = {}  # the last values read, by client and pair
         self._stopping = False
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run(count, seed)), name="clients")
         self._thread.start()
 
     def stop(self) -> list[Operation]:
-        """Let each finish what it does; returns what all of them did."""
+        """Let each client finish its operation, and return the operations of all clients."""
         self._stopping = True
         self._thread.join()
         return self.history.operations
 
     def judge(self) -> Verdict:
-        """Whether what they did and were told has an order."""
+        """Check the recorded history for linearizability."""
         return _check(self.history.operations)
 
     async def _run(self, count: int, seed: int) -> None:
@@ -84,7 +83,7 @@ class Clients:
                 await asyncio.sleep(_PAUSE_S)  # this node does not answer; another may
 
     async def _operate(self, client: Client, number: int, rng: random.Random) -> bool:
-        """One operation. Returns whether it was answered."""
+        """Run one random operation. Return whether it got a reply."""
         key = f"{int(time.monotonic() / _KEY_LASTS_S)}/{rng.randrange(_KEYS)}"
         op = rng.choice(("get", "put", "cas", "txn"))
         if op == "txn":
@@ -122,7 +121,7 @@ class Clients:
         return True
 
     async def _transact(self, client: Client, number: int, key: str, rng: random.Random) -> bool:
-        """Put one or both if one is what it was when this client last looked; read both in any case."""
+        """Run a transaction: put up to two keys if some keys still have their last seen values, and read both."""
         seen = self._seen.get((number, key), dict.fromkeys(_PAIR))
         expected = {name: seen[name] for name in _PAIR if rng.random() < 0.5}
         puts = {name: f"{number}-{len(self.history.operations)}" for name in rng.sample(_PAIR, rng.randint(0, 2))}
@@ -144,7 +143,7 @@ class Clients:
         return True
 
     async def _answer(self, client: Client, operation: Operation, request: str, wanted: Any) -> Any:
-        """What the cluster says; None if it says nothing, or no."""
+        """Send the request, and return its reply, or None after any error."""
         try:
             return await client.call(request, wanted, channel="coordination")
         except Error as error:
@@ -161,10 +160,12 @@ _UNANSWERED: Final = object()
 
 
 class Nemesis:
-    """One fault after the other, each on a minority, and the next when all vote again: there is always a majority.
+    """Injects one fault at a time into a minority of the nodes, so that a majority always remains.
+
+    The next fault begins only when all nodes vote again.
 
     Args:
-        kinds: `kill` is SIGKILL, `pause` SIGSTOP, `cut` lets nothing through.
+        kinds: `kill` is SIGKILL, `pause` is SIGSTOP, and `cut` is a network partition.
         seed: Decides each fault's victim, start and duration.
     """
 
@@ -175,7 +176,7 @@ class Nemesis:
         self.counts = dict.fromkeys(kinds, 0)
 
     def rage(self, seconds: float, tell: Callable[[str], object]) -> None:
-        """Until the time is up. All is well again when it returns."""
+        """Inject faults for this many seconds. All faults are healed on return."""
         nodes, began_at = self._cluster.nodes, time.monotonic()
         ends_at = began_at + seconds
         while time.monotonic() < ends_at:
@@ -213,7 +214,7 @@ def _start(node: NodeProcess) -> None:
     except AssertionError:
         if not node.runs:
             raise
-        node.wait_ready()  # where processors are short it takes its time
+        node.wait_ready()  # a start can be slow on a busy machine
 
 
 verdict: Final = Targets(
@@ -258,7 +259,7 @@ def play(arguments: Sequence[str], make_clients: type[Clients] = Clients) -> int
 
 
 def _check(operations: Sequence[Operation]) -> Verdict:
-    """Single keys one by one, pairs pair by pair."""
+    """Check single keys and transactions separately, and return the worse verdict."""
     singles = check(it for it in operations if it.op != "txn")
     pairs = check((it for it in operations if it.op == "txn"), Transactions(_PAIR))
     worse = pairs if singles.linearizable else singles
@@ -266,7 +267,7 @@ def _check(operations: Sequence[Operation]) -> Verdict:
 
 
 def _summary(operations: Sequence[Operation], verdict: Verdict, seconds: float) -> dict[str, Any]:
-    """What was measured; all of it with faults going on."""
+    """Return the figures of the run, all measured under faults."""
     done = [it for it in operations if it.outcome is Outcome.OK and it.return_ns]
     took_ms = [((it.return_ns or 0) - it.invoke_ns) / 1e6 for it in done]
     served = {(it.return_ns or 0) // 1_000_000_000 for it in done if it.op != "get"}

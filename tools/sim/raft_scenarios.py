@@ -1,8 +1,8 @@
 """Raft scenarios under every kind of fault: no acknowledged write is lost, and the history is linearizable.
 
-Clients put, get and compare-and-set while the nemesis is loose; the properties of figure 3.2 are checked as things
-happen, and afterwards that the group serves again, that all stores are equal, and that the history of the clients is
-linearizable.
+Clients put, get and compare-and-set while the nemesis injects faults. The safety properties of the dissertation's
+figure 3.2 are checked at every step. Afterwards the group must serve again, all stores must be equal, and the clients'
+history must be linearizable.
 """
 
 import dataclasses
@@ -28,10 +28,10 @@ __all__ = ("SCENARIOS",)
 _LOOSE_S: Final = 20.0
 _SERVES_AGAIN_S: Final = 10.0
 _SETTLES_S: Final = 5.0
-_WORKED_OFF_S: Final = 60.0  # by a disk that was slow: simulated members do not write at once what has gathered
+_WORKED_OFF_S: Final = 60.0  # for a slow disk's backlog: simulated members do not batch their pending writes
 _CLIENTS: Final = 4
 
-# Small, so that what large settings make rare happens all the time.
+# Small limits make frequent what production's limits make rare.
 _SETTINGS: Final = RaftSettings(
     defer_s=0.005,
     defer_after_commits=0,
@@ -43,8 +43,8 @@ _SETTINGS: Final = RaftSettings(
     trailing_entries=5,
     snapshot_chunk_bytes=64,
 )
-# A voter whose clock runs fast takes its promise back too early: no lease holds beyond `clock_drift_max`. What tries a
-# lease most are a leader that is stopped and goes on as if nothing had happened, and clocks that jump (`_plan_leases`).
+# No drift: a voter with a fast clock ends its promise early, so no lease holds beyond `clock_drift_max`. The hardest
+# cases are a leader that resumes after a pause, and clocks that jump (`_plan_leases`).
 _LEASE_SETTINGS: Final = dataclasses.replace(_SETTINGS, lease_s=0.25)
 _LEASE_KINDS: Final = (*(kind for kind in KINDS if kind != "drift"), *("pause",) * 12)
 _JUMPS: Final = 12
@@ -52,13 +52,13 @@ _JUMPS: Final = 12
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class _Group:
-    """What is put up.
+    """The configuration of a scenario's Raft group.
 
     Attributes:
         raft: Settings of the core.
-        lease_reads: Gets are content with a lease.
-        spares_count: Nodes beside the founders that may be added.
-        has_witness: The last of the founders holds no data.
+        lease_reads: Whether reads may be served under the leader's lease.
+        spares_count: The number of extra nodes that membership changes may add.
+        has_witness: Whether the last initial voter holds no data.
         write_gap_max_s: The longest allowed time without an acknowledged write.
     """
 
@@ -69,7 +69,7 @@ class _Group:
     write_gap_max_s: float = math.inf
 
     def members(self, count: int) -> RaftMemberSettings:
-        """Settings of all members, `count` of them founders."""
+        """Return the settings of all members, with `count` initial voters."""
         founders = tuple(f"n{number}" for number in range(count))
         return RaftMemberSettings(
             raft=self.raft,
@@ -102,7 +102,7 @@ def _plan_elections(simulation: Simulation, count: int) -> tuple[Fault, ...]:
 
 
 def _plan_leases(simulation: Simulation, count: int) -> tuple[Fault, ...]:
-    """Beside the rest, one is cut off, and just then the clocks of all others jump: if it led, is its lease over?"""
+    """Add faults that test leases: one member is isolated, and the clocks of all others jump just then."""
     rng, names = simulation.world.rng("jumps"), _Group().members(count).voters
     made = [*_plan(_LEASE_KINDS, simulation, count)]
     for at_s in (rng.uniform(0.0, _LOOSE_S - 1.0) for _ in range(_JUMPS)):
@@ -114,7 +114,7 @@ def _plan_leases(simulation: Simulation, count: int) -> tuple[Fault, ...]:
 
 
 def _plan_half(simulation: Simulation, count: int) -> tuple[Fault, ...]:
-    """Half of those that hold data go at one instant: each half, in each way, as the seeds go on."""
+    """Fail half of the voters with data at once. Successive seeds cover each half with each kind of fault."""
     data = _Group().members(count).voters[:-1]
     halves = [*itertools.combinations(data, len(data) // 2)]
     way, place = divmod(simulation.world.seed, len(halves))
@@ -185,7 +185,7 @@ def _disks_are_idle(watch: RaftWatch) -> bool:
 
 
 def _same_stores(simulation: Simulation, watch: RaftWatch) -> None:
-    """All members hold the same, and no change of members is left half done."""
+    """Check that all members have the same state, and that no membership change is left half done."""
     configuration = watch.cores[watch.leaders[max(watch.leaders)]].status().configuration
     if configuration.is_joint:
         raise Violation(f"{configuration} is still joint after {_SETTLES_S:g} s of quiet")

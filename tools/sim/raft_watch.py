@@ -1,8 +1,7 @@
-"""Checks Raft's invariants after every step: figure 3.2 of the dissertation, and what its proof rests on.
+"""Checks Raft's invariants after every step: figure 3.2 of the dissertation, and the lemmas of its proof.
 
-The watch sees all members at once, which no member can. It looks at what the cores say of themselves and at what they
-send, so that a bug shows where it is made and not where, with luck, it does harm; the harm itself is for the history of
-the clients to show.
+The watch has a global view of all members. It inspects each core's status and messages, so a bug fails at its origin
+even if it does no visible harm. The clients' history checks the visible behaviour.
 """
 
 from collections.abc import Iterable, Sequence
@@ -30,11 +29,11 @@ _NOTHING: Final = (Term(0), LogIndex(0))
 
 
 class SyncedLog:
-    """What the disk of one member holds for certain, whatever its core believes.
+    """The synced content of one member's disk, tracked independently of its core.
 
     Attributes:
-        term: The newest that was synced.
-        last_index: Where the log ends.
+        term: The latest synced term.
+        last_index: The index of the last synced entry.
     """
 
     def __init__(self, durable: Durable) -> None:
@@ -52,7 +51,7 @@ class SyncedLog:
             self.last_index = entry.index
 
     def on_synced(self, write: Persist | Restore) -> None:
-        """A write is done."""
+        """Record a write that has become durable."""
         self.term = write.term
         if isinstance(write, Restore):
             self._begin(write.snapshot)
@@ -65,13 +64,13 @@ class SyncedLog:
 
 
 class RaftWatch:
-    """Watches a whole group.
+    """Watches a whole group. Its methods raise `Violation` when an invariant is broken.
 
     Attributes:
-        leaders: By term.
-        applied: What was applied at each index, by any member.
-        answered_index: Of the last entry whose effect any client was told.
-        cores: The core of each member, in its last life.
+        leaders: The leader of each term.
+        applied: The entry that any member has applied at each index.
+        answered_index: The highest index whose result has been sent to a client.
+        cores: The latest core of each member.
     """
 
     def __init__(self) -> None:
@@ -82,7 +81,8 @@ class RaftWatch:
         self._seen: dict[str, RaftStatus] = {}
         self._synced: dict[str, SyncedLog] = {}
         self._votes: dict[tuple[str, int], str] = {}
-        self._claims: dict[str, tuple[Term, LogIndex]] = {}  # the last term in which a member said what it holds
+        # the highest term and index that each member has acknowledged
+        self._claims: dict[str, tuple[Term, LogIndex]] = {}
 
     def on_start(self, name: str, raft: Raft, durable: Durable) -> None:
         """Note a member's start, with the content of its disk."""
@@ -92,14 +92,14 @@ class RaftWatch:
         self._check_claims(name, raft.status())
 
     def on_synced(self, name: str, write: Persist | Restore) -> None:
-        """A write of a member is on its disk."""
+        """Record that a member's write has become durable."""
         self._synced[name].on_synced(write)
 
     def on_step(self, name: str) -> None:
-        """A member has taken an input: nothing goes back, leaders are as they must be, and commits have a quorum.
+        """Check a member after an input: monotonic state, leader safety, and a quorum for each commit.
 
         Raises:
-            Violation: As all others here.
+            Violation: An invariant is broken.
         """
         raft, before = self.cores[name], self._seen[name]
         now = self._seen[name] = raft.status()
@@ -141,7 +141,7 @@ class RaftWatch:
                 raise Violation(f"state machine safety: {name} applies {entry} where another applied {known}")
 
     def on_send(self, name: str, peer: str, message: Message) -> None:
-        """Nothing is said that the disk does not hold, and no vote is given twice, whatever was forgotten between."""
+        """Check that a message claims only durable state, and that no vote is cast twice, even across restarts."""
         synced = self._synced[name]
         if message.term > synced.term and not isinstance(message, PreVote | PreVoteReply):
             raise Violation(f"{name} sends {message}, and its disk knows of term {synced.term} only")
@@ -158,20 +158,22 @@ class RaftWatch:
                 self._claims[name] = max((message.term, message.match_index), self._claims.get(name, _NOTHING))
 
     def _check_claims(self, name: str, now: RaftStatus) -> None:
-        """What a member told the leader of a term that it holds stays there for that term at least."""
+        """Check that a member keeps the entries that it has acknowledged, at least until its term changes."""
         term, index = self._claims.get(name, _NOTHING)
         if now.term == term and now.last_index < index:
             raise Violation(f"{name} lost entries up to {index}, which it had told its leader to hold: {now}")
 
     def _check_disk(self, name: str, index: LogIndex) -> None:
-        """What a member takes to be on its disk is there, and not another entry in its place."""
+        """Check that the entry that a member considers stable is on its disk, with the same term."""
         term = next((entry.term for entry in self.cores[name].entries() if entry.index == index), None)
         if term is not None and not self._synced[name].holds(index, term):
             raise Violation(f"{name} believes that its disk holds {index} of term {term}, and it does not")
 
     def _check_quorum(self, name: str, leader: RaftStatus, configuration: Configuration) -> None:
-        """What a leader commits is on the disks of a majority of each half of the configuration that was in force, and
-        is of its own term: that of earlier ones could yet be replaced (figure 3.7).
+        """Check that a committed entry is of the leader's term, and durable on a quorum.
+
+        In a joint configuration, each half needs a majority. An entry of an earlier term could still be overwritten
+        (figure 3.7).
         """
         index = leader.commit_index
         term = next(entry.term for entry in self.cores[name].entries() if entry.index == index)

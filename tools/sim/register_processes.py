@@ -1,7 +1,7 @@
-"""Replicas of registers, and clients that read and write them and write down what they were told.
+"""Simulated replicas of quorum registers, and clients that use them and record their history.
 
-The clients drive `fdn.consensus.registers.Operation` as a node does: they ask again as long as there is time, turn to
-stand-ins where the quorum is a sloppy one, and go on repairing when the answer is out.
+The clients drive `fdn.consensus.registers.Operation` as a node does. They retry until a timeout, use stand-ins in a
+sloppy quorum, and continue read repair after an operation has returned.
 """
 
 import dataclasses
@@ -25,7 +25,7 @@ _CHECK_BYTES: Final = 4
 _HAND_OVER_S: Final = 0.5
 _REPEAT_S: Final = 0.2
 _GIVE_UP_S: Final = 3.0
-_REPAIR_S: Final = 1.0  # after the answer, for replicas that are behind
+_REPAIR_S: Final = 1.0  # the longest time for read repair after an operation has returned
 
 
 class _Kept(msgspec.Struct, frozen=True, array_like=True):
@@ -39,7 +39,7 @@ _decoder = msgspec.msgpack.Decoder(_Kept)
 
 
 class RegisterReplica:
-    """The program of one replica: what it has said to hold is on its disk."""
+    """The program of one replica. It acknowledges a write only when the write is durable."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -51,10 +51,10 @@ class RegisterReplica:
                 self.copies.store(kept.key, kept.register, kept.owner)
 
     def on_start(self) -> None:
-        """What there was has been read."""
+        """Do nothing: the constructor has read the disk."""
 
     def on_message(self, sender: str, message: Any) -> None:
-        """A question of a client, or an answer of another replica that was handed something."""
+        """Handle a client's read or write, or another replica's handoff or its acknowledgement."""
         match message:
             case (serial, key, None, _):
                 self._process.send(sender, (serial, self.copies.load(key)))
@@ -71,7 +71,7 @@ class RegisterReplica:
                 self.copies.handed_over(sender, key, stamp)
 
     def on_tick(self) -> None:
-        """Hand over what is kept for others."""
+        """Send the registers that are kept for other replicas to their owners (hinted handoff)."""
         self._hands_over_at = self._process.now + _HAND_OVER_S
         for owner in self.copies.owners():
             for key, register in self.copies.owed(owner):
@@ -89,13 +89,13 @@ class RegisterReplica:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RegisterClientSettings:
-    """How a client behaves.
+    """The settings of a `RegisterClient`.
 
     Attributes:
-        quorum: The replicas that it asks, and how many must answer.
-        stand_ins: For a sloppy quorum; None for one that is none.
-        keys: What it reads and writes.
-        ends_at_s: It begins nothing new after this much virtual time.
+        quorum: The replicas, and the numbers of replies that reads and writes need.
+        stand_ins: The fallback nodes of a sloppy quorum; None for a strict quorum.
+        keys: The keys that the client reads and writes.
+        ends_at_s: No operation begins after this much virtual time.
     """
 
     quorum: Quorum
@@ -105,17 +105,17 @@ class RegisterClientSettings:
 
 
 class RegisterClient:
-    """The program of one client; it has one operation at a time.
+    """The program of one client, which runs one operation at a time.
 
     Args:
         settings: The client's behaviour.
-        history: Where it writes down what it does.
-        number: Its number in the history.
-        process: Where it runs.
+        history: Records the operations.
+        number: The client's number in the history.
+        process: The process that runs the program.
 
     Attributes:
-        answered_at: When it was last answered, by the world's clock.
-        answered: The stamp of the last write to each key that it was told is done.
+        answered_at: The time of the last completed operation, by the world's clock.
+        answered: The stamp of the last acknowledged write to each key.
     """
 
     def __init__(self, settings: RegisterClientSettings, history: History, number: int, process: Process) -> None:
@@ -123,8 +123,8 @@ class RegisterClient:
         self._history = history
         self._number = number
         self._process = process
-        self._serial = process.life * _SERIALS_A_LIFE  # a late answer to an earlier run must not match a new question
-        self._asked: dict[int, tuple[Ask, float]] = {}  # and when to ask again
+        self._serial = process.life * _SERIALS_A_LIFE  # a late reply to an earlier run must not match a request
+        self._asked: dict[int, tuple[Ask, float]] = {}  # by serial: the request and its resend time
         self._operation = Operation(settings.quorum)
         self._key = ""
         self._noted: Noted | None = None
@@ -133,10 +133,10 @@ class RegisterClient:
         self.answered: dict[str, Stamp] = {}
 
     def on_start(self) -> None:
-        """It begins with its first tick."""
+        """Do nothing: the first tick begins the first operation."""
 
     def on_message(self, sender: str, message: Any) -> None:
-        """A replica has answered."""
+        """Handle a replica's reply."""
         serial, register = message
         ask, _ = self._asked.pop(serial, (None, 0.0))
         if isinstance(ask, Load):

@@ -1,8 +1,8 @@
-"""Scenarios for quorum registers on N replicas: each choice of R and W must keep exactly its promise.
+"""Scenarios for quorum registers on N replicas: each choice of R and W must give its consistency guarantee.
 
-The seeds go through all R and W. Where `R + W > N` the history of the clients must be linearizable, whatever happened
-to replicas and clients. Where it is not, and of sloppy quorums, a read may be behind; but it must have been written,
-what was answered must survive, and in the end all replicas hold the same.
+The seeds cycle through all R and W. With `R + W > N`, the clients' history must be linearizable under all faults. With
+smaller or sloppy quorums, a read may be stale. But it must return a value that was written, acknowledged writes must
+survive, and all replicas must converge.
 """
 
 import functools

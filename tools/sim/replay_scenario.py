@@ -39,7 +39,7 @@ __all__ = ("REPLAY", "Mode", "compare")
 Mode = Literal["whole", "unloaded", "killed"]
 _Action = tuple[str, str]  # "step" with a stable key, "signal" with a name, or "tick"
 _SETTINGS: Final = TaskSettings()
-_QUIET_S: Final = 0.26  # while a step runs, a workflow looks at its waits four times a second
+_QUIET_S: Final = 0.26  # while a step runs, a workflow polls its waits four times a second
 _ACTIONS_MAX: Final = 100
 _KILL_TURNS_MAX: Final = 30
 _encode = msgspec.msgpack.encode
@@ -243,7 +243,7 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
     if simulation.world.seed % 4 != 1:  # habits add steps, which hide some faults between bare waits
         tree = with_habits(simulation.world.rng("habits"), tree)
     kinds = [it.kind for it in tree.nodes()]
-    logging.disable(logging.CRITICAL)  # failed steps and abandoned tasks are the story
+    logging.disable(logging.CRITICAL)  # failed steps and abandoned tasks are expected
     hook = sys.unraisablehook
     if is_noisy := {"bare_except", "generator"} <= {*kinds}:  # only the collector closes a generator's abandoned loop
         sys.unraisablehook = lambda _: None

@@ -1,8 +1,8 @@
-"""Scenarios, their runs, and the report of one that failed: what is needed to see it again.
+"""Runs a scenario with one seed, and reports a failure so that it can be replayed.
 
-A scenario draws its faults from the seed, then plays: it puts up processes, lets the faults loose, watches, and raises
-when something is not as it must be. Of a failed run the schedule is shrunk, and the report says what was wrong, which
-faults it takes, what happened last, and how to replay it.
+A scenario draws its faults from the seed, starts processes, injects the faults, and raises if an invariant is violated.
+The schedule of a failed run is shrunk. The report gives the violation, the necessary faults, the last events and the
+replay command.
 """
 
 import dataclasses
@@ -20,19 +20,19 @@ _NOTES_SHOWN = 40
 
 
 class Violation(AssertionError):
-    """Something is not as it must be."""
+    """A checked property does not hold."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Scenario:
-    """A story to be played with many seeds.
+    """A randomized test that runs with many seeds.
 
     Attributes:
-        name: For the command line.
-        summary: One line for people.
-        nodes: How many processes it has unless told otherwise.
-        plan: Draws the faults, given a simulation that has only just begun and the number of nodes.
-        play: Plays, given simulation, number of nodes and faults. Raises what is wrong; returns what it measured.
+        name: The name on the command line.
+        summary: A one-line description.
+        nodes: The default number of processes.
+        plan: Draws the faults, given a fresh simulation and the number of nodes.
+        play: Runs the test, given simulation, number of nodes and faults. Raises on a violation; returns measurements.
         counted: Keys of the JSON summary; each counts the failed runs whose reason begins with its text.
         summed: Keys of the JSON summary; each is the sum of a figure over the runs that did not fail.
     """
@@ -48,14 +48,14 @@ class Scenario:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """What went wrong in a run, and how to see it again.
+    """The cause of a failed run, and how to replay it.
 
     Attributes:
         reason: The violation, or the error of a program.
-        faults: Place in the schedule and the fault, of those that it takes.
-        faults_count: How many the whole schedule has.
-        notes: What happened last, one line each.
-        command: Replays it.
+        faults: The faults that the failure needs, each with its index in the schedule.
+        faults_count: The number of faults in the whole schedule.
+        notes: The last events, one line each.
+        command: The command that replays the run.
     """
 
     reason: str
@@ -117,14 +117,14 @@ def run(
     only: Collection[int] | None = None,
     shrink_runs_max: int = 100,
 ) -> Run:
-    """Run a scenario once; and if it fails again and again, with ever fewer faults.
+    """Run a scenario with one seed. If it fails, shrink the schedule by rerunning it with fewer faults.
 
     Args:
-        scenario: What to play.
+        scenario: The scenario.
         seed: The random seed.
-        nodes: How many processes; the scenario's own number if None.
-        only: Places in the schedule: the other faults are left out. None: all of them happen.
-        shrink_runs_max: How many runs may be spent on finding out which faults it takes; 0: none.
+        nodes: The number of processes, or None for the scenario's default.
+        only: The indexes of the faults to inject, or None for all.
+        shrink_runs_max: The maximum number of runs for shrinking; 0 disables it.
     """
     count = scenario.nodes if nodes is None else nodes
     schedule = scenario.plan(Simulation(seed), count)

@@ -28,15 +28,15 @@ class Simulation:
         self.processes: dict[str, Process] = {}
 
     def add(self, name: str, program: Callable[[Process], Program], *, start: bool = True) -> Process:
-        """Put up a machine.
+        """Add a machine.
 
         Args:
-            name: It is reachable under it.
-            program: Makes the program of each of its lives.
-            start: Let it run at once.
+            name: Its name and address.
+            program: Makes the program at each start.
+            start: Whether to start it at once.
 
         Raises:
-            ValueError: There is one of that name.
+            ValueError: The name is taken.
         """
         if name in self.processes:
             raise ValueError(f"there is a process {name!r}; names are for life, start() brings back one that crashed")
@@ -50,5 +50,5 @@ class Simulation:
         return self.world.run(seconds, until)
 
     def running(self) -> list[Process]:
-        """Those that are up and not stopped."""
+        """Return the processes that are up and not paused."""
         return [process for process in self.processes.values() if process.up and not process.stopped]

@@ -1,7 +1,7 @@
-"""HyParView over several sites, without and with far neighbours traded for near ones (X-BOT), on virtual time.
+"""Measures HyParView over several sites, with and without the preference for near neighbours (X-BOT).
 
-Members of one site are a hundred times nearer to one another than to others. Measured are the mean latency of a link,
-which should fall, and what should stay: one piece, the number of links, short paths, little clustering.
+Latency within a site is a hundredth of that between sites. The mean latency of a link should fall. The overlay should
+stay connected, and keep its number of links, its short paths and its low clustering.
 """
 
 import functools

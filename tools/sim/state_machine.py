@@ -10,7 +10,7 @@ __all__ = ("Reply", "Request", "StateMachine")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Request:
-    """To any member. What the operations are is the state machine's."""
+    """A client's request to any member. The state machine defines the operations."""
 
     serial: int
     op: str
@@ -20,7 +20,7 @@ class Request:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Reply:
-    """From a member. Refused means certainly without effect."""
+    """A member's reply. A refused request certainly had no effect."""
 
     serial: int
     refused: bool
@@ -29,34 +29,35 @@ class Reply:
 
 
 class StateMachine(Protocol):
-    """A simulated member's state machine. Override the last four methods only if it has work to do while its member
-    leads.
+    """A simulated member's state machine.
+
+    Override the last four methods only if it has work to do while its member is the leader.
     """
 
     def on_entry(self, entry: Entry, now: float) -> Any:
-        """Apply a committed entry; returns what its client is told."""
+        """Apply a committed entry, and return the result for its client."""
 
     def dump(self) -> bytes:
         """Return the whole state. It is equal on all members that have applied the same entries."""
 
     def command(self, client: str, request: Request) -> bytes | None:
-        """What to put into the log for a request; None if it only reads."""
+        """Return the log entry's data for a request, or None if the request only reads."""
 
     def read(self, request: Request, now: float) -> Any:
-        """Answer a request that only reads; everything that was answered before it is applied."""
+        """Serve a read. Every write that was acknowledged before the request has been applied."""
 
     def on_role(self, leads: bool, now: float) -> None:
-        """Its member leads from now on, or does not any more."""
+        """Called when the member gains or loses leadership."""
         return
 
     def next_deadline(self) -> float | None:
-        """When to ask for `due`."""
+        """Return the time at which to call `due`."""
         return None
 
     def due(self, now: float) -> bytes | None:
-        """What the leader puts into the log of its own accord."""
+        """Return a command that the leader appends on its own initiative, if one is due."""
         return None
 
     def undone(self, now: float) -> None:
-        """What was `due` did not get into the log."""
+        """Called when the command from `due` did not get into the log."""
         return

@@ -1,8 +1,8 @@
-"""Studies: measurements that the papers on these protocols made, made again of the code that runs in production.
+"""Studies: the measurements of the protocols' papers, repeated on fdn's production code.
 
-A scenario (`tools.sim.report`) asks whether something holds over many seeds; a study asks how much. Everything is
-simulated, on virtual time, and its result says so. The figures of a paper stand beside ours and are never mixed with
-them: they were measured on other simulators, with other models of time.
+A scenario (`tools.sim.report`) checks a property over many seeds; a study measures quantities. It runs in virtual time,
+and its result is labelled as simulated. A paper's figures are shown beside ours and never mixed with them, because they
+come from other simulators with other models of time.
 """
 
 import dataclasses
@@ -15,17 +15,17 @@ __all__ = ("Study", "StudyRequest")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StudyRequest:
-    """What to measure.
+    """The parameters of a study.
 
     Attributes:
-        nodes: How many.
+        nodes: The number of nodes.
         seed: The random seed.
-        messages: Broadcasts for each figure that is a mean over broadcasts.
-        cycles: Cycles before measuring; one cycle is a shuffle interval.
-        edges: Where to write the links and the hops of each broadcast, for other tools to compute the same.
-        seeds: How many seeds, from `seed` on, for studies of what must hold in each.
-        trace: Where to write how views change, as JSON lines.
-        progress: Told in a word what is being done, also by branches.
+        messages: The number of broadcasts for each figure that is a mean over broadcasts.
+        cycles: The number of cycles before measuring; one cycle is a shuffle interval.
+        edges: The file for the links and each broadcast's hops, so that other tools can recompute the figures.
+        seeds: The number of seeds, from `seed` on, for studies that check a property in each.
+        trace: The file for the changes of views, as JSON lines.
+        progress: Called with the name of the current phase, also from forked branches.
     """
 
     nodes: int
@@ -43,13 +43,13 @@ class Study:
     """One measurement.
 
     Attributes:
-        name: For the command line.
-        summary: One line for people.
-        nodes: How many unless told otherwise.
+        name: The name on the command line.
+        summary: A one-line description.
+        nodes: The default number of nodes.
         messages: See `StudyRequest`.
         cycles: See `StudyRequest`.
-        measure: Makes it; returns what JSON can hold.
-        table: The result for people, in lines.
+        measure: Runs the study, and returns a JSON-serializable result.
+        table: Formats the result as lines of text.
         seeds: See `StudyRequest`.
     """
 

@@ -1,7 +1,6 @@
 """Fault scenarios for SWIM with production settings (`lan`).
 
-The bounds within which something must have happened are derived from the settings below, and not from what runs
-happened to take.
+The time bounds are derived from the settings, not from observed runs.
 """
 
 import functools
@@ -30,18 +29,17 @@ _HEALS_S: Final = 10.0  # the promise after a partition of any length
 
 
 def member(process: Process) -> Member:
-    """The program of a process as a member."""
+    """Return the process's program as a `Member`."""
     program = process.program
     assert isinstance(program, Member)
     return program
 
 
 def detection_s_max(settings: SwimSettings, count: int) -> float:
-    """Return the time by which all `count` members must declare a killed member dead, without evidence from
-    connections.
+    """Return the time by which all members must declare a killed member dead, without evidence from links.
 
-    The first probe fails within two rounds over all members at the latest, but with many probers it takes a few
-    intervals; the suspicion is confirmed, or runs its full time; then the news spreads.
+    The first probe fails within two rounds over all `count` members, or within a few intervals if there are many
+    probers. Then the suspicion is confirmed or times out, and gossip spreads the verdict.
     """
     probed_s = min(2 * count, 10) * settings.probe_interval_s
     suspected_s = timeout_min_s(settings, count) * settings.suspicion_max_multiplier
@@ -49,7 +47,7 @@ def detection_s_max(settings: SwimSettings, count: int) -> float:
 
 
 def form(simulation: Simulation, count: int, settings: MemberSettings = _SETTINGS) -> float:
-    """Put up that many members and let them find each other. Returns how long that took."""
+    """Start `count` members, wait until they know each other, and return the seconds that this took."""
     for number in range(count):
         simulation.add(f"n{number}", functools.partial(Member, settings))
     took = simulation.run(_FORMS_S, lambda: agreed(simulation))
@@ -62,7 +60,7 @@ def agreed(simulation: Simulation) -> bool:
     """Return whether every running member believes exactly the running members alive."""
     running = simulation.running()
     names = {process.name for process in running}
-    # Cheaply first: this is asked after every event.
+    # A cheap check first, because this runs after every event.
     if any(member(process).swim.stats().members != len(names) - 1 for process in running):
         return False
     return all(
@@ -171,7 +169,7 @@ def _plan_partition(simulation: Simulation, count: int) -> tuple[Fault, ...]:
 
 
 def _play_partition(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
-    """The network is parted and heals: all agree again within ten seconds, however long it was."""
+    """Partition the network and heal it. All members agree within ten seconds, however long it lasted."""
     form(simulation, count)
     faults.unleash(simulation, schedule)
     simulation.run(max((fault.at_s + fault.lasts_s for fault in schedule), default=0.0) + 1e-6)
@@ -219,17 +217,17 @@ def _play_partial(simulation: Simulation, count: int, schedule: Sequence[Fault])
 
 
 _LOOPS: Final = 4
-_BUSY_S: Final = 0.0035  # that a loop takes for anything: half of its time, while nothing happens
+_BUSY_S: Final = 0.0035  # the cost of each action; an idle cluster then keeps a loop half busy
 
 
 def _plan_shared(simulation: Simulation, count: int) -> tuple[Fault, ...]:
-    """Those of one loop are one process, and are stopped together."""
+    """Pause all members of one loop together, since they share a process."""
     number = simulation.world.rng("faults").randrange(_LOOPS)
     return tuple(Pause(0.0, 10.0, f"n{each}") for each in range(number, count, _LOOPS))
 
 
 def _play_shared(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
-    """Many members on few loops that have hardly time for them: a quarter is stopped, goes on, and all agree again."""
+    """Run many members on four busy loops, and pause one loop. All members agree again after it resumes."""
     form(simulation, count, _PARTIAL)
     simulation.run(10.0)  # neighbours settle
     loops = [BusyLoop(simulation.world, _BUSY_S) for _ in range(_LOOPS)]
@@ -256,11 +254,11 @@ def _plan_chaos(simulation: Simulation, count: int) -> tuple[Fault, ...]:
 
 
 def _play_chaos(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
-    """A minute of everything: once it is over, all agree again."""
+    """Inject all kinds of fault for a minute. All members agree again afterwards."""
     form(simulation, count)
     faults.unleash(simulation, schedule)
     simulation.run(_CHAOS_S + 1e-6)
-    bound_s = detection_s_max(_SETTINGS.swim, count)  # of what began to be suspected last
+    bound_s = detection_s_max(_SETTINGS.swim, count)  # for the last suspicion to be resolved
     took = simulation.run(bound_s, lambda: agreed(simulation))
     if took is None:
         raise Violation(f"not agreed {bound_s:.1f} s after the last fault\n{_views(simulation)}")

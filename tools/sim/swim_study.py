@@ -1,13 +1,12 @@
-"""SWIM and Lifeguard as the Lifeguard paper measured them (Dadgar, Phillips, Currey, 2017), on virtual time.
+"""Repeats the measurements of the Lifeguard paper (Dadgar, Phillips, Currey, 2017) in virtual time.
 
-Some members are slow: what they send and what is sent to them waits for a while, goes on for a moment, and waits again,
-while their timers run. They accuse others wrongly. Counted are *false positives*: that a member which was never slow is
-held dead, by any member, and by members that were never slow themselves. Then members are killed while all are well,
-and the time to the first verdict is taken, and to the last member's.
+Some members are slow: their inbound and outbound messages are held in bursts while their timers run, so they accuse
+healthy members. The study counts *false positives*, in which a healthy member is declared dead, both at all members and
+at healthy ones. It then kills members of a healthy cluster, and times the first and the last member's verdict.
 
-Five rows switch the three parts of Lifeguard on and off, without what fdn adds; the sixth is fdn as it is, which also
-does not count time in which it did not run itself. Messages are datagrams, as in the paper: no connection tells of its
-end here, so that only silence is evidence.
+Five rows switch Lifeguard's three components on and off, without fdn's additions. The sixth row is fdn, which also
+discounts the time in which a member itself did not run. Messages are datagrams, as in the paper, so silence is the only
+evidence of a failure.
 """
 
 import functools
@@ -28,13 +27,13 @@ from tools.sim.study import Study, StudyRequest
 
 __all__ = ("SWIM",)
 
-# Share of the members that are slow, seconds that one stands still, and seconds that it then runs.
+# The share of slow members, the seconds for which their messages are held, and the seconds between two holds.
 _ANOMALIES: Final = ((0.04, 4.096, 0.256), (0.08, 16.384, 0.256), (0.16, 16.384, 1.024))
 _SETTLES_S: Final = 5.0
-_LARGER: Final = (1, 10, 100)  # times as many members, in which the load of one must be the same
+_LARGER: Final = (1, 10, 100)  # multiples of the cluster's size, at which the load per member must stay the same
 _COUNTS: Final = ("false_positives", "at_healthy", "slow_held_dead")
 _IDLE_S: Final = 30.0
-_TABLES_MAX: Final = 1000  # above, members share what all know, and only idle
+_TABLES_MAX: Final = 1000  # larger clusters share one member table, and are measured only idle
 _KILLS_APART_S: Final = 40.0
 _ALPHA: Final = 5  # the paper's; beta is 6
 _PAPER: Final[Mapping[str, Any]] = {
@@ -52,7 +51,7 @@ _PAPER: Final[Mapping[str, Any]] = {
 
 
 class _PaperSwim(Swim):
-    """Without what fdn adds to the papers."""
+    """SWIM and Lifeguard as published, without fdn's additions."""
 
     def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random) -> None:
         super().__init__(me, settings, rng)
@@ -176,7 +175,7 @@ def _with_slow_members(settings: MemberSettings, request: StudyRequest, number: 
 
 
 def _with_kills(settings: MemberSettings, request: StudyRequest) -> dict[str, Any]:
-    """Seconds from a death to the first verdict, and to that of the last who lives."""
+    """Return the seconds from a kill to the first member's verdict, and to the last survivor's."""
     simulation = _formed(settings, request.seed, request.nodes)
     rng = simulation.world.rng("kills")
     first, last = [], []

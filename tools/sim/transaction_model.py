@@ -13,13 +13,13 @@ __all__ = ("Transactions",)
 
 
 class Transactions:
-    """Keys that are compared, put and read in one step.
+    """A model of keys that are compared, written and read atomically.
 
-    `txn` has as input the pair of what is expected and what is put in that case, each a map of keys to values, and as
-    output the pair of whether it was so and all keys as they are afterwards. What was never put is None.
+    The input of `txn` is a pair of maps from keys to values: the expected values, and the puts to make if they match.
+    Its output is a pair too: whether they matched, and all keys' values afterwards. The initial value of a key is None.
 
     Args:
-        keys: All of them.
+        keys: All keys of the model.
     """
 
     def __init__(self, keys: Sequence[str]) -> None:

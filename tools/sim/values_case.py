@@ -1,4 +1,7 @@
-"""One seed of `sim values`: its type, its handlers, and the way of its values through each border."""
+"""One seed of `sim values`: its type, its handlers, and the round trips of its values across each border.
+
+A border is an interface at which values are encoded or validated, such as HTTP, TypeScript or storage.
+"""
 
 import contextlib
 import dataclasses
@@ -92,7 +95,7 @@ class ValueFault(NamedTuple):
 
 @dataclasses.dataclass
 class Borders:
-    """The ways into one node. `openapi` is its gateway's document."""
+    """The connections to one node. `openapi` is its gateway's document."""
 
     address: str
     client: fdn.sync.Client
@@ -101,7 +104,7 @@ class Borders:
     has_relay: bool = False  # whether a Node.js process serves `relay`
 
     def ask(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
-        """Return the status and the JSON of the gateway's answer."""
+        """Send an HTTP request to the gateway, and return the response's status and JSON."""
         data = oracle.write(body) if method == "POST" else None
         self.gateway.request(method, path, data, {"Content-Type": "application/json"})
         response = self.gateway.getresponse()

@@ -1,4 +1,7 @@
-"""The judgements of `sim values`: equality of values, their JSON, and an outside validator. It uses nothing of fdn."""
+"""The oracles of `sim values`: equality of values, their JSON form, and an independent schema validator.
+
+This module uses nothing of fdn.
+"""
 
 import base64
 import dataclasses

@@ -12,7 +12,7 @@ _SHARED: Final = (type, ModuleType, FunctionType, MethodType, BuiltinFunctionTyp
 
 
 def weight(things: Iterable[Any]) -> int:
-    """Bytes of these and of everything that can be reached from them; what they share counts once."""
+    """Return the bytes of these objects and of all that they reach. Shared objects count once."""
     seen: set[int] = set()
     waiting = list(things)
     total = 0

@@ -1,12 +1,11 @@
-"""The event scheduler, clock and randomness of one simulated run.
+"""The discrete-event scheduler, clock and randomness of one simulated run.
 
-Everything that happens is an entry in one heap, ordered by its time and then by when it was put there: no thread, no
-event loop, no real clock. All randomness comes from generators that are made from the seed and the name of what they
-decide, so that switching one fault on does not change the random choices of another, and a seed gives the same run in
-any process whatever `PYTHONHASHSEED` is.
+Every event is an entry in one heap, ordered by time and then by insertion. There is no thread, event loop or real
+clock. Each purpose has its own random generator, derived from the seed and the purpose's name. So enabling one fault
+does not change the random choices of another, and a seed gives the same run whatever `PYTHONHASHSEED` is.
 
-What happens is noted. The notes are hashed (`digest`: two runs with the same digest were the same run), and the last
-of them are kept for the report of a run that failed.
+Events are traced as notes. All notes are hashed into `digest`, which identifies the run, and the latest are kept for a
+failure's report.
 """
 
 import collections
@@ -19,7 +18,7 @@ from typing import Any, Final
 __all__ = ("STARTS_AT", "Note", "World")
 
 STARTS_AT: Final = 1000.0  # not 0, which too many programs mistake for "never"
-_NOTES_PER_HASH: Final = 512  # hashing in lumps costs a third of hashing each
+_NOTES_PER_HASH: Final = 512  # hashing in batches costs a third of hashing each note at once
 
 Note = tuple[float, str, tuple[Any, ...]]  # when, what, its facts
 
@@ -56,7 +55,7 @@ class World:
         return self.now - STARTS_AT
 
     def rng(self, purpose: str) -> random.Random:
-        """The generator for one purpose: the same object each time it is asked for."""
+        """Return the random generator for a purpose: the same object on each call."""
         rng = self._rngs.get(purpose)
         if rng is None:
             # Seeded with text, which Python digests with SHA-512 and not with `hash`.
@@ -64,7 +63,7 @@ class World:
         return rng
 
     def at(self, when: float, act: Callable[..., object], *arguments: Any) -> None:
-        """Have something done at this time; what is put in first comes first.
+        """Schedule an action at this time. Actions of the same time run in the order of scheduling.
 
         Raises:
             ValueError: The time has passed.
@@ -82,14 +81,14 @@ class World:
         heapq.heappush(self._queue, (self.now + delay_s, self._order, act, arguments))
 
     def run(self, seconds: float, until: Callable[[], object] | None = None) -> float | None:
-        """Let time pass.
+        """Advance virtual time, and run the events that fall due.
 
         Args:
-            seconds: How much at most.
-            until: Asked after everything that happens; ends the run.
+            seconds: The maximum time to advance.
+            until: Checked after every event; a true result ends the run.
 
         Returns:
-            How many seconds passed before `until` was true; None if it never was, or there was none.
+            The seconds that passed before `until` was true; None if it never was, or there was none.
         """
         started, end = self.now, self.now + seconds
         queue, checks = self._queue, self._checks
@@ -109,14 +108,14 @@ class World:
         return None
 
     def always(self, check: Callable[[], object]) -> None:
-        """Have an invariant checked after everything that happens; it raises when it is broken."""
+        """Register an invariant check that runs after every event, and raises on a violation."""
         self._checks.append(check)
 
     def note(self, what: str, *facts: Any) -> None:
-        """Write down what happened.
+        """Add an event to the trace.
 
         Args:
-            what: In a word or two.
+            what: The kind of event, in a word or two.
             facts: Strings, numbers, or values with a `repr` that is the same in every process: no sets, no addresses.
         """
         if not self.is_noted:
@@ -132,7 +131,7 @@ class World:
         return list(self._notes)
 
     def digest(self) -> str:
-        """What identifies the run so far: equal for equal runs."""
+        """Return a hash of all notes so far, which is equal for equal runs."""
         self._hash_notes()
         return self._hash.copy().hexdigest()
 

@@ -46,7 +46,7 @@ _MEMORY_FOLDER: Final = "/dev/shm"
 def main(arguments: Sequence[str]) -> int:
     """Play, and return 1 if a seed has failed or a long run has missed a rare state."""
     options = _parse(arguments)
-    if "PYTHONHASHSEED" not in os.environ:  # the order of a set of strings
+    if "PYTHONHASHSEED" not in os.environ:  # a replay needs the same iteration order of sets of strings
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     if os.access(_MEMORY_FOLDER, os.W_OK):
         tempfile.tempdir = _MEMORY_FOLDER
@@ -87,7 +87,7 @@ def summarize(runs: Sequence[Played]) -> dict[str, Any]:
     wanted += RARE if {*_ALL_KINDS} <= {*recipe.kinds} else ()
     if {*recipe.kinds} == {RESTORE}:
         wanted = [*RARE_RESTORES]
-    kinds = [it for it in recipe.kinds if it != RESTORE]  # the seed's number decides on a restore, and not chance
+    kinds = [it for it in recipe.kinds if it != RESTORE]  # restores are chosen by the seed's number, not at random
     unreached = [it for it in wanted if not reached[it]] + [f"fault: {it}" for it in kinds if not faults[it]]
     virtual_s, processor_s = sum(it.virtual_s for it in runs), sum(it.processor_s for it in runs)
     return {

@@ -1,7 +1,8 @@
-"""Checks each commit of a stream or a partition against the disks, in every seed.
+"""An oracle that checks each commit of a stream or a partition against the disks, in every seed.
 
-A commit on too few disks loses data only if the right nodes crash at once, which few seeds draw. So this oracle alone
-looks inside the product. It changes no timing. It asks what a disk has ever held, so no damage of a disk misleads it.
+A commit on too few disks loses data only if the right nodes crash at once, which few seeds draw. So this oracle
+inspects the product's internals. It changes no timing. It tracks the highest index that each disk has ever held, so
+later disk damage cannot mislead it.
 """
 
 import collections
@@ -20,12 +21,12 @@ __all__ = ("watching_logs",)
 
 
 class _WatchedCopy(StreamCopy):
-    """A copy that reports to the run.
+    """A replica that checks the replication invariants, and reports violations to the run.
 
     Attributes:
-        stored: The highest index that has been on a disk, by log, copy and epoch.
-        leaders: The object that has led, by log, epoch and boot.
-        switch: This leader's last proposal of other copies. It may succeed unseen.
+        stored: The highest index that has been on a disk, by log, replica and epoch.
+        leaders: The replica object that has been the leader, by log, epoch and boot.
+        switch: This leader's last proposal of a new replica set. It may take effect without the leader's knowledge.
     """
 
     world: ClassVar[World]
@@ -77,7 +78,7 @@ class _WatchedCopy(StreamCopy):
 
 @contextlib.contextmanager
 def watching_logs(world: World) -> Iterator[None]:
-    """Watch every copy that a node opens within the block."""
+    """Watch every replica that a node opens within the block."""
     propose = holder.CopyHolder.propose
 
     def watched_propose(host: holder.CopyHolder[Any], row: StreamRow) -> None:

@@ -1,4 +1,8 @@
-"""One seed of `sim cluster`: draw it, play it, and judge what no single workload judges."""
+"""Runs one seed of `sim cluster`: draws and plays it, and checks the properties that no workload owns.
+
+These properties are hygiene (no unplanned traceback, no unhandled error on the loop) and liveness (after the faults,
+members see each other, work finishes and problems clear).
+"""
 
 import asyncio
 import collections
@@ -36,16 +40,16 @@ _FAULTS_S: Final = (6.0, 6.0, 12.0, 12.0, 12.0, 20.0, 35.0)
 _FAULTLESS_ONE_IN: Final = 4
 _FAULTLESS_S: Final = 12.0
 _RESTORE_ONE_IN: Final = 20
-_RESTORE_REMAINDER: Final = 13  # which no faultless and no patient seed has
+_RESTORE_REMAINDER: Final = 13  # never coincides with a faultless seed or a `_PATIENT_ONE_IN` seed
 _MESSAGES: Final = ("calls", "events", "flows")  # each seed without faults runs these workloads
 _WARNING: Final = "code_warning"
 _POLL_S: Final = 0.5
 _JUDGE_S: Final = 600.0
-_PROBLEMS_S: Final = 150.0  # for the repair of copies, and for the problems that tell of the last minute
+_PROBLEMS_S: Final = 150.0  # for repairing replicas, and for problems that cover the last minute
 _REMEMBERED_S: Final = 16 * 60.0  # the longest window of a problem is 15 minutes
-_PATIENT_ONE_IN: Final = 200  # of the seeds waits that long
+_PATIENT_ONE_IN: Final = 200  # one seed in this many waits for `_REMEMBERED_S`
 _BUSY_S_MAX: Final = 180.0
-# The manual lists these kinds for minutes after their cause has ended. They tell of the faults, and not of the present.
+# These kinds of problem stay listed for minutes after their cause has ended, as the manual documents.
 _REMEMBERED: Final = (
     *("crash_loop", "node_flapping", "leader_changes", "traffic_stopped", "error_budget", "service_missing"),
     *("subscription_failing", "retry_storm", "service_slow", "instance_worse", "events_dropped", "store_slow"),
@@ -162,7 +166,7 @@ class _Hygiene(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         machine = self._loop.machine
         if machine is not None and machine.is_down:
-            return  # a real process says nothing after its crash
+            return  # a real process logs nothing after its crash
         who = "" if machine is None else machine.name
         self.lines.append((self._loop.time(), f"    [{who} {record.levelname}] {record.getMessage()}"))
         if record.exc_info and (error := record.exc_info[1]) is not None and not _is_planned(error):

@@ -43,11 +43,11 @@ class Shape:
     """The processes with which a run begins.
 
     Attributes:
-        has_expect: Whether the state nodes found the cluster together. Otherwise n1 founds it.
+        has_expect: Whether the state nodes bootstrap the cluster together. Otherwise n1 does it alone.
         workers_store: Whether the workers have a `data_dir`, and so keep their node id.
         is_slow: Whether consensus has longer timers than by default.
         has_learners: Whether only three state nodes vote.
-        witness: The name of the state node that votes without the keys, if there is one.
+        witness: The name of the state node that votes without storing keys, if there is one.
     """
 
     state_nodes: int
@@ -235,7 +235,7 @@ class ShapeNemesis(Nemesis):
         return [name for name, heard in self._witnesses.items() if not any(it.is_alive for it in heard)]
 
     def restart_settings(self, name: str) -> dict[str, object]:
-        """Keep `join`, which decides the founder, until a node has seen the cluster's consensus."""
+        """Keep `join`, which selects the bootstrapper, until a node has seen the cluster's consensus."""
         return super().restart_settings(name) if self._is_founded else {}
 
     async def first_start(self, name: str, settings: Mapping[str, object]) -> None:
@@ -288,7 +288,7 @@ class ShapeNemesis(Nemesis):
             await self.revive(name)
 
     async def wrong_clock(self, blow: Blow) -> None:
-        """Spare a changing shape. A founder, or the voter that a retirement leaves, may have the only clock."""
+        """Skip the fault while the shape changes: a bootstrapper or a last voter may have the only clock."""
         stores = set(self._stores())
         met = [stores & {it.name for it in node.members()} for node in self.cluster._running() if node.name in stores]
         if len(stores) >= 3 > max(map(len, met), default=0):
@@ -311,7 +311,7 @@ class ShapeNemesis(Nemesis):
         self.cluster.start_client(name)
 
     async def late_answers(self, blow: Blow) -> None:
-        """Hold back the answers to a process, make it mute, and then let the answers arrive. They are stale by then."""
+        """Delay the replies to a process, cut its outgoing links, and then deliver the stale replies."""
         cluster = self.cluster
         if not cluster.world.holders:
             await blow.wait(_HOLDER_WAIT_S)
@@ -334,7 +334,7 @@ class ShapeNemesis(Nemesis):
         await blow.wait(ttl_s)
 
     async def late_requests(self, blow: Blow) -> None:
-        """Let each request reach its partition's leader again, after later ones. A repetition may take a detour."""
+        """Deliver each request to its partition's leader again, after later requests, as a delayed retry would."""
         on_ask = TenantHost.on_ask
 
         def ask_again(host: TenantHost, sender: str, ask: TenantAsk) -> None:

@@ -223,7 +223,7 @@ class World:
         except Exception as error:
             self._check_alive(process)
             self.note(f"{process.id} {what} raised {type(error).__name__}")
-            # reference/api.md, `fdn.Kv`: an outage has outlasted the session. That refuses nothing.
+            # reference/api.md, `fdn.Kv`: an outage has outlasted the session, so the outcome is unknown.
             is_forgotten = isinstance(error, fdn.Conflict) and error.facts.get("maybe_carried_out") and self.faults
             if isinstance(error, fdn.Error) and (is_forgotten or self._met_a_stop(error, began_at)):
                 unknown = fdn.Unreachable(error.message, maybe_carried_out=True)

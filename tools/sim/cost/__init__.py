@@ -1,1 +1,1 @@
-"""`sim cost`: counts the work of real nodes in virtual time, beside few idle things and beside ten times as many."""
+"""`sim cost`: counts the work of real nodes in virtual time, with few idle objects and with ten times as many."""

@@ -22,10 +22,10 @@ __all__ = ("SUMMARY", "compare", "main", "mark_regressions")
 
 SUMMARY: Final = "the work of an idle minute, an operation and a failover, beside N and 10 N idle things"
 _TIMES: Final = 10
-_CONSTANT: Final = 3  # times its work at N that a function may do at 10 N
+_CONSTANT: Final = 3  # the factor by which a function's work may grow from N to 10 N
 _LINEAR: Final = 2 * _TIMES
-_IDLE_LINES: Final = 1000  # by which a function's idle minute differs by chance
-_SHARE: Final = 0.02  # of the total, by which a function's other work differs by chance
+_IDLE_LINES: Final = 1000  # the noise in a function's lines per idle minute
+_SHARE: Final = 0.02  # the noise in a function's other work, as a share of the total
 _REGRESSION: Final = 1.1  # times the earlier work
 _OPERATIONS: Final = 5
 _STATE_NODES: Final = 3
@@ -111,8 +111,8 @@ def mark_regressions(rows: Sequence[dict[str, Any]], earlier: Sequence[dict[str,
 def _grown(dimension: Dimension, phase: str, small: Work, large: Work) -> Work:
     """Return the growth of each function that grows faster than it may.
 
-    The totals would hide a scan behind the heartbeats. An operation that costs more beside more things counts as
-    superlinear, because one operation for each thing then is.
+    Functions are compared singly, because heartbeats would hide a scan in the totals. An operation whose cost grows
+    with the number of objects counts as superlinear: running it once per object would be.
     """
     is_linear = {"idle": dimension.connects, "operation": dimension.visits_all, "failover": True}[phase]
     factor = _LINEAR if is_linear else _CONSTANT

@@ -1,4 +1,4 @@
-"""The things that a cluster may hold in numbers, and the operation that must not get dearer beside them."""
+"""The dimensions of `sim cost`: kinds of object that fill a cluster, each with an operation that must stay cheap."""
 
 import asyncio
 import dataclasses

@@ -76,7 +76,7 @@ def _app() -> tuple[fdn.App, type[Any]]:
 
 
 def _verbs(client: fdn.Client, box: type[Any]) -> list[Callable[[bytes, str], Awaitable[object]]]:
-    """Return one use of each verb that carries a value. Each gets the value and a new id."""
+    """Return one use of each API method that carries a value. Each gets the value and a new id."""
 
     async def run_task(value: bytes, id: str) -> object:
         return await (await client.submit("job", value, id=id)).result()

@@ -1,3 +1,3 @@
-"""`sim healing`: real nodes with the healer on, among guilty faults and their innocent look-alikes."""
+"""`sim healing`: tests the healer on real nodes, with faults that it must remedy and look-alikes that it must not."""
 
 __all__ = ()

@@ -131,7 +131,7 @@ def judge(record: Record) -> Verdict:
 
 
 def lasting_wrong_actions(record: Record) -> list[str]:
-    """Name the good releases and the healthy instances that are away now."""
+    """Name the good releases that are still rolled back, and the healthy instances that are still ejected."""
     wrong = []
     for path, values in record.values.items():
         allowed = _allowed_values(record, path)
@@ -146,7 +146,7 @@ def lasting_wrong_actions(record: Record) -> list[str]:
 
 
 def wrongly_praised(record: Record) -> list[str]:
-    """Name the actions on innocent things that the history calls helpful."""
+    """Name the actions on innocent releases or instances that the history marks as `helped`."""
     praised = [it for it in record.actions if it.outcome == "helped" and not _is_on_guilty(record, it)]
     return [f"an action on an innocent thing has helped: {it.remedy} {it.target}" for it in praised]
 

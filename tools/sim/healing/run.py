@@ -31,7 +31,7 @@ _SETTINGS: Final[dict[str, Any]] = {
     "replicas": ReplicaSettings(compare_interval_s=60),
     "parts": {"debug": {"blackbox_interval_s": 0}},
 }
-_LOOK_S: Final = 0.5  # between two looks at the nodes' values
+_LOOK_S: Final = 0.5  # between two polls of the nodes' values
 _ASK_S: Final = 5.0  # between two requests for the history
 _CALM_S: Final = 15.0  # after the last change, for a late action to begin
 _REPEAT_S: Final = 45.0  # after a repeated release; longer than `healing.pause_s`
@@ -198,7 +198,7 @@ class _Run:
         self.record.made.append(Release(at_s=self._now(), path=mistake.path, value=price))
 
     async def _watch_price(self, node: fdn.Node, path: str) -> None:
-        """See each snapshot of a node, also one that lasts for less than a look."""
+        """Check each snapshot of a node, including one that lasts less than a polling interval."""
         async for site in node.config(Site).watch():
             if value_of(site, path) == _WRONG_CENTS and math.isfinite(self.record.revoked_at_s):
                 self.record.wrong_prices.append((self._now(), node.name))

@@ -1,6 +1,7 @@
-"""The story of one seed of `sim healing`: services, releases, at most one guilty fault, and independent troubles.
+"""The script of one seed of `sim healing`: services, releases, at most one guilty fault, and troubles.
 
-A story is fixed before the nodes start, so no trouble depends on the healer. Times are seconds from the first call.
+A guilty fault is a release or an instance that harms calls. A trouble is an independent harm that no remedy ends. The
+story is fixed before the nodes start, so no trouble depends on the healer. Times are seconds from the first call.
 """
 
 import dataclasses

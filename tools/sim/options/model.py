@@ -1,7 +1,7 @@
-"""The manual's rules for task options in combination. The model imports nothing of the product.
+"""A reference model of the manual's rules for task options in combination. It imports nothing of the product.
 
-Where the manual leaves a choice, such as the turn among keys, the model follows the product: it is told of each start,
-and raises `Difference` if a rule forbids that start, or if a task that could start stays idle.
+Where the manual leaves a choice, such as which key is served next, the model follows the product. It is notified of
+each start, and raises `Difference` if a rule forbids that start, or if a task that could start stays idle.
 """
 
 import dataclasses
@@ -103,7 +103,7 @@ class _Schedule:
 class _Name:
     options: Declared
     tasks: dict[str, Task] = dataclasses.field(default_factory=dict)
-    unfinished: list[Task] = dataclasses.field(default_factory=list)  # in the order of the unique keys' lines
+    unfinished: list[Task] = dataclasses.field(default_factory=list)  # in the order of each unique key's queue
     schedules: dict[str, _Schedule] = dataclasses.field(default_factory=dict)
     last_runs: dict[str, Task] = dataclasses.field(default_factory=dict)  # by schedule
     starts: list[tuple[float, Any]] = dataclasses.field(default_factory=list)  # the time and the key of each
@@ -184,7 +184,7 @@ class Model:
         while schedule.due_at <= self.now:
             schedule.due_at += schedule.period
 
-    # --- submissions and orders
+    # --- submissions and operator's commands
 
     def submit(
         self,

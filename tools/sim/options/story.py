@@ -1,4 +1,4 @@
-"""One seed of `sim options`: it gives each submission and order to the product and to the model, and compares them."""
+"""One seed of `sim options`: gives each submission and command to the product and the model, and compares them."""
 
 import asyncio
 import collections
@@ -301,7 +301,7 @@ class Story:
             with fdn.headers({"tenant": tenant} if tenant else {}):
                 await self._tasks.schedule(self._draw_target(name), args, id=id, every=period_s)
 
-    # --- orders
+    # --- operator's commands
 
     async def _unschedule(self, name: str) -> None:
         id = self._rng.choice("st")

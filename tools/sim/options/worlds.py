@@ -105,7 +105,7 @@ class _NodeWorld:
 
 @contextlib.asynccontextmanager
 async def direct_world(seed: int) -> AsyncIterator[World]:
-    """Run the real face, part, leader and runners over a table in memory. Pages are small, so that orders span many."""
+    """Run the real API, part, leader and runners over a table in memory. Bulk commands span many small pages."""
     world = _DirectWorld()
     world.tasks = fdn.Tasks(world) if seed % 4 != 1 else _PagedTasks(world)
     with mock.patch.object(reindexing, "_BATCH_MAX", _SMALL_PAGE):
@@ -228,7 +228,7 @@ class _DirectWorld(Port):
 
 
 class _DirectPart(TasksPart):
-    """The part's answers to requests, without a node."""
+    """The part's request handlers, without a node."""
 
     def __init__(self, world: _DirectWorld) -> None:
         self._world = world

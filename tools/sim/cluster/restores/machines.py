@@ -15,8 +15,8 @@ from tools.sim.cluster.world import Process
 
 __all__ = ("SETTLED_S", "DirectoryCopy", "Machines")
 
-# A disk learns of a commit up to two ticks of a second after the write. Until then, the write looks like the
-# unacknowledged tail that any crash leaves, and no node could tell its loss from a failover.
+# A disk records a commit up to two one-second ticks after the write. Until then, the write looks like the
+# unacknowledged tail that any crash leaves, and no node could distinguish its loss from a failover.
 SETTLED_S: Final = 2.5
 _RESTART_S: Final = 1.0
 _START_S: Final = 3.0  # a start may wait for other nodes, and the story goes on without it
@@ -68,7 +68,7 @@ class Machines:
         return [it for it in self.stores if it in self._supervisors and self._supervisors[it].done()]
 
     async def start(self, *names: str, wait_s: float = _START_S) -> None:
-        """Start nodes as a supervisor does: again and again, until they run."""
+        """Start nodes as a process supervisor does, retrying until they run."""
         starts = {it: asyncio.create_task(self._supervise(it)) for it in names if it not in self._supervisors}
         self._supervisors |= starts
         if starts:
@@ -105,7 +105,7 @@ class Machines:
                 cluster._disk(name).settle()
 
     async def stop(self, name: str) -> None:
-        """Stop a node in order. A node that is still starting is killed."""
+        """Stop a node gracefully. A node that is still starting is killed."""
         if self._supervisors[name].done():
             await self.cluster.stop(name)
         await self.crash(name)

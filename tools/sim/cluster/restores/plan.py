@@ -13,7 +13,8 @@ RESTORE: Final = "restore"
 NEEDED: Final = ("copy", RESTORE, "start", "repair", "judge")  # shrinking leaves only the other steps out
 _STATE_NODES: Final = {2: 1, 3: 16, 4: 1, 5: 2}  # with the weight of each
 _CHANGES: Final = {"write": 2, "election": 4, "failover": 2, "compaction": 1, "wait": 1}
-_WAITS_S: Final = {0.02: 3, 0.3: 4, 1.5: 4, 5.0: 3, 18.0: 0.7, 40.0: 0.2}  # around the waits for silent and lost copies
+# around the timeouts for silent and lost replicas
+_WAITS_S: Final = {0.02: 3, 0.3: 4, 1.5: 4, 5.0: 3, 18.0: 0.7, 40.0: 0.2}
 
 
 def draw_restore_shape(seed: int, state_nodes: int | None) -> Shape:

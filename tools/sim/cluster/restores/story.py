@@ -54,7 +54,7 @@ class RestoreStory:
         cluster.workloads = [self._tokens]
 
     async def play(self, steps: Sequence[PlannedFault]) -> None:
-        """Found the cluster, and play the steps until a promise is broken."""
+        """Bootstrap the cluster, and play the steps until a promise is broken."""
         machines, world = self._machines, self._world
         await machines.start(*machines.stores, *machines.workers, wait_s=_REPAIR_S)
         self._cluster.start_client(_CLIENT)
@@ -221,10 +221,10 @@ class RestoreStory:
             for name in running:
                 await self._ask(name, "fdn.raft.snapshot")
 
-    # -- how
+    # -- helpers
 
     async def _often_settle(self) -> None:
-        """Mostly let the disks learn of the last commits, since only then must their loss be a problem."""
+        """Usually wait until the disks have recorded the last commits. Only then must fdn report their loss."""
         if not self._is_settled and self._rng.random() < 0.75:
             await asyncio.sleep(0.3)  # the followers catch up
             for name in self._machines.running():

@@ -20,7 +20,7 @@ LOG_ENTRIES: Final = 100  # the lowest value of `consensus.log_entries`
 _ACTORS: Final = ("a", "b")
 _TOKEN: Final = re.compile(rb"token-[a-z]+-\d{4}")
 _POLL_S: Final = 0.1
-_STEADY_SHARE: Final = 0.05  # of a process's turns make a write that no step has asked for
+_STEADY_SHARE: Final = 0.05  # the share of a process's turns that make a write outside any demand
 
 
 def tokens_in(content: bytes) -> set[str]:

@@ -1,4 +1,4 @@
-"""The oracles of one restore. They compare the cluster with the run's record, and take no excuse from the manual."""
+"""The oracles of one restore. They compare the cluster with the run's record, and excuse no violation."""
 
 import asyncio
 import collections
@@ -145,6 +145,6 @@ class RestoreVerdicts:
 
 
 def _log_of(problem: Problem) -> str:
-    """Return the name of the log whose loss a problem tells."""
+    """Return the name of the log whose loss a problem reports."""
     noun = problem.kind.partition("_")[0]
     return noun if noun == CONSENSUS else f"{noun} {problem.subject.partition('@')[0]}"

@@ -1,6 +1,6 @@
-"""The questions by which an oracle excuses a result with a fault.
+"""Predicates that tell an oracle whether an injected fault excuses an unexpected result.
 
-Each question names the processes that the result depends on. A fault of any other process excuses nothing.
+Each predicate takes the processes that the result depends on. A fault of any other process excuses nothing.
 """
 
 import math
@@ -51,14 +51,14 @@ def faults_of(world: World, among: Collection[Process], since: float, until: flo
 
 
 def _over_at(fault: Injected) -> float:
-    """Return the end of a fault's aftermath. The pauses between redials and elections grow with the fault's length."""
+    """Return the end of a fault's aftermath. The backoff of redials and elections grows with its length."""
     if fault.ended_at is None:
         return math.inf
     return fault.ended_at + min(_AFTERMATH_S_MAX, _AFTERMATH_S_MIN + fault.ended_at - fault.began_at)
 
 
 def is_calm(world: World, since: float, until: float, *, among: Collection[Process]) -> bool:
-    """Return whether the cluster was founded before the span, and no fault touched these processes in the span."""
+    """Return whether the span is after the bootstrap, and no fault touched these processes during it."""
     return since > FOUNDED_AT and not faults_of(world, among, since, until)
 
 
@@ -89,7 +89,7 @@ def may_be_cut_off(world: World, since: float, until: float, *, among: Collectio
     """Return whether one of these processes may have seemed dead to a leader, so that its runs were repeated."""
     if may_lack_majority(world, since, until):  # a cut of the majority is a cut of all other nodes too
         among = [*among, *state_nodes(world)]
-    # A leader keeps its office on bad links, so they touch the processes at their other ends.
+    # A leader stays leader over bad links, so these faults affect the processes at the other ends.
     hosts = {it.host for it in among}
     of_leaders = faults_of(world, state_nodes(world), since, until)
     bad_links = [it for it in of_leaders if it.kind in ("loss", "slow_link") and hosts & {*it.peers}]

@@ -1,8 +1,8 @@
-"""The use and the oracle that locks, semaphores and elections share: holders of permits, with leases and tokens.
+"""The workload and oracle that locks, semaphores and elections share: permits with leases and fencing tokens.
 
-The promises are those of `fdn.Lock` and `fdn.Hold` in docs/reference/api.md. The oracle bounds each lease by its
-own record of the faults: the lease lasts while no fault touches its renewals, and ends once its holder is mute
-for `ttl` seconds.
+The promises are those of `fdn.Lock` and `fdn.Hold` in docs/reference/api.md. The oracle bounds each lease by its own
+record of the faults. A lease must last while no fault touches its renewals, and must end once its holder's messages
+have reached no node for `ttl` seconds.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("Leases", "Tenure")
 
-# The final waiters ask this far apart, which is longer than a request takes in the healed cluster.
+# The interval between the final waiters' requests. It is longer than a request takes in the healed cluster.
 _TURN_S = 1.0
 _HOLD_S_MAX = 17.0  # outlasts the longest lease
 _WATCH_S = 0.1
@@ -38,7 +38,7 @@ _FAILOVER_S = 10.0  # a longer lease outlasts the loss of a leader
 
 @dataclasses.dataclass(eq=False, kw_only=True)
 class Tenure:
-    """One request for permits, and the hold that answered it.
+    """One request for permits, and the hold that it was granted.
 
     Attributes:
         id: Unique in the run.
@@ -95,14 +95,14 @@ class Leases(Workload):
         self._writes: dict[int, Tenure] = {}
 
     def handle(self, tenure: Tenure) -> Any:
-        """Return the lock, semaphore or election with which `tenure` asks."""
+        """Return the lock, semaphore or election that `tenure` acquires."""
         raise NotImplementedError
 
     def draw_permits(self, process: Process) -> int:
         return 1
 
     async def use(self, tenure: Tenure) -> None:
-        """Do what only this kind of holder can do."""
+        """Run the operations specific to this primitive, while the hold lasts."""
 
     async def drive(self, process: Process) -> None:
         if any(it.process.name == process.name and not it.process.is_alive for it in self._waiting):
@@ -164,7 +164,7 @@ class Leases(Workload):
             self._watch(tenure)
 
     def _watch(self, tenure: Tenure) -> None:
-        """Compare the state of a hold with the faults, again and again until its end."""
+        """Periodically check the state of a hold against the faults, until the hold ends."""
         world = self.world
         process = tenure.process
         if process.is_serving and not tenure.is_leaving:

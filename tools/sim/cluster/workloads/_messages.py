@@ -64,7 +64,7 @@ class Message:
 
 
 class Messages:
-    """A ledger of the messages to one set of receivers."""
+    """Records the messages to one set of receivers, and checks their delivery."""
 
     def __init__(self, world: World, feature: str) -> None:
         self._world = world

@@ -1,4 +1,4 @@
-"""Shared code of the workloads of stored work: a ledger of the runs of handlers, and pacing."""
+"""Shared code for the workloads of tasks, actors and workflows: a record of handler runs, pacing and retries."""
 
 import asyncio
 import collections
@@ -26,7 +26,7 @@ __all__ = (
 _T = TypeVar("_T")
 SLACK_S: Final = 0.5  # for the messages and commits between a due time and its run
 _FAULTS_S: Final = 25.0  # the usual length of the faults
-_PATIENCE_S: Final = 60.0  # of a healed cluster
+_PATIENCE_S: Final = 60.0  # the longest wait for a healed cluster
 _AIM_S: Final = 0.1
 
 
@@ -64,7 +64,7 @@ class Run:
 
 
 class Runs:
-    """A ledger of runs, in the order of their beginnings."""
+    """A record of handler runs, in the order of their starts."""
 
     def __init__(self, world: World) -> None:
         self.all: list[Run] = []
@@ -142,7 +142,7 @@ class Rounds:
 
 
 def crowd(runs: Iterable[Run]) -> list[Run]:
-    """Return the largest group of `runs` that ran at one moment."""
+    """Return the largest group of `runs` that ran at the same time."""
     largest: list[Run] = []
     running: list[Run] = []
     for run in sorted(runs, key=lambda it: it.number):
@@ -165,7 +165,10 @@ async def insist(
     request: Callable[[], Awaitable[_T]],
     expected: tuple[type[Exception], ...] = (),
 ) -> Answer[_T]:
-    """Repeat an idempotent request until it returns or raises an `expected` error. A healed cluster must answer."""
+    """Retry an idempotent request until it returns or raises an `expected` error.
+
+    The seed fails if the request keeps failing in the healed cluster.
+    """
     gives_up_at, patience_s = math.inf, FINISH_S if ".result" in what else _PATIENCE_S
     while True:
         answer = await world.ask(process, what, request(), expected)

@@ -1,4 +1,4 @@
-"""The pace of requests, and the questions about processes and answers that several workloads ask."""
+"""Shared code for workloads: pacing of requests, long handlers, and predicates about processes and replies."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -70,7 +70,10 @@ async def hold_through_fault(world: World, process: Process) -> None:
 
 
 def is_warned_in_time(world: World, holder: Process) -> bool:
-    """Return whether a holder runs. A paused holder may miss the end of its lease (docs/how-to/take-a-lock.md)."""
+    """Return whether a holder is alive and not paused, so that it would notice its lease's expiry.
+
+    A paused holder may miss the expiry (docs/how-to/take-a-lock.md).
+    """
     return holder.is_alive and not was_hit(world, holder, ("pause",), world.now - _THAW_S)
 
 

@@ -1,7 +1,7 @@
-"""Actors: saved state, repeated calls by id, moves, and transfers whose sum is constant.
+"""The workload of actors: saved state, idempotent calls by id, moves, and transfers whose sum is constant.
 
-Each account logs its changes, and answers a change with its position in that log. So the final log shows
-whether every answer was true. The promises are those of docs/how-to/actors.md.
+Each account logs its changes, and replies to a change with its position in that log. So the final log shows whether
+every reply was true. The promises are those of docs/how-to/actors.md.
 """
 
 import asyncio

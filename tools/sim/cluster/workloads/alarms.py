@@ -27,7 +27,7 @@ _KEYS: Final = tuple("abcdefgh")
 
 
 class _Face(msgspec.Struct):
-    """The tokens of an actor's alarms; those of `armed` by the alarm's name."""
+    """An actor's state: the tokens of its armed, rung and dropped alarms. `armed` is keyed by alarm name."""
 
     armed: dict[str, str] = {}
     rung: list[str] = []
@@ -48,7 +48,7 @@ class _Alarm:
 
 
 class Alarms(Workload):
-    """Sets, replaces and cancels the alarms of actors that are soon put away."""
+    """Sets, replaces and cancels the alarms of actors, which most seeds deactivate after one idle second."""
 
     NAME = "alarms"
     RARE = (

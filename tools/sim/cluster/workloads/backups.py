@@ -1,6 +1,7 @@
-"""Backups under faults: each shows one moment of keys, streams, tasks and actors (docs/reference/backups.md).
+"""The workload of backups: each must be a consistent snapshot of keys, streams, tasks and actors.
 
-`fdn backup` and `fdn restore` have no Python form, so this workload sends the system requests of those commands.
+The promise is that of docs/reference/backups.md. `fdn backup` and `fdn restore` have no Python form, so this workload
+sends the system requests of those commands.
 """
 
 import asyncio

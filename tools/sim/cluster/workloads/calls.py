@@ -1,4 +1,4 @@
-"""Calls, casts and streaming calls: each answer belongs to its request, and a handler runs as often as promised."""
+"""The workload of calls, casts and streaming calls: replies match requests, and handlers run as often as promised."""
 
 import asyncio
 import dataclasses
@@ -44,7 +44,7 @@ class _Request:
 
 
 class Calls(Workload):
-    """A request is its number in the ledger. Every node serves, with few slots in some seeds."""
+    """A request's payload is its index in the record. Every node serves, with few slots in some seeds."""
 
     NAME = "calls"
     PROBLEMS = ("code_warning:delivery_ends_early",)  # for a cast with `delivery=` to a client

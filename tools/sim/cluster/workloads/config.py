@@ -118,7 +118,7 @@ class Config(Workload):
                     self._sample(process)
 
     async def _edit_while_split(self, process: Process) -> None:
-        """Merges need edits on both sides of a partition, which chance seldom gives."""
+        """Edit during partitions: merges need edits on both sides, which random timing seldom produces."""
         while self.world.is_busy:
             if any(it.kind in _SPLITS and it.ended_at is None for it in self.world.faults):
                 await self._edits.act_once(process)
@@ -322,7 +322,7 @@ class Config(Workload):
         self.world.require(value in shown or is_replaced, "config: an edit without a majority is lost", edit.release)
 
     def _judge_merge(self, merge: fdn.ConfigRelease) -> None:
-        """Require that a merge drops in silence only the values that an editor knew and replaced."""
+        """Require that a merge silently drops only the values that an editor had seen and replaced."""
         if merge.conflicts:
             self.world.reach("config: a merge met a conflict")
         editors = [it for it in self._changes.values() if it.may_be_pending]

@@ -1,4 +1,4 @@
-"""Drills for the copies of a stream: no acknowledged event or id is lost, and no event is stored twice."""
+"""Drills for the replicas of a stream: no acknowledged event or id is lost, and no event is stored twice."""
 
 import asyncio
 import contextlib
@@ -13,12 +13,12 @@ from tools.sim.cluster.world import PASSING, World
 __all__ = ("Copies",)
 
 _STREAM: Final = "copies"
-_SWEEP_S: Final = 2.5  # after which a leader has applied retention, and has noted a lagging copy in consensus
+_SWEEP_S: Final = 2.5  # after which a leader has applied retention, and has recorded a lagging replica in consensus
 _FAILOVER_S: Final = 8.0
 
 
 class Copies(Drills):
-    """An event's payload is its number. The judge reads the log of the copy that leads after the drill."""
+    """An event's payload is its number. The oracle reads the log of the replica that leads after the drill."""
 
     NAME = "copies"
     DRILLS = (
@@ -104,7 +104,7 @@ class Copies(Drills):
         await publishing
 
     async def sealed_copy_hears_its_former_leader(self) -> None:
-        """The leader's last batch is held up until the other copies have begun the next epoch."""
+        """The leader's last batch is delayed until the other replicas have begun the next epoch."""
         leader, one, other = await self._create()
         with self._deaf(one) as held_up:
             await self._publish(leader)
@@ -130,7 +130,7 @@ class Copies(Drills):
 
     @contextlib.contextmanager
     def _deaf(self, name: str) -> Iterator[list[Any]]:
-        """Keep a copy's messages from it, and yield them. A cut would stop the node's consensus too."""
+        """Intercept a replica's inbound messages, and yield them. A cut would stop the node's consensus too."""
         held_up: list[Any] = []
         with mock.patch.object(self._copy(name), "on_message", lambda message, now: held_up.append(message)):
             yield held_up

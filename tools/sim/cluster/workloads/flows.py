@@ -141,7 +141,7 @@ class Flows(Workload):
         return series
 
     async def _pass_a_hung_handler(self, process: Process, verb: str, hung: Process, healthy: Process) -> None:
-        """Fill the way to a hung handler. A series for another handler, maybe of the same process, must pass."""
+        """Flood a hung handler. A series for another handler, maybe of the same process, must still pass."""
         world = self.world
 
         async def flood() -> None:

@@ -1,7 +1,7 @@
-"""Drills for the founding of consensus: no deployment ever has two groups.
+"""Drills for the bootstrap of consensus: no deployment ever has two Raft groups.
 
-The in-memory network has no hosts. So two drills supply what the kernel tells a real node: which processes of its
-host join it, and that its address is no loopback address.
+The in-memory network has no hosts. So two drills mock what the operating system reports to a real node: which processes
+of its host join it, and that its address is not a loopback address.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ _HEALED_S: Final = 60.0
 
 
 class Founding(Drills):
-    """Each drill asks for consensus on nodes that cannot see whether a group exists."""
+    """Each drill requests consensus on nodes that cannot see whether a group exists."""
 
     NAME = "founding"
     DRILLS = (
@@ -45,7 +45,7 @@ class Founding(Drills):
         await self._require_one_group(*names)
 
     async def founder_dies_at_once(self) -> None:
-        """The founder's backer restarts before it hears of the group, and then meets the third node."""
+        """The node that backed the bootstrap restarts before it learns of the group, and then meets the third node."""
         names = self.rng.sample(self.names(3), 3)
         self.cluster.network.delay_s = 0.15
         starts = [self.start(name, join=self.addresses(*names), expect=2) for name in names[:2]]
@@ -114,7 +114,7 @@ class Founding(Drills):
         await self._use(seed)
 
     async def _use(self, *names: str, timeout_s: float = _TEMPTATION_S) -> bool:
-        """Ask for consensus on these nodes, and return whether all got an answer."""
+        """Read a key on these nodes, which needs consensus, and return whether all reads succeeded."""
 
         async def is_answered(name: str) -> bool:
             with contextlib.suppress(*PASSING):

@@ -56,7 +56,7 @@ class _Additions:
 
 @dataclasses.dataclass(kw_only=True)
 class _Mirror:
-    """A copy of some keys that a watch keeps: the revision of each row, by key."""
+    """A local mirror of some keys that a watch maintains: the revision of each entry, by key."""
 
     key: str
     is_prefix: bool
@@ -123,7 +123,7 @@ class Keys(Workload):
         self.world.require(known == value, "keys: one revision has two values", (key, revision, known, value))
 
     async def _ask(self, process: Process, operation: Operation, request: Awaitable[Any]) -> Answer[Any]:
-        """Ask, and record a refusal. The caller records a result."""
+        """Await a request, and record a refusal in the history. The caller records a result."""
         what = f"kv.{operation.op} {operation.key} {operation.input}"
         answer = await self.world.ask(process, what, request, (fdn.Conflict,) if operation.op == "cas" else ())
         if isinstance(answer.error, fdn.Conflict):

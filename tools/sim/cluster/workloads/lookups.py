@@ -1,4 +1,4 @@
-"""Lookups of stored things: "none" is an answer only from a node that can know (docs/explanation/identity.md)."""
+"""The workload of lookups: a node may reply "not found" only if it can know (docs/explanation/identity.md)."""
 
 import asyncio
 from collections.abc import Awaitable
@@ -16,7 +16,10 @@ _THINGS = ("task", "stream", "key")
 
 
 class Lookups(Workload):
-    """No app declares these things. So their stores may begin late, while some node hears nothing of them."""
+    """Looks up a task, a stream and a key that no app declares.
+
+    Their stores may therefore be created late, and some node may not learn of them.
+    """
 
     NAME = "lookups"
     RARE = ("lookups: a node said that it cannot know", "lookups: a thing was missing before its creation")

@@ -1,7 +1,8 @@
-"""Operators' orders on tasks: cancel, retry, pause, resume and forget. Each acts once, and answers truly.
+"""The workload of operators' commands on tasks: cancel, retry, pause, resume and forget.
 
-One operator at a time steers a task or a name, so the right answer to each order is known. An order with an unknown
-outcome may act at any later time, so the operator then leaves that task or name alone.
+Each command ("order" in the code) must act once, and its reply must be true. One operator at a time controls a task or
+a task name, so the right reply is known. A command with an unknown outcome may act at any later time, so the operator
+then leaves that task or name alone.
 """
 
 import asyncio
@@ -53,7 +54,7 @@ class _Batch:
 
 
 class Orders(Workload):
-    """Steers batches of tasks and paused names, beside a model of their states."""
+    """Sends commands to batches of tasks and to task names, and compares the replies with a model."""
 
     NAME = "orders"
     RARE = (
@@ -98,7 +99,7 @@ class Orders(Workload):
     async def _order(
         self, process: Process, what: str, request: Awaitable[int], right: int, active: Sequence[str] = ()
     ) -> Outcome:
-        """Give an order, and check its answer. The `active` tasks may have failed with their nodes meanwhile."""
+        """Send a command, and check its reply. The `active` tasks may have failed with their nodes meanwhile."""
         answer = await self.world.ask(process, what, request)
         if answer.is_ok and answer.value != right and (blamed := [*filter(self._has_lost_its_nodes, active)]):
             self._blamed.update(blamed)

@@ -1,6 +1,7 @@
-"""Waits and releases that fail, and are repeated at once: a failed wait leaves nothing behind.
+"""The workload of failed waits and releases that are retried at once: a failed wait leaves no claim behind.
 
-Each process uses names of its own, with a lease that outlasts the run. So every other claim in its line is a leftover.
+Each process uses names of its own, with a lease that outlasts the run. So every other claim in its wait queue is a
+leftover.
 """
 
 import asyncio

@@ -183,7 +183,7 @@ class Schedules(Workload):
         self._judge_gaps(runs, "singleton timer")
 
     def _judge_gaps(self, runs: list[Run], what: str) -> None:
-        for former, run in itertools.pairwise(runs[1:]):  # the first run may wait for the cluster's founding
+        for former, run in itertools.pairwise(runs[1:]):  # the first run may wait for the cluster's bootstrap
             if is_calm(self.world, former.began_at - 2 * self._period_s, run.began_at, among=nodes_of(self.world)):
                 is_on_time = abs(run.began_at - former.began_at - self._period_s) <= SLACK_S
                 self.world.require(is_on_time, f"schedules: a {what} missed its period without a fault", (former, run))

@@ -58,7 +58,7 @@ class _Event:
 
 
 class Streams(Workload):
-    """An event's payload is its number in the ledger. Every process publishes and consumes, and some follow the log."""
+    """An event's payload is its index in the record. Every process publishes and consumes; some follow the log."""
 
     NAME = "streams"
     RARE = (

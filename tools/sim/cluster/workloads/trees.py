@@ -25,7 +25,7 @@ _ONCE: Final = "once"  # a tree with one temporary child
 
 
 class Trees(Workload):
-    """Keeps a tree of a head, some hands and a tail, whose children die on command."""
+    """Runs a tree of one `head`, several `hand` and one `tail` child, which fail on command."""
 
     NAME = "trees"
     RARE = (

@@ -137,7 +137,7 @@ class Workflows(Workload):
             async def branch(name: str, outcome: Awaitable[Any]) -> None:
                 order.append((name, await outcome))
 
-            # A very short step ends after the child, but before the workflow hears of the child's end.
+            # A very short step ends after the child, but before the workflow is notified of the child's end.
             short_s = 0.4 if self.world.is_plain or position % 2 == 0 else 0.2
             await asyncio.gather(
                 branch("child", flow.child(_CHILD, f"{place}/child", 0.1, False)),
@@ -289,7 +289,7 @@ class Workflows(Workload):
             self.world.reach("workflows: a signal came after it had lost its race")
 
     async def _cancel(self, process: Process, story: _Story) -> None:
-        """Cancel until an answer comes. Only the answer to a first order must say whether it acted."""
+        """Cancel until a reply comes. Only the reply to a first request must say whether it acted."""
         while True:
             had_doubt = story.has_doubt
             story.has_doubt = True
@@ -318,7 +318,7 @@ class Workflows(Workload):
         world = self.world
         run = process.api.tasks.run(_FLOW, story.id)
         if story.has_doubt:
-            return  # an earlier order may still arrive
+            return  # an earlier request may still arrive
         await insist(
             world,
             process,
