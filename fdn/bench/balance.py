@@ -18,10 +18,10 @@ __all__ = ("BalancePlan", "cluster", "measure_balance", "pick")
 
 _ROUNDS: Final = 3
 _PICKS: Final = 100_000
-_EQUALS: Final = 10  # instances among which they are made
+_EQUALS: Final = 10  # the number of equal instances in the measurement of picks
 _DEADLINE_S: Final = 5.0
 _WARM_UP_S: Final = 0.5
-# What is measured: calls with a key have nothing to show here, and a hedge helps whatever the balance.
+# The measured policies. "hash" is left out, because these calls have no key. Hedging helps with any strategy.
 _POLICIES: Final = {balance: {"balance": balance} for balance in BALANCES if balance != "hash"} | {
     "round-robin, hedged": {"hedge_after_s": 0.05}
 }
@@ -29,16 +29,16 @@ _POLICIES: Final = {balance: {"balance": balance} for balance in BALANCES if bal
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BalancePlan:
-    """One run.
+    """The options of one run of the load balancing benchmark.
 
     Attributes:
-        instances: How many, a process each; the last one is slow.
-        slow: How many times as long it takes.
-        work_s: What a call takes at the others.
-        workers: Calls that an instance works on at once.
-        rate: Calls a second, at random times.
-        duration_s: Seconds for each balance, over all rounds.
-        say: Told what begins.
+        instances: The number of service instances, one process each. The last instance is slow.
+        slow: The factor by which a call takes longer at the slow instance.
+        work_s: The duration of a call at the other instances.
+        workers: The number of calls that an instance handles concurrently.
+        rate: Calls a second, with Poisson arrivals.
+        duration_s: Seconds spent on each policy, summed over all rounds.
+        say: Called with a progress message when a step begins.
     """
 
     instances: int = 4
@@ -51,7 +51,7 @@ class BalancePlan:
 
 
 def measure_balance(plan: BalancePlan) -> dict[str, Any]:
-    """For each balance the latencies and the slow instance's share; and what picks alone cost and come to."""
+    """Return each policy's latencies and the slow instance's share of calls, and the results of `pick`."""
     seconds = plan.duration_s / _ROUNDS
     rounds: dict[str, list[dict[str, Any]]] = collections.defaultdict(list)
     with cluster(plan.instances, plan.work_s, plan.workers) as (instances, caller):
@@ -93,7 +93,11 @@ def measure_balance(plan: BalancePlan) -> dict[str, Any]:
 
 
 def pick(balance: str, picks: int, instances: int) -> dict[str, Any]:
-    """Picks among equal instances, alone in this process: the largest share beside the mean, and what one costs."""
+    """Measure the balancer alone, in this process, by picking among equal instances.
+
+    Returns:
+        `max_to_mean`, the most-picked instance's count divided by the mean count, and `us`, the cost of one pick.
+    """
     pool = Pool(Policy(), 0.0)
     backends = [pool.backend(f"instance-{number}", Traits(), 0.0) for number in range(instances)]
     choice = Choice(pool, backends, Policy(balance=balance), {}, time.monotonic, random.Random(1))
@@ -111,7 +115,7 @@ def pick(balance: str, picks: int, instances: int) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def cluster(count: int, work_s: float, workers: int) -> Iterator[tuple[list[BenchProcess], BenchProcess]]:
-    """Instances of a service, and a node that calls them."""
+    """Start `count` instances of a service and a node that calls them. Yield the instances and the caller."""
     with contextlib.ExitStack() as stack:
         own = [{"name": f"instance-{number + 1}"} for number in range(count)]
         instances = start_members(stack, "service-instance", own, work_s=work_s, workers=workers)

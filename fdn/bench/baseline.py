@@ -9,14 +9,14 @@ from fdn.errors import ConfigError
 
 __all__ = ("compare", "load", "rates")
 
-_LISTS: Final = frozenset({"rounds", "rows"})  # what the medians were made of
+_LISTS: Final = frozenset({"rounds", "rows"})  # the raw data behind the medians, which is not compared
 
 
 def load(path: Path) -> dict[str, Any]:
-    """A result that was saved.
+    """Read a saved benchmark result.
 
     Raises:
-        ConfigError: There is none, or it is something else.
+        ConfigError: The file cannot be read, or holds no benchmark result.
     """
     try:
         result = json.loads(path.read_text(encoding="utf-8"))
@@ -28,12 +28,12 @@ def load(path: Path) -> dict[str, Any]:
 
 
 def rates(result: Mapping[str, Any]) -> dict[str, float]:
-    """All that is better when it is higher: by path, everything named `…_per_s`."""
+    """Return every rate of a result by its dotted path. A rate is a number whose path contains `_per_s`."""
     return dict(_rates(result, ""))
 
 
 def compare(result: Mapping[str, Any], baseline: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """One row for each figure that both have: what it was, what it is, and their ratio."""
+    """Return one row for each rate that both results have: the old value, the new value, and their ratio."""
     now = rates(result)
     return [
         {"figure": figure, "before": before, "now": now[figure], "ratio": round(now[figure] / before, 3)}

@@ -18,13 +18,13 @@ _WAYS: Final = {"frames": False, "shared": True}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BlobPlan:
-    """One run.
+    """The options of one run of the blob benchmark.
 
     Attributes:
-        size: Bytes of the object.
-        times: How often it is fetched, each way.
-        cuts: How often all connections between the two are cut each time, on the way.
-        say: Told what begins.
+        size: The blob's size in bytes.
+        times: The number of fetches in each transfer mode.
+        cuts: How often all connections between the two processes are cut during each fetch.
+        say: Called with a progress message when a step begins.
     """
 
     size: int = _GIB
@@ -34,13 +34,14 @@ class BlobPlan:
 
 
 def measure_blob(plan: BlobPlan) -> dict[str, Any]:
-    """Start the processes, fetch, and end them.
+    """Start a holder and a fetcher for each transfer mode, fetch the blob, and stop the processes.
 
     Returns:
-        Under `frames` (a file of the holder, over TCP) and `shared` (shared memory of the holder, as handles) `mb_s` of
-        the quickest time, `received` bytes each time, and `extra_mib`, by how much the memory of each process grew at
-        most while it was fetched; shared memory counts where it is mapped. With cuts also `cut`, how many connections
-        ended under it at each, and `whole`, whether what came had the digest of the original each time.
+        The figures of two modes: `frames` (the holder's file, over TCP) and `shared` (the holder's shared memory,
+        passed as handles). `mb_s` is the speed of the fastest fetch, and `received` lists the bytes of each fetch.
+        `extra_mib` is each process's peak memory growth during the fetches; shared memory counts in every process that
+        maps it. With cuts, `cut` lists the number of connections that each cut closed, and `whole` says whether every
+        fetch had the original's digest.
     """
     return {"size": plan.size, **{way: _measure(plan, way) for way in _WAYS}}
 

@@ -1,4 +1,4 @@
-"""A node that holds a blob and one that fetches it, each a process, as `fdn bench blob` drives them."""
+"""The workers of `fdn bench blob`: a node that holds a blob, and a node that fetches it."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ _TIMEOUT_S: Final = 300.0
 
 
 def holder(endpoint: str, folder: str, shared: bool) -> None:
-    """Make a blob from a file or from shared memory, on request."""
+    """Serve `bench.make`, which creates a blob of random bytes in a file or in shared memory."""
     app = App("bench")
 
     @app.service("bench.make")
@@ -55,7 +55,7 @@ def _write(path: Path, size: int) -> None:
 
 
 async def taker(endpoint: str, join: str, shared: bool) -> None:
-    """Join the holder, and fetch as ordered: `make`, then `take`."""
+    """Join the holder, and execute commands: `make` requests a blob, and `take` fetches it."""
     made: list[fdn.Blob] = []
 
     async with Node(settings=_settings("taker", endpoint, shared, join)) as node:
@@ -70,9 +70,10 @@ async def taker(endpoint: str, join: str, shared: bool) -> None:
 
 
 async def _take(blob: fdn.Blob, cuts: int) -> dict[str, Any]:
-    """Fetch all of it, checked, and keep nothing: what the disk can do is not what is measured.
+    """Fetch and verify the whole blob, but store nothing, so that the disk's speed is not measured.
 
-    With `cuts`, all connections are cut so often on the way, and the whole is checked once more by its own digest.
+    All connections are cut `cuts` times, evenly spread over the transfer. With cuts, the digest of all received bytes
+    is also compared with the blob's id.
     """
     taken, started = 0, time.perf_counter()
     cut: list[int] = []
@@ -88,13 +89,13 @@ async def _take(blob: fdn.Blob, cuts: int) -> dict[str, Any]:
 
 
 def _cut_connections() -> int:
-    """Break every TCP connection of this process, as a failing network does.
+    """Shut down every TCP connection of this process, as a failing network does. Return their number.
 
-    What is on its way is lost. Returns how many there were.
+    Data in flight is lost.
     """
     count = 0
     for descriptor in map(int, os.listdir("/dev/fd")):
-        with contextlib.suppress(OSError):  # closed meanwhile, no socket, or one that listens and so has no peer
+        with contextlib.suppress(OSError):  # closed meanwhile, not a socket, or a listener without a peer
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 with socket.socket(fileno=os.dup(descriptor)) as connection:
                     if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getpeername():

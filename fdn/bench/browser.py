@@ -174,6 +174,7 @@ class Browser:
         return json.loads(message)
 
     def _note(self, event: str | None, params: Any) -> None:
+        """Record a DevTools event in `requests` or `errors`, if it belongs there."""
         match event, params:
             case "Network.requestWillBeSent", {"request": {"url": url}}:
                 self.requests.append(url)

@@ -11,14 +11,14 @@ __all__ = ("measure_call",)
 
 
 def measure_call(plan: Plan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, measure calls in rounds, and stop the processes.
 
     Returns:
-        For the first kind of handler `calls_per_s` (`in_flight` at once) and `p50_us`, `p99_us` (one at a time), each
-        the median of the rounds; the same for a second kind under `async`, and for bare pyzmq under `raw`, and for
-        nodes with keys under `keys` if the plan says so; and every round's figures under `rounds`. Nodes have `cpu_us`,
-        too: processor time of both for a call of many. `keys` has `of_without`: what part that is of the same without
-        keys, the median of the rounds.
+        For the first kind of handler: `calls_per_s` with `in_flight` concurrent calls, and `p50_us` and `p99_us` of
+        sequential calls. Each is the median of the rounds. The same figures are under `async` for a second kind, under
+        `raw` for bare pyzmq, and under `keys` for nodes with keys, if the plan asks for them. `rounds` has every
+        round's figures. Nodes also report `cpu_us`, the CPU time of all processes per concurrent call. Under `keys`,
+        `of_without` holds each figure's median ratio to the same figure without keys.
     """
     one_round = functools.partial(_one_round, in_flight=plan.in_flight)
     return compare_kinds(plan, one_round, _summary, ("calls_per_s", "p50_us", "cpu_us")) | {"in_flight": plan.in_flight}

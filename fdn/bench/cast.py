@@ -10,14 +10,14 @@ __all__ = ("measure_cast",)
 
 
 def measure_cast(plan: Plan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, measure casts in rounds, and stop the processes.
 
     Returns:
-        For the first kind of handler `messages_per_s` (the median of the rounds), `sent`, `received`, `lost`,
-        `wire_bytes` (sent by the data plane, all rounds together), `duration_s`; the same for a second kind under
-        `async`, and for bare pyzmq under `raw`; and every round's rates under `rounds`. Nodes have `cpu_us`, too:
-        processor time of both for a message. `keys` is there if the plan says so, with `of_without`: what part that is
-        of the same without keys, the median of the rounds.
+        For the first kind of handler: `messages_per_s` (the median of the rounds), and the totals `sent`, `received`,
+        `lost`, `wire_bytes` (sent by the data plane) and `duration_s`. The same figures are under `async` for a second
+        kind, under `raw` for bare pyzmq, and under `keys` for nodes with keys, if the plan asks for them. `rounds` has
+        every round's rates. Nodes also report `cpu_us`, the CPU time of all processes per message. Under `keys`,
+        `of_without` holds each figure's median ratio to the same figure without keys.
     """
     report = compare_kinds(plan, _one_round, _summary, ("messages_per_s", "cpu_us"))
     report["rounds"] = [{kind: round(it["messages_per_s"]) for kind, it in each.items()} for each in report["rounds"]]

@@ -1,6 +1,6 @@
-"""Compares the kinds of a plan: each handler, nodes with keys, and bare pyzmq.
+"""The round loop of the call and cast benchmarks: each kind of handler, nodes with keys, and bare pyzmq.
 
-The kinds take turns in every round, so that a busy spell of the machine slows all of them.
+The contestants take turns in every round, so that a busy period of the machine slows all of them.
 """
 
 from collections.abc import Callable
@@ -18,12 +18,12 @@ def compare_kinds(
     summary: Callable[[list[dict[str, Any]], str], dict[str, Any]],
     costs: tuple[str, ...],
 ) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, measure each of `plan.kinds` in every round, and return the report.
 
     Args:
-        one_round: Measures one handler, or `raw`, with a pair of processes and an amount.
-        summary: Combines the rounds of a handler. The handler of bare pyzmq is an empty string.
-        costs: The figures that are compared with and without keys.
+        one_round: Measures one round, given the kind of handler (or `raw`), the processes and the workload.
+        summary: Combines the rounds of one contestant, given its kind of handler, which is "" for bare pyzmq.
+        costs: The names of the figures that are compared with and without keys.
     """
     results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in plan.kinds}
     with pairs(plan) as made:

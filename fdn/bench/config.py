@@ -1,7 +1,11 @@
-"""The live configuration on real nodes with data directories: the time to spread, the cost of a read, and trials.
+"""The live configuration benchmark: propagation time, the cost of a read, and the verdicts of trials.
 
-The spread runs from the call of `set` until the last node's program has seen the snapshot, by the machine's one clock.
-In a trial each node handles 20 calls a second. A harmful value fails 5 % of them at random, or doubles their time.
+It uses real nodes with data directories, and this module holds both the controller and the worker. The propagation time
+("spread") runs from the call of `set` until the last node's program has seen the snapshot. All processes read the
+machine's monotonic clock.
+
+A trial is a canary release that the cluster reverts if it does harm. During trials each node handles 20 calls a second.
+A harmful value fails 5 % of the calls at random, or doubles their duration.
 """
 
 import asyncio
@@ -35,7 +39,10 @@ class _Bench(Config):
 
 
 def measure_config(nodes: int, changes: int, trials: int, watch_s: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """Start the nodes, release `changes` values through each in turn, and run `trials` trials of each kind."""
+    """Start the nodes, release `changes` values through the nodes in turn, and run the trials.
+
+    There are `trials` harmful and `trials` harmless trials, and each watches its value for `watch_s`.
+    """
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))
         members: list[BenchProcess] = []
@@ -79,7 +86,7 @@ def _trials(members: list[BenchProcess], trials: int, watch_s: float, say: Calla
 
 
 async def member(join: str, voters: int, data_dir: str) -> None:
-    """Run one node until there are no more orders."""
+    """Run one node, and execute commands until stdin closes."""
     async with Node(
         settings=settings_of("tcp://127.0.0.1:0", join, voters, data_dir=data_dir, expect=voters if voters > 1 else 0)
     ) as node:
@@ -88,6 +95,8 @@ async def member(join: str, voters: int, data_dir: str) -> None:
 
 
 class _Orders:
+    """The commands of a worker. Each public method is the command of the same name."""
+
     def __init__(self, node: Node) -> None:
         self._node = node
         self._config = node.config(_Bench)
@@ -126,7 +135,7 @@ class _Orders:
             (release,) = await self._config.history(1)
         took_s = time.monotonic() - began
         await self._config.rollback(0)
-        await asyncio.sleep(3 * _WORK_S)  # calls that began with the tried value end
+        await asyncio.sleep(3 * _WORK_S)  # let the calls finish that began under the trial value
         return {"state": release.state, "took_s": took_s}
 
     async def _follow(self) -> None:

@@ -20,7 +20,7 @@ __all__ = ("SimulatedDashboard", "measure_dashboard", "simulated_dashboard")
 
 
 class SimulatedDashboard(NamedTuple):
-    """A running server. `cpu_s` returns the processor time of its thread."""
+    """A running dashboard server over simulated members. `cpu_s` returns the CPU time of its thread."""
 
     url: str
     members: SimulatedMembers

@@ -1,6 +1,6 @@
 """Simulated members for the dashboard. Only the network and the members' figures are made up.
 
-Their encoded answers pass through the real `AskAll`, collector and web server.
+Their encoded replies pass through the real `AskAll`, collector and web server.
 """
 
 import asyncio
@@ -34,10 +34,13 @@ _CHURN_S: Final = 2.0
 
 
 class SimulatedMembers:
-    """Each member serves two of 50 services, with new figures in each answer. Every 2 s one dies, and one returns.
+    """A dashboard source of simulated members.
+
+    Each member serves two of 50 services, and reports new figures in each reply. Every 2 s one member dies, and the
+    member that died before returns.
 
     Attributes:
-        answer_bytes: The size of all answers so far.
+        answer_bytes: The total size of the members' replies so far.
     """
 
     def __init__(self, count: int) -> None:
@@ -61,7 +64,7 @@ class SimulatedMembers:
         self.answer_bytes = 0
 
     async def ask(self, request: str, payload: Any = None, *, node: str | None = None) -> Any:
-        """Answer the overview and the list of members, encoded and decoded as for a real server."""
+        """Reply to a request for the overview or the members, encoded and decoded as for a real server."""
         if time.monotonic() - self._churned_at > _CHURN_S and len(self._members) > 1:
             self._churn()
         if request == "fdn.node.members":
@@ -84,7 +87,7 @@ class SimulatedMembers:
         return {node: age_s for node, member in self._view.members.items() if member.status == "dead"}
 
     async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
-        """Ask these members."""
+        """Request a sample from each of `nodes`, through the real `AskAll`."""
 
         async def answer(node: str, *_: object) -> msgspec.Raw:
             body = msgspec.msgpack.encode(msgspec.msgpack.encode(self._sample(node, query)))
@@ -118,6 +121,7 @@ class SimulatedMembers:
         return NodeSample(__version__, now, steps, self._journal.entries(cursor) if is_witness else [])
 
     def _churn(self) -> None:
+        """Revive the dead member, and mark a random member other than the first as dead."""
         if back := self._dead:
             self._journal.write("member", back, f"{back} joined", key="joined")
         victim = self._rng.choice(list(self._members.values())[1:])

@@ -29,7 +29,7 @@ _MIB: Final = 1024 * 1024
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DurablePlan:
-    """One run. `fdn bench streams --help` describes the fields."""
+    """The options of one run. `fdn bench streams --help` describes the fields."""
 
     size: int = 100
     in_flight: int = 256
@@ -62,7 +62,10 @@ class _Processes:
 
 
 def measure_streams(plan: DurablePlan) -> dict[str, Any]:
-    """Publish to both systems in turns, then replay a long stream and restart its only copy."""
+    """Publish to fdn and JetStream in turns. Then replay a long fdn stream, and restart its only replica.
+
+    In the report, `r1` and `r3` are streams with one and three replicas, and `alone` means one publish in flight.
+    """
     peer = jetstream.find() if plan.peer else None
     with contextlib.ExitStack() as stack:
         ours = _Processes(stack, plan)
@@ -96,11 +99,12 @@ def ratios(ours: Mapping[str, float], theirs: Mapping[str, float] | None) -> dic
 
 
 def measure_scale(plan: DurablePlan) -> dict[str, Any]:
-    """Measure memory and time with `plan.streams` streams of three copies, and with ten times as many."""
+    """Measure memory and time with `plan.streams` streams of three replicas, and with ten times as many."""
     return {"usual": _at_scale(plan, plan.streams), "tenfold": _at_scale(plan, 10 * plan.streams)}
 
 
 def _in_turns(plan: DurablePlan, sides: Mapping[str, tuple[BenchProcess, str]]) -> dict[str, dict[str, float]]:
+    """Return each contestant's median rates and latencies. `sides` gives its worker and its publish command."""
     rounds: dict[str, dict[str, list[float]]] = {side: {} for side in sides}
     for number in range(_ROUNDS):
         plan.say(f"round {number + 1} of {_ROUNDS}")
@@ -114,6 +118,7 @@ def _in_turns(plan: DurablePlan, sides: Mapping[str, tuple[BenchProcess, str]]) 
 
 
 def _long_stream(plan: DurablePlan, ours: _Processes) -> dict[str, Any]:
+    """Fill a stream of one replica, time its replay, and time its recovery after SIGKILL of its node."""
     for start in range(0, plan.events, _FILL_STEP):
         plan.say(f"{start:,} of {plan.events:,} events are stored")
         ours.ask("fill", name="long", start=start, stop=min(plan.events, start + _FILL_STEP), size=plan.size)
@@ -136,6 +141,7 @@ def _long_stream(plan: DurablePlan, ours: _Processes) -> dict[str, Any]:
 
 
 def _at_scale(plan: DurablePlan, count: int) -> dict[str, float]:
+    """Create `count` streams, and measure a burst, the idle cost, and the failover after SIGKILL of one node."""
     names, create_s = [f"s{number}" for number in range(count)], 0.0
     with contextlib.ExitStack() as stack:
         ours = _Processes(stack, plan)

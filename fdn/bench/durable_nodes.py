@@ -23,13 +23,13 @@ _TIMEOUT_S: Final = 120.0
 
 
 class StreamLoad:
-    """The orders of the publishing member. Each stream has its name as its only subject."""
+    """The commands of the publishing member, one method each. A stream's only subject is its name."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     async def carry_out(self, order: dict[str, Any]) -> dict[str, Any]:
-        """Run the method that the order names, and add its duration as `seconds`."""
+        """Run the method that the command names, and add its duration to the reply as `seconds`."""
         started = time.perf_counter()
         answer = await getattr(self, order.pop("order"))(**order)
         return {**(answer or {}), "seconds": time.perf_counter() - started}
@@ -82,7 +82,7 @@ class StreamLoad:
 
 
 async def publisher(endpoint: str, join: str, voters: int) -> None:
-    """Join the storing nodes, and carry out orders."""
+    """Join the storing nodes, and execute the controller's commands."""
     async with Node(settings=settings_of(endpoint, join, voters, calls=CallSettings(timeout_s=_TIMEOUT_S))) as node:
         await all_vote(node, voters)
         await orders_on_loop({"endpoint": node.endpoint}, StreamLoad(node).carry_out)

@@ -1,7 +1,7 @@
 """Runs two nodes of Distributed Erlang for a comparison benchmark, if Erlang is installed.
 
-They get a name server (epmd) and a cookie of their own, so that they neither meet nor disturb another Erlang on this
-machine, and nothing is left running.
+The nodes get their own name server (epmd) and cookie. They therefore neither meet nor disturb other Erlang nodes on
+this machine, and nothing is left running.
 """
 
 import contextlib
@@ -31,17 +31,17 @@ _LOOK_S: Final = 0.02
 
 
 def missing() -> str:
-    """Why it cannot be measured here; nothing if it can."""
+    """Return the reason why Erlang cannot be measured on this machine, or "" if it can."""
     lacking = [name for name in _PROGRAMS if shutil.which(name) is None]
     return f"not installed: {', '.join(lacking)} (Debian: erlang-base)" if lacking else ""
 
 
 @contextlib.contextmanager
 def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[BenchProcess, BenchProcess]]:
-    """A receiver and a sender that are connected; ended with the block.
+    """Start a receiver and a sender that is connected to it. Yield both, and stop them on exit.
 
     Args:
-        through: Where the sender shall connect in place of the receiver's own port, given a name and that port.
+        through: Inserts a proxy. Given the receiver's name and port, it returns the port that the sender dials.
 
     Raises:
         Error: Erlang is not installed, or does not start.
@@ -54,7 +54,7 @@ def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[Ben
         receiver = stack.enter_context(BenchProcess("receiver", _program(port, cookie)))
         peer = receiver.ready["node"]
         if through is not None:
-            # A sender finds the receiver where its own name server says that it is.
+            # The sender looks the receiver up in epmd, so it gets a second epmd that lists the proxy's port.
             name = peer.partition("@")[0]
             there = through(name, _registered(port, name))
             port = stack.enter_context(_name_server())
@@ -75,7 +75,7 @@ def _program(port: int, cookie: str) -> tuple[str, ...]:
 
 
 def _registered(epmd: int, name: str) -> int:
-    """The port under which a node is registered (PORT_PLEASE2_REQ of the Erlang distribution protocol)."""
+    """Return the port under which a node is registered (PORT_PLEASE2_REQ of the Erlang distribution protocol)."""
     with socket.create_connection((_HOST, epmd), _START_S) as asking:
         asking.sendall(struct.pack("!HB", 1 + len(name), 122) + name.encode())
         answer = asking.recv(4)
@@ -87,7 +87,7 @@ def _registered(epmd: int, name: str) -> int:
 
 @contextlib.contextmanager
 def _register(epmd: int, name: str, port: int) -> Iterator[None]:
-    """Register a node in its stead (ALIVE2_REQ), for as long as the block lasts."""
+    """Register `port` under a node's name (ALIVE2_REQ) until the block exits."""
     # A visible node ("M"), TCP over IPv4, distribution versions 6 to 5.
     request = struct.pack("!BHBBHHH", 120, port, ord("M"), 0, 6, 5, len(name)) + name.encode() + b"\0\0"
     with socket.create_connection((_HOST, epmd), _START_S) as registering:
@@ -100,10 +100,10 @@ def _register(epmd: int, name: str, port: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _name_server() -> Iterator[int]:
-    """An epmd; its port."""
+    """Run a private epmd, and yield its port."""
     port = free_port()
     command = ["epmd", "-port", str(port), "-address", _HOST]
-    # It remarks on our looking whether it listens.
+    # epmd complains on stderr about the connections that only check whether it listens.
     with launch(command, stderr=subprocess.DEVNULL) as process:
         _wait_listening(process, port)
         yield port

@@ -1,7 +1,7 @@
 """Runs an etcd cluster of three or five members for a comparison benchmark, if etcd is installed.
 
-The client speaks gRPC over one connection that is kept, written here from the specifications (RFC 9113, RFC 7541, the
-gRPC protocol over HTTP/2): as little between the measurement and the wire as there can be.
+The client speaks gRPC over one persistent connection. It is written from the specifications (RFC 9113, RFC 7541, gRPC
+over HTTP/2), so that no library's overhead counts against etcd.
 """
 
 import contextlib
@@ -32,16 +32,16 @@ _WINDOW_BYTES: Final = 1 << 20
 
 
 def missing() -> str:
-    """Why it cannot be measured here; nothing if it can."""
+    """Return the reason why etcd cannot be measured on this machine, or "" if it can."""
     return "" if shutil.which("etcd") else "not installed: etcd (Debian: etcd-server)"
 
 
 @contextlib.contextmanager
 def cluster(folder: Path, members: int) -> Iterator[int]:
-    """A cluster with its data below `folder`; the client port of its leader. All else is etcd's default.
+    """Run an etcd cluster with default settings and its data in `folder`. Yield the leader's client port.
 
     Raises:
-        Error: It does not start; with the end of its log.
+        Error: The cluster elects no leader in time. The message has the end of the first member's log.
     """
     with contextlib.ExitStack() as stack:
         ports = [free_port() for _ in range(2 * members)]
@@ -67,7 +67,7 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
 
 
 def writer(port: int) -> None:
-    """Write as ordered, in a process of its own."""
+    """In a worker: write to etcd on the controller's commands."""
     with GrpcConnection(port) as connection:
         work: dict[str, Callable[..., dict[str, Any]]] = {
             "latency": connection.one_at_a_time,
@@ -77,7 +77,7 @@ def writer(port: int) -> None:
 
 
 class GrpcConnection:
-    """One HTTP/2 connection, with as many calls on it as wanted."""
+    """A minimal blocking gRPC client: one HTTP/2 connection with any number of concurrent calls."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection((_HOST, port), 5.0)
@@ -87,8 +87,8 @@ class GrpcConnection:
         self._consumed = 0
         self._authority = f"{_HOST}:{port}"
         self._headers: dict[str, bytes] = {}
-        self._messages: dict[int, bytes] = {}  # of calls that are answered in part
-        # A preface, a large window for each stream, and one for the connection.
+        self._messages: dict[int, bytes] = {}  # the reply bytes so far of each unfinished call, by stream id
+        # Send the connection preface, and enlarge the flow-control windows of each stream and of the connection.
         settings = struct.pack(">HI", 4, _WINDOW_BYTES)
         grant = struct.pack(">I", _WINDOW_BYTES)
         self._socket.sendall(
@@ -102,13 +102,14 @@ class GrpcConnection:
         self._socket.close()
 
     def leads(self) -> bool:
-        """Whether this member leads: its id is the leader's."""
+        """Return whether the connected etcd member is the leader."""
         self.call(_STATUS, b"")
         answer = self.ended()[1]
         fields = fields_of(answer)
         return bool(fields.get(4)) and fields[4] == fields_of(fields[1])[2]
 
     def one_at_a_time(self, size: int, seconds: float) -> dict[str, Any]:
+        """Put values one after the other for `seconds`, and return the latencies."""
         value, durations_s, clock = bytes(size), list[float](), time.perf_counter
         ends_at = clock() + seconds
         while (started := clock()) < ends_at:
@@ -118,6 +119,7 @@ class GrpcConnection:
         return latency(durations_s)
 
     def many(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
+        """Keep `in_flight` puts in flight for `seconds`, and return their number and the elapsed time."""
         value, done, clock = bytes(size), 0, time.perf_counter
         started = clock()
         for number in range(in_flight):
@@ -132,7 +134,7 @@ class GrpcConnection:
         return {"writes": done, "elapsed_s": elapsed_s}
 
     def call(self, path: str, message: bytes) -> int:
-        """Begin a call; returns its number."""
+        """Start a call without waiting, and return its HTTP/2 stream id."""
         self._stream += 2
         headers = self._headers.get(path)
         if headers is None:
@@ -144,7 +146,7 @@ class GrpcConnection:
         return self._stream
 
     def ended(self) -> tuple[int, bytes]:
-        """The next call that is answered whole, and its message."""
+        """Block until any call has its complete reply. Return the call's stream id and the reply message."""
         while True:
             kind, flags, stream, payload = self._frame()
             if kind == _DATA:
@@ -183,7 +185,7 @@ def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def _headers(path: str, authority: str) -> bytes:
-    """Literal fields without indexing: no table to keep at either end."""
+    """Encode a call's headers as HPACK literals without indexing, so that neither end keeps a table."""
     fields = {":method": "POST", ":scheme": "http", ":path": path, ":authority": authority}
     fields |= {"te": "trailers", "content-type": "application/grpc"}
     return b"".join(
@@ -193,12 +195,12 @@ def _headers(path: str, authority: str) -> bytes:
 
 
 def put_request(key: str, value: bytes) -> bytes:
-    """A PutRequest: field 1 is the key, 2 the value."""
+    """Encode a PutRequest: field 1 is the key, and field 2 the value."""
     return b"\x0a" + varint(len(key)) + key.encode() + b"\x12" + varint(len(value)) + value
 
 
 def varint(number: int) -> bytes:
-    """A number as protocol buffers write it: seven bits an octet, the lowest first."""
+    """Encode a protobuf varint: seven bits per byte, least significant first."""
     packed = bytearray()
     while number > 127:
         packed.append(number & 127 | 128)
@@ -207,7 +209,7 @@ def varint(number: int) -> bytes:
 
 
 def fields_of(message: bytes) -> dict[int, Any]:
-    """Numbers and bytes of a protocol-buffers message, by field."""
+    """Decode a protobuf message of varint and length-delimited fields into a dict by field number."""
     found: dict[int, Any] = {}
     at = 0
 

@@ -19,14 +19,14 @@ _TTL_S: Final = 600  # longer than any measurement, so that no renewal is needed
 
 
 def locker(port: int) -> None:
-    """Take locks as ordered, in a process of its own."""
+    """In a worker: acquire etcd locks on the controller's commands."""
     with GrpcConnection(port) as connection:
         work: dict[str, Callable[..., dict[str, Any]]] = {"alone": _alone, "contended": _contended}
         orders({}, lambda order: work[order.pop("order")](connection, **order))
 
 
 def _alone(connection: GrpcConnection, seconds: float) -> dict[str, Any]:
-    """One client takes a lock and gives it back, again and again; see `fdn.bench.lock_nodes`."""
+    """Acquire and release an uncontended lock in a loop, as `fdn.bench.lock_nodes` does with fdn's."""
     clock, taken_s, lock = time.perf_counter, list[float](), _lock_request("alone", _lease(connection))
     ends_at = clock() + seconds
     while (started := clock()) < ends_at:
@@ -39,7 +39,11 @@ def _alone(connection: GrpcConnection, seconds: float) -> dict[str, Any]:
 
 
 def _contended(connection: GrpcConnection, seconds: float, contenders: int) -> dict[str, Any]:
-    """Many clients, each with a lease, want one lock all the time."""
+    """Let `contenders` clients, each with its own lease, compete for one lock.
+
+    The latencies are hand-over times, from a release to the next grant. `fairness` is the share of consecutive grants
+    that follow the order of their requests.
+    """
     clock, handed_s, granted = time.perf_counter, list[float](), list[int]()
     requests = [_lock_request("contended", _lease(connection)) for _ in range(contenders)]
     waiting = {connection.call(_LOCK, request): request for request in requests}
@@ -50,7 +54,7 @@ def _contended(connection: GrpcConnection, seconds: float, contenders: int) -> d
         if call in waiting:
             if given_back_at:
                 handed_s.append(clock() - given_back_at)
-            granted.append(call)  # calls are numbered as they are made
+            granted.append(call)  # stream ids rise in the order of the requests
             given_back_at = clock()
             giving_back[connection.call(_UNLOCK, _bytes_field(1, _key(answer)))] = waiting.pop(call)
         else:
@@ -69,12 +73,12 @@ def _lease(connection: GrpcConnection) -> int:
 
 
 def _lock_request(name: str, lease: int) -> bytes:
-    """A LockRequest: field 1 is the name, 2 the lease."""
+    """Encode a LockRequest: field 1 is the name, and field 2 the lease."""
     return _bytes_field(1, name.encode()) + b"\x10" + varint(lease)
 
 
 def _key(answer: bytes) -> bytes:
-    """Of a LockResponse: what is to be given back."""
+    """Return the ownership key of a LockResponse, which the Unlock call needs."""
     key = fields_of(answer).get(2)
     if not isinstance(key, bytes):
         raise Error("etcd did not grant the lock")

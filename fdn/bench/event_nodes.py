@@ -1,7 +1,7 @@
-"""A node or client that publishes and others that subscribe, each a process, as `fdn bench events` drives them.
+"""The workers of `fdn bench events`: a publisher and subscribers, each a node or a client.
 
-A subscription is read in one of three forms: by `async for`, by an `async def` handler, or by a plain `def`. All do the
-same work with an event, which is to count it.
+A subscription is read in one of three forms: by `async for`, by an `async def` handler, or by a plain `def`. All three
+only count the events.
 """
 
 import asyncio
@@ -20,19 +20,19 @@ __all__ = ("FORMS", "EventTally", "publisher", "subscriber")
 
 FORMS: Final = ("iterator", "callback", "function")
 _SUBJECT: Final = "bench.events"
-_STILL_S: Final = 5.0  # without a further event for this long, the missing ones are lost
+_STILL_S: Final = 5.0  # after this long without a new event, the missing events count as lost
 _LOOK_S: Final = 0.0005
 
 
 class EventTally:
-    """How many events have come, and when the last of those that were expected did."""
+    """The number of events that a subscriber process has received in one round."""
 
     def __init__(self) -> None:
         self.count = 0
         self._used_s = time.process_time()
 
     async def wait(self, expected: int) -> dict[str, Any]:
-        """Return when all have come, or no more come."""
+        """Wait until `expected` events have arrived, or no more arrive. Return the count, end time and CPU time."""
         last_at = await await_count(lambda: self.count, expected, _LOOK_S, _STILL_S)
         return {
             "received": self.count,
@@ -42,7 +42,7 @@ class EventTally:
 
 
 class _Readers:
-    """The subscriptions of one process, for one round."""
+    """The subscriptions of one process. Each public method is the command of the same name."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -76,7 +76,7 @@ class _Readers:
 
     async def unsubscribe(self) -> dict[str, Any]:
         for subscription in self._subscriptions:
-            await subscription.close()  # which ends its reader
+            await subscription.close()  # this also ends the subscription's reader task
         await asyncio.gather(*self._tasks)
         self._subscriptions.clear()
         self._tasks.clear()
@@ -84,7 +84,7 @@ class _Readers:
 
 
 async def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
-    """Join the publisher, and subscribe as ordered."""
+    """Join the publisher, and subscribe on the controller's commands."""
     async with joined("", endpoint, join, key_file) as node:
         readers = _Readers(node)
         await orders_on_loop({}, lambda order: getattr(readers, order.pop("order"))(**order))
@@ -92,7 +92,7 @@ async def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
 
 
 async def publisher(endpoint: str, join: str = "", key_file: str = "") -> None:
-    """Publish to the subscribers, as ordered."""
+    """Publish events on the controller's commands."""
     async with joined("publisher", endpoint, join, key_file) as node:
         source = _Source(node)
         await orders_on_loop({"endpoint": node.endpoint}, lambda order: source.publish(**order))

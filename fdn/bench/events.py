@@ -1,7 +1,7 @@
-"""Events from one publisher to few and to many subscribers, read by iterators and by handlers, in turns within one run.
+"""The event benchmark: one publisher, and few or many subscribers that read by iterator or by handler.
 
-An `EventContestant` is a process that publishes and some that subscribe, over which the subscribers of a
-round are spread evenly. `tools/benches/peers` puts other libraries in fdn's place.
+All cases take turns within one run. An `EventContestant` has one publishing process and several subscribing processes,
+over which a round's subscribers are spread evenly. `tools/benches/peers` runs the same rounds with other libraries.
 """
 
 import contextlib
@@ -23,12 +23,12 @@ __all__ = ("EventContestant", "EventPlan", "Figure", "contestant", "measure_even
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EventContestant:
-    """Connected processes of one library.
+    """The connected worker processes of one library.
 
     Attributes:
-        publisher: Carries out `publish`.
-        subscribers: Carry out `subscribe`, `tally` and `unsubscribe`: see `fdn.bench.event_nodes`.
-        burst: The deliveries between two tallies, for subscribers that slow no publisher; 0 for no limit.
+        publisher: Executes the command `publish`.
+        subscribers: Execute the commands `subscribe`, `tally` and `unsubscribe` of `fdn.bench.event_nodes`.
+        burst: The limit on deliveries between two tallies, for subscribers that exert no back-pressure; 0 for no limit.
     """
 
     publisher: BenchProcess
@@ -38,12 +38,12 @@ class EventContestant:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EventPlan(Plan):
-    """One run.
+    """The options of one run of the event benchmark.
 
     Attributes:
-        subscribers: How many there are, in turn.
-        forms: How they read: `iterator`, `callback` (an `async def` handler), `function` (a plain one).
-        processes: How many processes the subscribers are spread over.
+        subscribers: The numbers of subscribers to measure.
+        forms: How subscribers read: `iterator`, `callback` (an `async def` handler) or `function` (a `def` handler).
+        processes: The number of processes over which the subscribers are spread.
     """
 
     subscribers: tuple[int, ...] = (1, 5, 50)
@@ -53,14 +53,14 @@ class EventPlan(Plan):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Figure:
-    """One round of one form with one number of subscribers.
+    """The result of one round of one form with one number of subscribers.
 
     Attributes:
         sent: Events published.
-        received: Over all subscribers.
-        events_per_s: `received`, by the time from the first publish to the last arrival.
-        publisher_us: Processor time of the publishing process for one event published.
-        subscriber_us: Processor time of the subscribing processes for one event received.
+        received: Events received, summed over all subscribers.
+        events_per_s: `received` divided by the time from the first publish to the last arrival.
+        publisher_us: CPU time of the publishing process per published event.
+        subscriber_us: CPU time of the subscribing processes per received event.
     """
 
     sent: int
@@ -74,7 +74,7 @@ class Figure:
 def contestant(
     transport: str, processes: int, clients: str = "none", *, has_keys: bool = False
 ) -> Iterator[EventContestant]:
-    """Nodes or clients of fdn, one a process; ended with the block."""
+    """Start fdn's publisher and subscribers, each a node or client in its own process. Stop them on exit."""
     subscribers = {f"subscriber{number}": "event-subscriber" for number in range(processes)}
     roles = {"publisher": "event-publisher", **subscribers}
     names = {"none": [], "sender": ["publisher"], "both": [*roles]}[clients]
@@ -85,7 +85,7 @@ def contestant(
 
 
 def measure_events(plan: EventPlan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them. Return the `report`, and under `keys` that with keys."""
+    """Measure in rounds, and return the `report`. The report of nodes with keys is under `keys`, if requested."""
     cases = [(n, form) for n in plan.subscribers for form in plan.forms]
     with contextlib.ExitStack() as stack:
         sides = [
@@ -105,7 +105,7 @@ def measure_events(plan: EventPlan) -> dict[str, Any]:
 
 
 def one_round(who: EventContestant, n: int, form: str, amount: dict[str, Any]) -> Figure:
-    """Subscribe, publish for a while, count what arrives, and unsubscribe."""
+    """Start `n` subscribers, publish the workload `amount`, count the arrivals, and unsubscribe."""
     crowd = [
         (worker, share)
         for worker, share in zip(who.subscribers, _shares(n, len(who.subscribers)), strict=True)
@@ -143,12 +143,12 @@ def one_round(who: EventContestant, n: int, form: str, amount: dict[str, Any]) -
 
 
 def report(figures: dict[tuple[int, str], list[Figure]]) -> dict[str, Any]:
-    """What is told of a run.
+    """Build the report from the rounds of each number of subscribers and form.
 
     Returns:
-        For each form `events_per_s` by number of subscribers, the median of the rounds; `iterator_to_callback` and
-        `iterator_to_function`, the same way, medians of the ratios within each round; `sent`, `received` and `lost`
-        over all rounds; `rows`, and `rounds`, every figure.
+        For each form, `events_per_s` by number of subscribers: the median of the rounds. `iterator_to_callback` and
+        `iterator_to_function` are the medians of each round's ratio, also by number of subscribers. `sent`, `received`
+        and `lost` are totals over all rounds. `rows` summarises each case, and `rounds` has every figure.
     """
     result: dict[str, Any] = {}
     for form in dict.fromkeys(form for _, form in figures):
@@ -163,7 +163,7 @@ def report(figures: dict[tuple[int, str], list[Figure]]) -> dict[str, Any]:
         "iterator_to_callback": _ratios(figures, "callback"),
         "iterator_to_function": _ratios(figures, "function"),
         **result,
-        "sent": sent,  # to each subscriber one
+        "sent": sent,  # an event counts once per subscriber
         "received": received,
         "lost": sent - received,
         "rows": rows(figures),
@@ -176,7 +176,7 @@ def report(figures: dict[tuple[int, str], list[Figure]]) -> dict[str, Any]:
 
 
 def rows(figures: dict[tuple[int, str], list[Figure]]) -> list[dict[str, Any]]:
-    """One row for each form with each number of subscribers: medians, and the lowest and highest round."""
+    """Return one row for each form and number of subscribers: medians, and the lowest and highest round."""
     return [
         {
             "subscribers": n,
@@ -193,7 +193,10 @@ def rows(figures: dict[tuple[int, str], list[Figure]]) -> list[dict[str, Any]]:
 
 
 def _ratios(figures: dict[tuple[int, str], list[Figure]], other: str) -> dict[str, float]:
-    """The iterator's rates to those of another form, by number of subscribers; empty if one was not measured."""
+    """Return the iterator's rate divided by that of the form `other`, by number of subscribers.
+
+    The result is empty if either form was not measured.
+    """
     return {
         str(n): round(statistics.median(a.events_per_s / b.events_per_s for a, b in pairs), 3)
         for n in dict.fromkeys(n for n, _ in figures)

@@ -1,4 +1,4 @@
-"""The failover benchmark: the time from the loss of the leader to a new leader, and the gap without answered writes.
+"""The failover benchmark: the time from the loss of the leader to a new leader, and the gap in acknowledged writes.
 
 The leader is killed (SIGKILL: its connections close), frozen (SIGSTOP: they stay open), or silently partitioned. All
 trials use the default settings.
@@ -26,22 +26,22 @@ __all__ = ("FAULTS", "FailoverPlan", "measure_failover")
 
 FAULTS: Final = ("sigkill", "sigstop", "drop")
 _LOOK_S: Final = 0.05
-_LOST_S: Final = 30.0  # without a new leader for so long, there will be none
-_AFTER_S: Final = 0.1  # answers seen after the new leader's first, so that a longer gap behind it is not missed
+_LOST_S: Final = 30.0  # a trial fails if no leader is elected, or no write succeeds, within this time
+_AFTER_S: Final = 0.1  # keep watching this long after the election, so that a later, longer gap is not missed
 _SPIN: Final = "while True: pass"
 _Figures = dict[str, list[float]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FailoverPlan:
-    """One run.
+    """The options of one run of the failover benchmark.
 
     Attributes:
-        trials: How often the leader is lost, for each number of voters and each fault.
-        voters: How many vote; several are measured in turn.
-        faults: Of `FAULTS`.
-        load_s: How long the cluster is watched while all processors are busy; 0 leaves that out.
-        say: Told what begins.
+        trials: The number of leader losses for each number of voters and each fault.
+        voters: The numbers of voters to measure, one cluster after the other.
+        faults: The faults to inject, out of `FAULTS`.
+        load_s: How long spurious elections are counted while all processors are busy; 0 skips this step.
+        say: Called with a progress message when a step begins.
     """
 
     trials: int = 200
@@ -52,11 +52,12 @@ class FailoverPlan:
 
 
 def measure_failover(plan: FailoverPlan) -> dict[str, Any]:
-    """Start a cluster for each number of voters, lose its leader, and end it.
+    """For each number of voters, start a cluster, fail its leader repeatedly, and stop the cluster.
 
     Returns:
-        By number of voters: for each fault `new_leader_ms` (known by a majority), `first_commit_ms` and
-        `client_gap_ms`, each with `p50`, `p99` and `max`; and `spurious_elections_per_hour` under full load.
+        The figures by number of voters. Each fault has `new_leader_ms` (until a majority knows the new leader),
+        `first_commit_ms` and `client_gap_ms`, each with `p50`, `p99` and `max`. `spurious_elections_per_hour` is
+        measured under full processor load.
     """
     return {"trials": plan.trials, **{f"{count}_voters": _measure(plan, count) for count in plan.voters}}
 
@@ -83,7 +84,7 @@ def _spread(values: list[float]) -> dict[str, float]:
 
 
 class _Cluster:
-    """Voters, each a process that is started again when it was killed, and one that writes."""
+    """The processes of one cluster: the voters, which are restarted after a kill, and one writer."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -106,16 +107,19 @@ class _Cluster:
 
     def __exit__(self, *exception: Any) -> None:
         for voter in self._voters.values():
-            voter.signal(signal.SIGCONT)  # one that is stopped could not end
+            voter.signal(signal.SIGCONT)  # a stopped process could not exit
             voter.close(at_once=True)
         self._stack.close()
 
     def lose_leader(self, fault: str) -> dict[str, float]:
-        """One trial; seconds from the fault on. Everything is well again when it returns."""
+        """Run one trial: inject `fault` at the leader, measure, and undo the fault.
+
+        The returned values are in seconds, although their keys end in `_ms`: the caller converts them.
+        """
         leader = self._writer.ask("settle", ANSWER_S)["leader"]
         number = next(each for each, voter in self._voters.items() if voter.ready["node"] == leader)
         lost = self._voters[number]
-        time.sleep(self._chance.uniform(0.2, 0.3))  # anywhere between two heartbeats
+        time.sleep(self._chance.uniform(0.2, 0.3))  # a random moment between two heartbeats
         since = time.monotonic()
         if fault == "drop":
             lost.tell("shut", shut=True)
@@ -146,7 +150,7 @@ class _Cluster:
         }
 
     def elections_under_load(self, seconds: float) -> int:
-        """How often the leader changed while every processor had more to do than it can."""
+        """Overload every processor for `seconds`, and return the number of leader changes meanwhile."""
         self._writer.ask("settle", ANSWER_S)
         since = time.monotonic()
         with contextlib.ExitStack() as spinning:
@@ -169,7 +173,7 @@ class _Cluster:
         )
 
     def _known_at(self, others: Sequence[BenchProcess], former: str, since: float) -> float:
-        """When a majority of all knew the same new leader."""
+        """Return the time at which a majority of all voters knew the leader of one new term."""
         while time.monotonic() < since + _LOST_S:
             told: dict[int, list[float]] = {}
             for voter in others:

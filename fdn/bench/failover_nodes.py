@@ -1,6 +1,4 @@
-"""The processes of the failover benchmark: voters that report each new leader, and a member that writes
-continuously.
-"""
+"""The workers of the failover benchmark: voters that report each new leader, and a member that keeps writing."""
 
 import asyncio
 import contextlib
@@ -22,12 +20,12 @@ from fdn.transports.zmq import ZmqTransport
 
 __all__ = ("gap_after", "voter", "writer")
 
-_WRITERS: Final = 4  # so that one that waits for its answer does not hide that others get theirs
+_WRITERS: Final = 4  # concurrent writers, so that one stuck write does not hide that other writes succeed
 _TIMEOUT_S: Final = 10.0
 
 
 class _Gate:
-    """A switch between a node and its network. When shut, it silently drops everything."""
+    """A switch that simulates a silent partition. While it is shut, the node's traffic is dropped."""
 
     def __init__(self) -> None:
         self.is_shut = False
@@ -47,7 +45,7 @@ class _GatedConnection:
 
 
 class _GatedTransport(ZmqTransport):
-    """ZeroMQ, whose connections stay open while nothing comes through."""
+    """A ZeroMQ transport whose connections stay open while the gate drops their messages."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Limits, gate: _Gate) -> None:
         super().__init__(loop, limits)
@@ -68,7 +66,7 @@ class _GatedTransport(ZmqTransport):
 
 
 async def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
-    """Run a voter, and report when it learned of which leader."""
+    """Run a voter, and report when it learned of each leader. The command `shut` operates its gate."""
     gate = _Gate()
     settings = settings_of(endpoint, join, voters, data_dir=data_dir, expect=voters)
     async with Node(settings=settings, transport=lambda loop, limits, _: _GatedTransport(loop, limits, gate)) as node:
@@ -77,7 +75,7 @@ async def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
         async def listen() -> None:
             async for fact in node.facts():
                 if isinstance(fact, LeaderChanged):
-                    changes.append(fact)  # noqa: PERF401 - a comprehension would show them in the end only
+                    changes.append(fact)  # noqa: PERF401  # a comprehension would publish the changes only at the end
 
         async def carry_out(order: dict[str, Any]) -> Mapping[str, Any]:
             if order["order"] == "shut":
@@ -90,7 +88,7 @@ async def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
 
 
 async def writer(endpoint: str, join: str, voters: int) -> None:
-    """Write without a pause, and answer how long nothing was acknowledged."""
+    """Write continuously, and report on command how long no write was acknowledged."""
     async with Node(settings=settings_of(endpoint, join, voters)) as node:
         await all_vote(node, voters)
         answered: list[float] = []
@@ -121,7 +119,11 @@ def _leads(member: Any) -> bool:
 
 
 def gap_after(answered: list[float], since: float) -> dict[str, Any]:
-    """The time without an answer that lasted longest after `since`, and when it ended; None while it may last."""
+    """Return the longest gap between acknowledgements after `since`, and the time at which it ended.
+
+    Gaps are compared by their part after `since`. Both values are None until a write has been acknowledged after
+    `since`.
+    """
     around = [at for at in answered if at > since - 1.0]
     gaps = [(before, after) for before, after in itertools.pairwise(around) if after > since]
     if not gaps:

@@ -25,7 +25,10 @@ _INSTALL: Final = "import pathlib, tools.benches.peers.environment as it; it.ens
 
 
 def find() -> tuple[str, str] | None:
-    """Return an interpreter with nats-py, and nats-server. In a checkout, missing ones go into `.venv/peers`."""
+    """Return the paths of a Python that has nats-py and of nats-server, or None if either is missing.
+
+    In a source checkout, missing programs are first installed into `.venv/peers`.
+    """
     root = Path(__file__).parents[2]
     found = _installed(Path(sys.executable))
     if found is None and (root / "tools" / "peers").is_dir():
@@ -87,6 +90,7 @@ async def _ignore(error: Exception) -> None:
 
 
 async def _publisher(urls: dict[str, str]) -> None:
+    """Create the streams, and execute publish commands with the line protocol of `fdn.bench.worker`."""
     nats = importlib.import_module("nats")
     async with asyncio.timeout(_START_S):
         clients = {name: await nats.connect(url, error_cb=_ignore) for name, url in urls.items()}

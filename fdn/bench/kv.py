@@ -1,8 +1,8 @@
-"""Writes to the cluster's store: one at a time for the latency, many at once for the rate, with fsync; beside etcd.
+"""The key-value benchmark: the latency of sequential writes and the rate of concurrent writes, beside etcd.
 
-Both keep their data on the same disk, and their client is a process of its own that writes through one connection to
-the leader. They take turns, so that a disk that others use too is as slow for both. In the end single writes are
-measured once more, while our voters call each other so much that half of the processor time is in use.
+Both systems fsync to the same disk. Each has a client process that writes to the leader through one connection. They
+take turns, so that other users of the disk slow both alike. Finally fdn's sequential writes are measured again, while
+calls among the voters use half of the processor time.
 """
 
 import contextlib
@@ -22,20 +22,20 @@ __all__ = ("KvPlan", "measure_kv")
 
 _ENDPOINT: Final = "tcp://127.0.0.1:0"
 _ROUNDS: Final = 5
-_STEP_S: Final = 0.7  # of each try to find the rate that makes half a load
+_STEP_S: Final = 0.7  # the duration of each step in the search for the call rate that causes half load
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KvPlan:
-    """One run.
+    """The options of one run of the key-value benchmark.
 
     Attributes:
-        voters: How many vote, a process each.
+        voters: The number of voters, one process each.
         size: Bytes of a value.
-        in_flight: Writes at once, for the rate.
-        duration_s: For each figure, over all rounds.
-        folder: Where the data lies while it runs; None takes the system's for temporary files.
-        say: Told what begins.
+        in_flight: The number of concurrent writes in the measurement of the rate.
+        duration_s: Seconds spent on each figure, summed over all rounds.
+        folder: The parent of the temporary data directories. None means the system's temporary directory.
+        say: Called with a progress message when a step begins.
     """
 
     voters: int = 3
@@ -47,13 +47,14 @@ class KvPlan:
 
 
 def measure_kv(plan: KvPlan) -> dict[str, Any]:
-    """Start both, write to each in turn, and end them.
+    """Start fdn and etcd, write to each in turn, and stop them.
 
     Returns:
-        `p50_ms`, `p99_ms` and `writes_per_s`: medians of the rounds, which are under `rounds`; the same under `etcd`,
-        or None, and why under `skipped`. Under `at_half_load` `p50_ms` and `p99_ms` of single writes beside
-        `calls_per_s` among the voters, which take the part `busy` of the processor time; None with one voter.
-        `p50_to_etcd` is the ratio of the two latencies, or None without etcd.
+        `p50_ms`, `p99_ms` and `writes_per_s`: the medians of the rounds, which are under `rounds`. The same figures for
+        etcd are under `etcd`; if etcd is missing, that is None, and `skipped` has the reason. `p50_to_etcd` is the
+        ratio of the two median latencies, or None without etcd. `at_half_load` has `p50_ms` and `p99_ms` of sequential
+        writes while the voters make `calls_per_s` calls, which use the share `busy` of the processor time. It is None
+        with one voter.
     """
     reason = etcd.missing()
     with contextlib.ExitStack() as stack:
@@ -94,6 +95,7 @@ def _names(plan: KvPlan) -> list[str]:
 
 
 def _beside_calls(plan: KvPlan, voters: list[BenchProcess], writer: BenchProcess) -> dict[str, Any]:
+    """Measure sequential writes while calls among the voters use half of the processor time."""
     plan.say("half of the processor time goes to calls")
     for voter in voters:
         voter.ask("ready", ANSWER_S, names=_names(plan))

@@ -1,4 +1,4 @@
-"""Voters in processes of their own, and a member beside them that writes to the cluster's store."""
+"""The workers of the key-value benchmark: voters, and a non-voting member that writes to the store."""
 
 import asyncio
 import time
@@ -25,13 +25,13 @@ def settings_of(endpoint: str, join: str, voters: int, **given: Any) -> Settings
 
 
 def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
-    """Vote until there are no more orders."""
+    """Run a voter until stdin closes."""
     settings = settings_of(endpoint, join, voters, data_dir=data_dir, expect=voters)
     serve(settings=settings)
 
 
 async def writer(endpoint: str, join: str, voters: int) -> None:
-    """Join the voters, and write as ordered, once all of them vote."""
+    """Join the cluster, wait until all voters vote, and write on the controller's commands."""
     async with Node(settings=settings_of(endpoint, join, voters)) as node:
         await all_vote(node, voters)
         await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))

@@ -1,4 +1,4 @@
-"""Large bodies: fdn's casts and calls and bare pyzmq without copies, in turns within one run, size by size."""
+"""The large-body benchmark: the throughput of casts, calls and zero-copy bare pyzmq, for several body sizes."""
 
 import contextlib
 import dataclasses
@@ -18,11 +18,11 @@ SIZES: Final = (64 * 1024, _MIB, 4 * _MIB, 16 * _MIB)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LargePlan(Plan):
-    """One run.
+    """The options of one run of the large-body benchmark.
 
     Attributes:
-        sizes: Bytes of a body, in turn.
-        rounds: How many of each.
+        sizes: The body sizes to measure, in bytes.
+        rounds: The number of rounds for each size and kind.
     """
 
     sizes: tuple[int, ...] = SIZES
@@ -31,12 +31,13 @@ class LargePlan(Plan):
 
 
 def measure_large(plan: LargePlan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, measure in rounds, and stop the processes.
 
     Returns:
-        `rows`: for each size and each of `KINDS` `mb_s` (10**6 bytes received a second, the median of the rounds),
-        `lowest`, `highest`, `sent`, `received`, and for fdn's `to_raw`, the median of the ratios within each round; and
-        every round's under `rounds`. `sent` and `received` over all.
+        `rows` has one row for each size and each of `KINDS`. A row has `mb_s` (10**6 received bytes a second, the
+        median of the rounds), `lowest`, `highest`, `sent` and `received`. fdn's rows also have `to_raw`, the median of
+        each round's ratio to bare pyzmq. `rounds` has every round's rate, and the top-level `sent` and `received` are
+        totals.
     """
     rounds: dict[tuple[int, str], list[dict[str, Any]]] = {(size, kind): [] for size in plan.sizes for kind in KINDS}
     with contextlib.ExitStack() as stack:
@@ -66,7 +67,7 @@ def measure_large(plan: LargePlan) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def node_pair(endpoint: Any, shared: bool = True) -> Iterator[Pair]:
-    """Two fdn nodes that exchange large bodies; ended with the block."""
+    """Start two fdn nodes that exchange large bodies, and stop them on exit."""
     with (
         BenchProcess("large-receiver", endpoint=endpoint("r")) as receiver,
         BenchProcess("large-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"], shared=shared) as sender,
@@ -75,7 +76,7 @@ def node_pair(endpoint: Any, shared: bool = True) -> Iterator[Pair]:
 
 
 def one_round(kind: str, nodes: Pair, raw: Pair, amount: dict[str, Any], in_flight: int) -> dict[str, Any]:
-    """One size, one kind: `sent`, `received`, `bytes`, `elapsed_s`, `mb_s`."""
+    """Run one round of one size and kind. Return `sent`, `received`, `bytes`, `elapsed_s` and `mb_s`."""
     if kind == "raw":
         result = raw.one_way("bulk", "bulk-count", **amount)
     else:
@@ -84,7 +85,7 @@ def one_round(kind: str, nodes: Pair, raw: Pair, amount: dict[str, Any], in_flig
 
 
 def rows(rounds: dict[tuple[int, str], list[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """One row for each size and kind."""
+    """Return one row for each size and kind."""
     return [rate_row(size, kind, of, rounds.get((size, "raw"), [])) for (size, kind), of in rounds.items()]
 
 

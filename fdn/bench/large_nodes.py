@@ -1,4 +1,4 @@
-"""Two fdn nodes in two processes that exchange large bodies, as `fdn bench large` drives them."""
+"""The workers of `fdn bench large`: two nodes that exchange large bodies."""
 
 import asyncio
 import sys
@@ -16,11 +16,11 @@ __all__ = ("receiver", "sender")
 _STILL_S: Final = 5.0
 _LOOK_S: Final = 0.0005
 _TIMEOUT_S: Final = 60.0
-_BODY_BYTES_MAX: Final = 1024 * 1024 * 1024  # 16 MiB of data are a few bytes more on the wire, and by default refused
+_BODY_BYTES_MAX: Final = 1024 * 1024 * 1024  # the default limit would refuse 16 MiB of data plus its encoding
 
 
 def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
-    """Serve at `endpoint` until there are no more orders; advertise another, and use the given number of lanes."""
+    """Count the bodies that arrive at `endpoint`, until stdin closes. `advertise` may name a proxy's endpoint."""
     app = App("bench")
     received = {"count": 0, "bytes": 0}
 
@@ -32,7 +32,7 @@ def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
 
     @app.service("bench.arrived")
     async def arrived(expected: int) -> tuple[int, int, float]:
-        """Messages and bytes handled since the start, and when the last of those expected had come."""
+        """Wait for `expected` messages. Return the totals of messages and bytes, and the last arrival's time."""
         last_at = await await_count(lambda: received["count"], expected, _LOOK_S, _STILL_S)
         return received["count"], received["bytes"], last_at
 
@@ -40,7 +40,7 @@ def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
 
 
 async def sender(endpoint: str, join: str, advertise: str = "", lanes: int = 1, shared: bool = True) -> None:
-    """Join the receiver, and send to it as ordered: through shared memory if `shared`."""
+    """Join the receiver, and send to it on the controller's commands: through shared memory if `shared`."""
     async with Node(settings=_settings("sender", endpoint, advertise, lanes, join, shared=shared)) as node:
         await orders_on_loop({}, lambda order: _send(node, **order))
 
@@ -61,9 +61,9 @@ def _settings(name: str, endpoint: str, advertise: str, lanes: int, *join: str, 
 async def _send(
     node: Node, order: str, size: int, seconds: float, count: int | None, in_flight: int = 4, keyed: bool = False
 ) -> dict[str, Any]:
-    """One round: `cast`, each awaited singly; or `call`, with several in flight, each answered with the length.
+    """Run one round of sequential casts, or of `in_flight` concurrent calls. `order` is "cast" or "call".
 
-    With `keyed`, each of those that call has a partition key of its own, which spreads them over the lanes.
+    With `keyed`, each calling task has its own partition key, which spreads the calls over the lanes.
     """
     data, numbers = bytes(size), until(count or sys.maxsize, seconds, 1)
     before, bytes_before, started_at = await _arrived(node, 0)
@@ -71,7 +71,7 @@ async def _send(
 
     async def keep_sending(key: str | None) -> None:
         nonlocal sent
-        for _ in numbers:  # one source for all: together they send `count`
+        for _ in numbers:  # all tasks share this iterator, so together they send `count` bodies
             if order == "cast":
                 await node.cast("bench.put", data)
             else:

@@ -1,8 +1,11 @@
-"""Calls within a cluster under load, in an open loop, with and without bulk traffic beside them.
+"""The load benchmark: open-loop call latency in a loaded cluster, with and without concurrent bulk traffic.
 
-Load is the part of the machine's processor time that the cluster uses, as everywhere else. It is not the part of the
-highest rate: messages that wait travel together, so that a call costs a fraction of a lone one once there are many, and
-processors are busy long before the rate ends. What calls take at that part of the highest rate is measured beside it.
+"Load" is the share of the machine's CPU time that the cluster uses, not a share of the highest call rate. The two
+differ because queued messages are batched: at high rates a call costs a fraction of a lone call. The processors are
+therefore busy long before the rate peaks.
+
+Three states take turns: `quiet` (calls at the planned load), `bulk` (the same calls beside large objects), and
+`by_rate` (calls at the same share of the highest rate).
 """
 
 import collections
@@ -21,30 +24,30 @@ from fdn.bench.worker import BenchProcess
 
 __all__ = ("LoadPlan", "LoadRun", "measure_load")
 
-_IN_FLIGHT: Final = 32  # of each node, when it is measured what they could do at most
-# The parts of that which are tried in an open loop: calls that come one by one cannot be sent many at a time, and cost
-# more. Capacity is the highest that is kept up with.
+_IN_FLIGHT: Final = 32  # concurrent calls per node in the closed loop
+# The fractions of the closed-loop rate that are tried in an open loop. Calls that arrive one by one batch less, and
+# cost more. The capacity is the highest rate that the cluster sustains.
 _STEPS: Final = (0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 _STEP_S: Final = 0.7
-_KEPT_UP: Final = 0.95  # of the calls are answered by the time that the last one is due
-_SEARCHED: Final = 32  # the search for the rate of the wanted load starts at the capacity divided by this
-_HALVINGS: Final = 5  # of the distance: the last is a tenth of the rate
+_KEPT_UP: Final = 0.95  # a rate is sustained if this share of the calls has its reply when the step ends
+_SEARCHED: Final = 32  # the search for the planned load's rate starts at the capacity divided by this
+_HALVINGS: Final = 5  # geometric bisection steps; the last interval is about a tenth of the rate
 _STATES: Final = ("quiet", "bulk", "by_rate")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoadPlan:
-    """One run.
+    """The options of one run of the load benchmark.
 
     Attributes:
-        nodes: How many, a process each; all serve, and all call the others.
-        load: Which part of the machine's processor time the calls should take.
-        size: Bytes of a call's data, there and back.
-        duration_s: Seconds for each state, over all rounds.
-        bulk_size: Bytes of an object that the first node sends to the second.
-        bulk_mb_s: At which rate, in 10**6 bytes a second.
-        rounds: How many.
-        say: Told what begins.
+        nodes: The number of nodes, one process each. Every node serves calls, and calls the others.
+        load: The share of the machine's CPU time that the calls should use.
+        size: Bytes of data in each request and each reply.
+        duration_s: Seconds spent on each state, summed over all rounds.
+        bulk_size: Bytes of each bulk object that the first node sends to the second.
+        bulk_mb_s: The rate of the bulk traffic, in 10**6 bytes a second.
+        rounds: The number of rounds.
+        say: Called with a progress message when a step begins.
     """
 
     nodes: int = 5
@@ -58,20 +61,19 @@ class LoadPlan:
 
 
 def measure_load(plan: LoadPlan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, find the capacity and the planned load's rate, and measure in rounds.
 
     Returns:
-        `closed_loop_per_s` of all nodes together, with many calls always under way; `capacity_per_s`, the highest rate
-        at which they keep up with an open loop; under `quiet` and `bulk`, at the rate that makes the load, what was
-        offered, `busy` (the part of the machine's processor time that all nodes took), the `outcomes`, `p50_us` and
-        `p99_us` (medians of the rounds), `p999_us` and `max_us` (of all rounds), from when each call was due, and
-        `bulk_mb_s`, what was sent beside them; the same under `by_rate`, at that part of the capacity; and every
-        round's percentiles under `rounds`.
+        `closed_loop_per_s` is the closed-loop rate of all nodes together, and `capacity_per_s` the highest open-loop
+        rate that they sustain. Each of the states `quiet`, `bulk` and `by_rate` has `offered_per_s`, `outcomes`,
+        `bulk_mb_s` and `busy` (the nodes' share of the machine's CPU time). Each also has latencies from the due time:
+        `p50_us` and `p99_us` are medians of the rounds, while `p999_us` and `max_us` cover all rounds. `rounds` has
+        every round's percentiles.
     """
     with _members(plan) as members:
         run = LoadRun(plan, members)
         plan.say("capacity")
-        run.closed_loop(min(0.5, plan.duration_s))  # warms up
+        run.closed_loop(min(0.5, plan.duration_s))  # warm-up
         closed = run.closed_loop(min(2.0, plan.duration_s))
         capacity = run.capacity(closed, min(_STEP_S, plan.duration_s))
         plan.say("the rate that makes the load")
@@ -93,11 +95,11 @@ def measure_load(plan: LoadPlan) -> dict[str, Any]:
 
 
 class LoadRun:
-    """Members that are there, and call each other as planned.
+    """The measurements on a running cluster whose members call each other.
 
     Args:
-        plan: How many they are, and how they are to be loaded.
-        members: Processes of role `load-member`.
+        plan: The number of members, and their load.
+        members: Workers with the role `load-member`.
     """
 
     def __init__(self, plan: LoadPlan, members: Sequence[BenchProcess]) -> None:
@@ -105,7 +107,10 @@ class LoadRun:
         self._members = members
 
     def capacity(self, closed: float, seconds: float) -> float:
-        """The highest rate that is kept up with; the lowest that was tried if none is."""
+        """Return the highest sustained open-loop rate, or the lowest rate tried if none is sustained.
+
+        `closed` is the closed-loop rate, and `seconds` the duration of each step.
+        """
         rates = [closed * step for step in _STEPS]
         kept_up = rates[0]
         for rate in rates:
@@ -116,7 +121,7 @@ class LoadRun:
         return kept_up
 
     def rate(self, capacity: float, seconds: float) -> float:
-        """The rate at which calls take the planned part of the processor time."""
+        """Find by bisection the call rate that uses the planned share of the CPU time."""
         low, high = capacity / _SEARCHED, capacity
         for _ in range(_HALVINGS):
             middle = math.sqrt(low * high)
@@ -127,7 +132,7 @@ class LoadRun:
         return low
 
     def closed_loop(self, seconds: float) -> float:
-        """Calls a second, of all together, with many always under way."""
+        """Return the calls a second of all members together, with a constant number in flight."""
         for member in self._members:
             member.tell("capacity", size=self._plan.size, seconds=seconds, in_flight=_IN_FLIGHT)
         answers = [member.answer(ANSWER_S) for member in self._members]
@@ -136,7 +141,10 @@ class LoadRun:
     def calls(
         self, state: str, rate: float, seconds: float, meanwhile: Callable[[], None] = lambda: None
     ) -> dict[str, Any]:
-        """Run an open loop at the given calls per second, and the work that goes with it."""
+        """Run one open-loop round at a total of `rate` calls a second, and call `meanwhile` while it runs.
+
+        In the state "bulk", the first member also sends bulk objects to the second.
+        """
         plan = self._plan
         bulk = {"bulk_to": "node-2", "bulk_size": plan.bulk_size, "bulk_mb_s": plan.bulk_mb_s}
         for number, member in enumerate(self._members):
@@ -181,7 +189,7 @@ def _tail(one: dict[str, Any]) -> dict[str, Any]:
 
 
 def _processors() -> int:
-    """Those that we may use."""
+    """Return the number of processors on which this process may run."""
     return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 

@@ -1,4 +1,4 @@
-"""A node that serves and calls others of its kind, a process each, as `fdn bench load` drives them."""
+"""The worker of `fdn bench load`: a node that serves calls, and calls the other nodes."""
 
 import asyncio
 import functools
@@ -25,7 +25,7 @@ _LOOK_S: Final = 0.01
 
 
 async def member(endpoint: str, name: str, seed: int, join: str = "", voters: int = 0, data_dir: str = "") -> None:
-    """Join, serve, and call as ordered; if there are to be voters, vote as well."""
+    """Join the cluster, serve, and call on the controller's commands. If `voters` is set, also run as a voter."""
     app = App("bench")
 
     @app.service("bench.echo")
@@ -34,7 +34,7 @@ async def member(endpoint: str, name: str, seed: int, join: str = "", voters: in
 
     @app.service("bench.bulk")
     def bulk(data: memoryview) -> None:
-        """Counted by the sender: it is held up by what has not been taken here."""
+        """Discard a bulk object. The sender counts the objects, and back-pressure holds it to the receiver's pace."""
 
     if voters:
         settings = settings_of(endpoint, join, voters, name=name, data_dir=data_dir, expect=voters)
@@ -46,7 +46,7 @@ async def member(endpoint: str, name: str, seed: int, join: str = "", voters: in
 
 
 class _Calls:
-    """One node's calls to the other nodes, each to a random one."""
+    """One node's calls, each to a random other node. Each public method is the command of the same name."""
 
     def __init__(self, node: Node, rng: random.Random) -> None:
         self._node = node
@@ -54,7 +54,7 @@ class _Calls:
         self._targets: list[str] = []
 
     async def ready(self, names: list[str]) -> dict[str, Any]:
-        """Call each of the others, once it is known here."""
+        """Call every other node once, and retry until it is known and reachable."""
         self._targets = [f"bench.echo@{name}" for name in names if name != self._node.name]
         for target in self._targets:
             call = functools.partial(self._node.call, target, b"", returns=bytes)
@@ -69,7 +69,7 @@ class _Calls:
     async def calls(
         self, size: int, rate: float, seconds: float, bulk_to: str = "", bulk_size: int = 0, bulk_mb_s: float = 0.0
     ) -> dict[str, Any]:
-        """An open loop; and objects of `bulk_size` to one member at that rate, if there is a member."""
+        """Run one open-loop round of calls. If `bulk_to` names a member, also send it objects at `bulk_mb_s`."""
         data, bulk_sent, in_time = bytes(size), 0, 0
         started_at, cpu_s = time.monotonic(), time.process_time()
         ends_at = time.monotonic() + seconds
@@ -95,7 +95,7 @@ class _Calls:
             "cpu_s": time.process_time() - cpu_s,  # of all threads
             "elapsed_s": time.monotonic() - started_at,
             "outcomes": dict(offered.outcomes),
-            "in_time": in_time,  # answered before the last one was due
+            "in_time": in_time,  # replies that arrived before the round's end
             "durations_us": [round(duration_s * 1e6) for duration_s in offered.durations_s],
             "bulk_bytes": bulk_sent * bulk_size,
         }

@@ -1,7 +1,7 @@
 """The lock benchmark: the rate, fairness and hand-over time of locks and barriers, with the log on disk.
 
-etcd's lock stands beside it where etcd is installed. Both keep their data on the same disk and take turns, so that a
-disk that others use too is as slow for both; and both are asked through one connection.
+If etcd is installed, its lock is measured too. Both systems keep their data on the same disk and take turns, so that
+other users of the disk slow both alike. Each gets its requests through one connection.
 """
 
 import contextlib
@@ -21,22 +21,22 @@ from fdn.bench.worker import BenchProcess
 __all__ = ("LockPlan", "measure_lock")
 
 _ROUNDS: Final = 3
-_MEETINGS: Final = 10  # of each size, in each round
+_MEETINGS: Final = 10  # barrier passes of each size in each round
 _PAUSE_S: Final = 0.2  # time for the waiter to join the lock's queue
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LockPlan:
-    """One run.
+    """The options of one run of the lock benchmark.
 
     Attributes:
-        voters: How many vote, a process each.
-        contenders: How many want one lock at once.
-        parties: Sizes of barriers.
-        ttl_s: Of the lock whose holder is killed.
-        duration_s: For each rate, over all rounds.
-        folder: Where the data lies while it runs; None takes the system's for temporary files.
-        say: Told what begins.
+        voters: The number of voters, one process each.
+        contenders: The number of tasks that compete for one lock.
+        parties: The barrier sizes to measure.
+        ttl_s: The lease of the lock whose holder is killed.
+        duration_s: Seconds spent on each rate, summed over all rounds.
+        folder: The parent of the temporary data directories. None means the system's temporary directory.
+        say: Called with a progress message when a step begins.
     """
 
     voters: int = 3
@@ -49,14 +49,15 @@ class LockPlan:
 
 
 def measure_lock(plan: LockPlan) -> dict[str, Any]:
-    """Start voters and a member beside them, and have it take locks.
+    """Start the voters and one non-voting member, and measure that member's locks and barriers.
 
     Returns:
-        `locks_per_s`, `p50_ms` and `p99_ms` of one task alone, which takes a lock and gives it back; under `contended`
-        those of many, with `hand_over` times and `fairness`, the share of grants in the order of requests; under
-        `barriers` the time from the last arrival until all go on; `after_death_s` from the end of the holder's process
-        to the next grant, which is the holder's `ttl_s` plus the time to notice. The first two also under `etcd`, or
-        None, and why under `skipped`. `p50_to_etcd` is the ratio of the uncontended latencies, or None without etcd.
+        `locks_per_s`, `p50_ms` and `p99_ms` of one task that acquires and releases an uncontended lock. `contended` has
+        the rate of many tasks, their `hand_over` times, and `fairness`, the share of grants in request order.
+        `barriers` has the time from the last arrival until all parties proceed. `after_death_s` runs from SIGKILL of
+        the holder to the next grant: the holder's `ttl_s` plus the time to notice. `etcd` has etcd's uncontended and
+        contended figures; without etcd it is None, and `skipped` has the reason. `p50_to_etcd` is the ratio of the
+        uncontended latencies, or None without etcd.
     """
     reason = etcd.missing()
     with contextlib.ExitStack() as stack:
@@ -127,6 +128,7 @@ def _locks(plan: LockPlan, worker: BenchProcess) -> dict[str, Any]:
 
 
 def _after_death(plan: LockPlan, member: BenchProcess, join: str) -> float:
+    """Kill a lock's holder while `member` waits for the lock, and return the seconds until the grant."""
     with BenchProcess("lock-holder", join=join, ttl=plan.ttl_s) as holder:
         member.tell("inherit")
         time.sleep(_PAUSE_S)

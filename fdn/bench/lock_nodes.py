@@ -1,4 +1,4 @@
-"""A member beside the voters that takes locks and meets at barriers, as ordered; and a client that dies with a lock."""
+"""The workers of the lock benchmark: a member that uses locks and barriers, and a lock holder to be killed."""
 
 import asyncio
 import itertools
@@ -20,7 +20,7 @@ _WAIT_S: Final = 60.0
 
 
 async def member(join: str, voters: int) -> None:
-    """Join the voters, and do as ordered, once all of them vote."""
+    """Join the cluster, wait until all voters vote, and execute the controller's commands."""
     async with Node(settings=settings_of("tcp://127.0.0.1:0", join, voters)) as node:
         await all_vote(node, voters)
         await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
@@ -33,7 +33,7 @@ def holder(join: str, ttl: float) -> None:
 
 
 async def _alone(node: Node, seconds: float) -> dict[str, Any]:
-    """One task takes a lock and gives it back, again and again."""
+    """Acquire and release an uncontended lock in a loop, and return the latencies of the acquisitions."""
     lock, taken_s = node.lock("alone"), list[float]()
     clock = time.perf_counter
     ends_at = clock() + seconds
@@ -44,7 +44,11 @@ async def _alone(node: Node, seconds: float) -> dict[str, Any]:
 
 
 async def _contended(node: Node, seconds: float, contenders: int) -> dict[str, Any]:
-    """Many tasks want one lock all the time. Each token tells when its holder had asked; each should be the largest."""
+    """Let `contenders` tasks compete for one lock, and return the hand-over times and the fairness.
+
+    A fencing token reflects when its holder requested the lock. With a fair lock, each token is therefore larger than
+    the one before.
+    """
     lock, tokens, handed_s = node.lock("contended", timeout=_WAIT_S), list[int](), list[float]()
     clock = time.perf_counter
     given_back_at, ends_at = 0.0, clock() + seconds
@@ -67,10 +71,10 @@ async def _contended(node: Node, seconds: float, contenders: int) -> dict[str, A
 
 
 async def _meet(node: Node, times: int, parties: int) -> dict[str, Any]:
-    """From the last one's arrival until all go on."""
+    """Pass `times` barriers, and return the latencies from the last party's arrival until all parties proceed."""
     clock, passed_s = time.perf_counter, list[float]()
     for number in range(times):
-        # Those of one number come at once; what is counted begins when the last of them asks.
+        # All parties but one arrive first. The measurement begins with the last party's request.
         name = f"{parties}/{number}"
         early = [
             asyncio.create_task(node.barrier(name, parties, timeout=_WAIT_S).acquire()) for _ in range(parties - 1)
@@ -92,7 +96,7 @@ async def _until_waiting(barrier: Any, count: int) -> None:
 
 
 async def _inherit(node: Node) -> dict[str, Any]:
-    """Wait for the lock of a process that is killed meanwhile; when it was got, by the clock of this machine."""
+    """Wait for the lock of a process that is about to be killed. Return the monotonic time of the grant."""
     lock: Lock = node.lock("death", timeout=_WAIT_S)
     hold = await lock.acquire()
     got_at = time.monotonic()

@@ -1,8 +1,8 @@
 """The registry benchmark: the time to look up instances among many, while some change constantly.
 
-One thread does what a control plane does with news of a member: it makes a view of the whole cluster, and hands it to
-the loop of the user's thread. There the registry takes it in, between one look-up and the next. The network is left
-out, and the members are made up.
+A feeder thread plays the control plane: for each change of a member it builds a view of the whole cluster, and hands it
+to the user's event loop. There the registry applies the view between look-ups. There is no network, and the members are
+simulated.
 """
 
 import asyncio
@@ -28,18 +28,18 @@ __all__ = ("LookupPlan", "measure_lookups")
 
 _CAPABILITIES: Final = 20
 _ZONES: Final = ("eu", "us", "asia")
-_LOOKUPS_AT_ONCE: Final = 50  # of each kind, before the loop has its turn
+_LOOKUPS_AT_ONCE: Final = 50  # look-ups of each kind between two yields to the event loop
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class LookupPlan:
-    """What is looked up.
+    """The options of one run of the registry benchmark.
 
     Attributes:
-        services: How many names.
-        instances: How many in all; every node has one of each service, so this is `services` times the nodes.
-        changes_per_s: Instances that tell another load, each in another record.
-        duration_s: How long.
+        services: The number of service names.
+        instances: The total number of instances. Every node has one of each service, so this sets the number of nodes.
+        changes_per_s: How often an instance reports a new load, each time in a new version of its node's record.
+        duration_s: The duration of the run.
     """
 
     services: int = 100
@@ -49,7 +49,7 @@ class LookupPlan:
 
 
 class _Cluster:
-    """Members that exist as records only; on the feeding thread."""
+    """Simulated members that exist only as membership records. The feeder thread changes them."""
 
     def __init__(self, plan: LookupPlan) -> None:
         self._rng = random.Random(1)
@@ -63,7 +63,7 @@ class _Cluster:
         self._decoded = DecodedRecords(self._records.get)
 
     def change(self, number: int) -> None:
-        """One instance of one node tells another load."""
+        """Change the load of one random instance, and give its node's record the version `number`."""
         node = self._rng.choice(self._claims).subject
         offers = self._offers[node]
         which = self._rng.randrange(len(offers))
@@ -71,7 +71,7 @@ class _Cluster:
         self._records[node] = self._record(node, number)
 
     def view(self) -> View:
-        """As the control plane makes it."""
+        """Build the current view, as the control plane does."""
         me, *others = self._claims
         self._view = make_view(
             me,
@@ -92,12 +92,13 @@ class _Cluster:
 
 
 def measure_lookups(plan: LookupPlan) -> dict[str, Any]:
-    """Run the plan.
+    """Run the benchmark in this process.
 
     Returns:
-        The plan's numbers; what was `changed`; and the times of a look-up by `name`, of one by `capability`, of the
-        `route` of a call, of the first look-ups after a change for what has changed (`fresh_name`, `fresh_capability`),
-        and of taking in a `change`: maps of `count`, `p50_us`, `p99_us`, `p999_us` and `max_us`.
+        The plan's fields, the number of instances `changed`, and six sets of latencies. `name` and `capability` are
+        look-ups, and `route` is the routing of a call. `fresh_name` and `fresh_capability` are the first look-ups of an
+        instance that has just changed. `change` is the time to apply a view. Each set has `count`, `p50_us`, `p99_us`,
+        `p999_us` and `max_us`.
     """
     return asyncio.run(_measure(plan))
 

@@ -15,7 +15,7 @@ _SAMPLES_MAX: Final = 100_000
 
 
 class MemoryWatch:
-    """Reads the resident memory of processes, ten times a second, within its block.
+    """A context manager that samples the resident memory of processes ten times a second, from a thread.
 
     Args:
         pids: Process ids, by the names under which they are reported.
@@ -38,7 +38,7 @@ class MemoryWatch:
         self._read()
 
     def report(self, since: float = 0.0) -> dict[str, dict[str, Any]]:
-        """For each process `begin_mib`, `end_mib`, `peak_mib` and `slope_kib_s`, from `since` (monotonic) on."""
+        """Return each process's `begin_mib`, `end_mib`, `peak_mib` and `slope_kib_s` since the monotonic `since`."""
         return {name: _report([one for one in of if one[0] >= since] or of) for name, of in self._samples.items()}
 
     def _watch(self) -> None:
@@ -48,13 +48,13 @@ class MemoryWatch:
     def _read(self) -> None:
         for name, process in self._processes.items():
             samples = self._samples[name]
-            with contextlib.suppress(psutil.Error):  # it has ended
+            with contextlib.suppress(psutil.Error):  # the process has exited
                 if len(samples) < _SAMPLES_MAX:
                     samples.append((time.monotonic(), process.memory_info().rss))
 
 
 def slope(points: Sequence[tuple[float, float]]) -> float:
-    """Of the straight line that lies nearest to the points (least squares); 0.0 for fewer than two times."""
+    """Return the least-squares slope of `points`, or 0.0 if they have fewer than two distinct x values."""
     if not points:
         return 0.0
     mean_x = sum(x for x, _ in points) / len(points)

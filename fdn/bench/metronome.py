@@ -1,14 +1,14 @@
 """A process that emits ticks on a fixed schedule, to pace the load of an open-loop benchmark.
 
-A benchmark that measures latency by "send, wait, send again" leaves out what waited meanwhile (coordinated omission): a
-stall of one second is one slow request, and not the thousand that should have been sent during it. Here the schedule is
-fixed when it starts; each latency counts from the time at which the request was due, whichever side was late.
+A benchmark that sends, waits and sends again suffers from coordinated omission. It records a stall of one second as one
+slow request, and omits the thousand that were due meanwhile. Here the schedule is fixed at the start, and each latency
+counts from the request's due time, whichever side was late.
 
-It is a process, because a timer of the measured event loop is as late as that loop, and up to a millisecond late by
-itself (epoll counts in milliseconds). Libraries in other languages are driven by the same one.
+The metronome is a separate process, because a timer on the measured event loop is as late as that loop. Such a timer
+also adds up to a millisecond, since epoll counts in milliseconds. The same process paces libraries in other languages.
 
-Run: `python -m fdn.bench.metronome RATE SECONDS`. Writes eight bytes for each tick: when it was due, in nanoseconds of
-the machine's monotonic clock, unsigned, big-endian. Before all, the same once for the beginning, which is no tick.
+Run: `python -m fdn.bench.metronome RATE SECONDS`. For each tick it writes the due time in nanoseconds of the monotonic
+clock, as an unsigned big-endian integer of eight bytes. The first value is the start time, and is not a tick.
 """
 
 import contextlib
@@ -23,33 +23,33 @@ from fdn.hosting.processes.launcher import launch
 
 __all__ = ("RATE_MAX", "Metronome", "command", "main")
 
-RATE_MAX: Final = 10_000.0  # above, one process cannot keep its times
+RATE_MAX: Final = 10_000.0  # one process cannot keep a faster schedule
 _TICK: Final = struct.Struct("!Q")
 _READ_BYTES: Final = 64 * 1024
 _LEAD_NS: Final = 20_000_000  # time for the reader to get ready
-_NICE: Final = -10  # where allowed: its own lateness would count as the measured library's
+_NICE: Final = -10  # applied if permitted: the metronome's lateness would count against the measured library
 
 
 def command(rate: float, seconds: float) -> list[str]:
-    """What starts one."""
+    """Return the command line that starts a metronome process."""
     return [sys.executable, "-m", "fdn.bench.metronome", f"{rate:g}", f"{seconds:g}"]
 
 
 class Metronome:
-    """One that ticks, until it has ended or is closed. Made when it is about to begin.
+    """A handle on a metronome process. Ticks begin 20 ms after it starts, so create it just before the round.
 
     Args:
         rate: Ticks a second, at most `RATE_MAX`.
-        seconds: For how long.
+        seconds: How long it ticks.
 
     Attributes:
-        begins_at: When its first tick is due, a time of `time.monotonic`.
+        begins_at: The `time.monotonic` time at which the first tick is due.
     """
 
     def __init__(self, rate: float, seconds: float) -> None:
         self._rest = b""
         self._process = launch(command(rate, seconds), stdout=subprocess.PIPE)
-        beginning = os.read(self.fileno(), _TICK.size)  # written as one, so read as one
+        beginning = os.read(self.fileno(), _TICK.size)  # written atomically, so one read gets all of it
         self.begins_at = _TICK.unpack(beginning)[0] / 1e9
 
     def __enter__(self) -> "Metronome":
@@ -59,12 +59,12 @@ class Metronome:
         self.close()
 
     def fileno(self) -> int:
-        """To be watched: readable when a tick has come, and when there will be none."""
+        """Return the descriptor to poll. It is readable when a tick has arrived, or the metronome has ended."""
         assert self._process.stdout is not None
         return self._process.stdout.fileno()
 
     def read(self) -> list[float] | None:
-        """The ticks that have come, as times of `time.monotonic`; None when there will be none. Waits for one."""
+        """Block for the next ticks, and return their `time.monotonic` due times. Return None after the last tick."""
         data = os.read(self.fileno(), _READ_BYTES)
         if not data:
             return None
@@ -74,12 +74,12 @@ class Metronome:
         return [at / 1e9 for (at,) in _TICK.iter_unpack(data[:whole])]
 
     def close(self) -> None:
-        """End it. Idempotent."""
+        """Stop the process. Idempotent."""
         self._process.close()
 
 
 def main() -> None:
-    """Tick: rate and seconds are on the command line."""
+    """Emit ticks at the rate and for the seconds that the command line gives."""
     rate, seconds = float(sys.argv[1]), float(sys.argv[2])
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, _NICE)
@@ -105,5 +105,5 @@ def _tick(rate: float, count: int) -> None:
 
 if __name__ == "__main__":
     main()
-    # The interpreter takes 10 ms of a processor to clear up, with our priority, while the last answers are under way.
+    # Skip the interpreter's shutdown: it takes 10 ms of CPU at raised priority, while the last replies are in flight.
     os._exit(0)

@@ -1,7 +1,10 @@
-"""Coordination while data is busy: round trips in an open loop, by fdn, over one connection (B0), and in Erlang.
+"""The mixed-traffic benchmark: the latency of coordination round trips while bulk data saturates the link.
 
-All take turns within one run, idle and saturated. Then, for fdn and B0, what else should not hold coordination up: a
-consumer that stops reading, a peer that acknowledges nothing (SIGSTOP), user code that holds its loop.
+It measures head-of-line blocking in an open loop. The contestants are fdn, Distributed Erlang, and B0, a baseline that
+sends everything over one connection (`fdn.bench.one_connection`). They take turns within one run, idle and saturated.
+
+Then come the scenarios, which must not delay coordination either: a consumer that stops reading, user code that blocks
+its event loop, and a peer that acknowledges nothing (SIGSTOP). fdn runs all three, and B0 the first two.
 """
 
 import contextlib
@@ -29,17 +32,17 @@ _SCENARIO_S: Final = 1.5
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MixedPlan:
-    """One run.
+    """The options of one run of the mixed-traffic benchmark.
 
     Attributes:
-        duration_s: Seconds that each is idle, and saturated, over all rounds.
-        rate: Round trips that are due in a second.
-        size: Bytes of an object.
-        senders: How many send objects at once, each the next one as soon as the last was taken.
-        peers: Of `PEERS`, the systems measured besides fdn.
-        rounds: How many, idle and saturated.
-        scenario_s: How long each of `SCENARIOS` lasts; 0 leaves them out.
-        say: Told what begins.
+        duration_s: Seconds that each system spends idle, and again saturated, summed over all rounds.
+        rate: Round trips a second.
+        size: Bytes of a bulk object.
+        senders: The number of concurrent bulk senders. Each sends its next object as soon as the last was accepted.
+        peers: The systems measured besides fdn, out of `PEERS`.
+        rounds: The number of rounds in each state.
+        scenario_s: The duration of each of `SCENARIOS`; 0 skips them.
+        say: Called with a progress message when a step begins.
     """
 
     duration_s: float = 5.0
@@ -57,9 +60,9 @@ class Contestant:
     """One system under measurement.
 
     Attributes:
-        run: Carries out one round, by the order's name and arguments.
-        stopped: A worker that may be stopped by a signal, where there is one.
-        scenarios: Of `SCENARIOS`, those that can be had here.
+        run: Runs one round, given the command's name and arguments.
+        stopped: The worker that the scenario `peer_stopped` freezes, if the system has one.
+        scenarios: The `SCENARIOS` that the system supports.
     """
 
     run: Callable[..., dict[str, Any]]
@@ -68,16 +71,16 @@ class Contestant:
 
 
 def measure_mixed(plan: MixedPlan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, measure in rounds, and stop the processes.
 
     Returns:
-        `idle` and `saturated`, each with `count`, `p50_us`, `p99_us` (medians of the rounds), `p999_us` and `max_us`
-        (of all rounds together) of the round trips, from when each was due; `bulk_mb_s`, the median; `sent` and
-        `received` objects; `incidents`, the round trips of the saturated rounds that were later than the idle 99th
-        percentile and 10 ms, without the time in which the machine itself stood still; `excused`, those that were later
-        only with it; for each of `scenarios` the same figures; and all of it again under `b0` and `erlang`. `machine`
-        says whether its pauses were watched, how long they were together, and the longest. `skipped` says which systems
-        were not measured, and why.
+        fdn's figures at the top level, and the same figures under `b0` and `erlang`. `idle` and `saturated` have the
+        round trips' `count` and their latencies from the due time. `p50_us` and `p99_us` are medians of the rounds,
+        while `p999_us` and `max_us` cover all rounds. `bulk_mb_s` is the median throughput, and `sent` and `received`
+        count objects. `incidents` counts the saturated round trips that exceeded the idle p99 by over 10 ms, after
+        subtracting pauses of the machine. `excused` counts those that exceeded it only because of such pauses. Each of
+        `scenarios` has latencies and incidents too. `machine` says whether pauses were watched, their total and the
+        longest. `skipped` names the systems that were not measured, with the reason.
     """
     skipped = {"erlang": reason} if "erlang" in plan.peers and (reason := erlang.missing()) else {}
     rounds: dict[str, dict[str, list[dict[str, Any]]]] = {}
@@ -174,7 +177,7 @@ def _tail_of(rounds: Sequence[dict[str, Any]]) -> dict[str, Any]:
         each = [percentile(sorted(_durations_s(one)), fraction) for one in rounds]
         return round(statistics.median(each) * 1e6, 1)
 
-    # A round has too few for the thousandth part of them.
+    # One round has too few samples for a p99.9, so the rounds are pooled.
     together = tail([duration_s for one in rounds for duration_s in _durations_s(one)])
     return together | {"p50_us": middle(0.5), "p99_us": middle(0.99)}
 
@@ -191,7 +194,7 @@ def _fdn() -> Iterator[Contestant]:
         def run(order: str, **arguments: Any) -> dict[str, Any]:
             return sender.ask(order, ANSWER_S, **arguments)
 
-        # Last the one after which a member may be taken for dead.
+        # `peer_stopped` comes last, because the stopped member may be declared dead.
         yield Contestant(run, stopped, ("reader_stopped", "loop_blocked", "peer_stopped"))
 
 
@@ -208,7 +211,7 @@ def _b0() -> Iterator[Contestant]:
             receiver.answer(ANSWER_S)
             return result
 
-        # Each of its pairs has its own connection, so a stopped third process delays no other pair there either.
+        # B0 skips `peer_stopped`: each pair has its own connection, so a stopped third process delays no other pair.
         yield Contestant(run, None, ("reader_stopped", "loop_blocked"))
 
 

@@ -1,7 +1,7 @@
-"""Two fdn nodes, each a process: coordination round trips on a fixed schedule, while the data channel is loaded.
+"""fdn's workers in the mixed-traffic benchmark: scheduled coordination round trips while the data channel is loaded.
 
-The round trips are made where Raft and the failure detector live: from the control plane's loop of one node to that of
-the other. The load is made where users make it: by `await node.cast(...)` on the other loop.
+The round trips go from one node's control plane loop to the other's, where Raft and the failure detector run. The load
+comes from `await node.cast(...)` on the user's loop, as an application's would.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from fdn.transports.channel import Channel
 __all__ = ("ANSWER_TIMEOUT_S", "receiver", "sender")
 
 _OVER_TCP: Final = SharedSettings(staging_bytes_max=0)  # the bulk traffic must saturate the connection
-ANSWER_TIMEOUT_S: Final = 10.0  # what has not been answered then counts as late by that much
+ANSWER_TIMEOUT_S: Final = 10.0  # a round trip without a reply counts with this latency
 _STILL_S: Final = 5.0
 _LOOK_S: Final = 0.002
 _TALLY_TIMEOUT_S: Final = 60.0
@@ -31,7 +31,7 @@ _STUCK_BYTES: Final = 1024 * 1024
 
 
 def receiver(endpoint: str, name: str, join: str = "") -> None:
-    """Serve at `endpoint` until there are no more orders."""
+    """Serve the bulk, stuck and blocking handlers at `endpoint` until stdin closes."""
     app = App("bench")
     received = {"bytes": 0, "count": 0}
 
@@ -42,7 +42,7 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
 
     @app.service("bench.bulk-tally")
     async def bulk_tally(expected: int) -> tuple[int, int, float]:
-        """Objects and bytes handled since the start, and when the last of those expected had come."""
+        """Wait for `expected` objects. Return the totals of objects and bytes, and the last arrival's time."""
         last_at = await await_count(lambda: received["count"], expected, _LOOK_S, _STILL_S)
         return received["count"], received["bytes"], last_at
 
@@ -60,7 +60,7 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
 
     @app.service("bench.block")
     def block(seconds: float) -> None:
-        """User code that holds its loop, and the GIL as much as Python code can."""
+        """Block the event loop, and hold the GIL as much as Python code can."""
         ends_at = time.monotonic() + seconds
         while time.monotonic() < ends_at:
             pass
@@ -70,7 +70,7 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
 
 
 async def sender(endpoint: str, join: str) -> None:
-    """Join the receiver, and send as ordered."""
+    """Join the receiver, and run rounds on the controller's commands."""
     settings = Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,), shared=_OVER_TCP)
     async with Node(settings=settings) as node:
         source = _Source(node)
@@ -78,7 +78,7 @@ async def sender(endpoint: str, join: str) -> None:
 
 
 class _Source:
-    """The side that measures."""
+    """The sending side, which generates the load and measures the round trips."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -93,11 +93,11 @@ class _Source:
     async def run(
         self, order: str, rate: float, seconds: float, senders: int = 1, size: int = _STUCK_BYTES
     ) -> dict[str, Any]:
-        """One round: round trips at this rate for the given time, under the load that `order` names.
+        """Run one round of `rate` round trips a second, under the load that `order` names.
 
         Returns:
-            `round_trips`, of each when it was due and how many seconds later its answer came; `unanswered` of them; and
-            what the load says.
+            `round_trips`, a list of due time and latency in seconds; the number `unanswered`; and the load's own
+            figures.
         """
         peer = next(member.node for member in self._node.members() if member.name == "receiver")
         metronome = await asyncio.to_thread(Metronome, rate, seconds)
@@ -133,16 +133,16 @@ class _Source:
         return {}
 
     async def _casts(self, target: str, payload: Any, ends_at: float, senders: int) -> int:
-        """Cast from the given number of tasks, each as soon as its last cast was taken. Return the number of casts."""
+        """Cast from `senders` tasks until `ends_at`, as fast as the casts are accepted. Return the number of casts."""
         sent = 0
 
         async def keep_sending() -> None:
             nonlocal sent
-            while True:  # once at least, however late it is
+            while True:  # cast at least once, even if the round is already over
                 try:
                     await self._node.cast(target, payload)
                     sent += 1
-                except Error:  # the stopped peer is declared dead meanwhile, and its name is gone
+                except Error:  # the stopped peer has been declared dead, and its name is unknown
                     await asyncio.sleep(_LOOK_S)
                 if time.monotonic() >= ends_at:
                     return
@@ -153,7 +153,7 @@ class _Source:
         return sent
 
     async def _held_up(self, target: str, payload: Any, ends_at: float, senders: int) -> dict[str, Any]:
-        """Cast to a receiver that has stopped reading. Each sender waits as long as the receiver does."""
+        """Cast to a receiver that has stopped reading, and report whether back-pressure blocked the senders."""
         try:
             async with asyncio.timeout_at(ends_at + _LOOK_S):
                 await self._casts(target, payload, ends_at, senders)
@@ -167,7 +167,7 @@ class _Source:
 
 
 async def _round_trips(node: Node, peer: str, metronome: Metronome) -> dict[str, Any]:
-    """Runs on the control plane's loop. One round trip for each tick, however many are under way."""
+    """Ping `peer` once per tick, without waiting for earlier replies. Runs on the control plane's loop."""
     loop = asyncio.get_running_loop()
     round_trips: list[tuple[float, float]] = []
     unanswered = 0

@@ -1,7 +1,8 @@
-"""A sender and a receiver in two processes, as the bench commands drive them. Each is a node, or a client of a hub.
+"""The workers of the call and cast benchmarks: a sender and a receiver, each a node or a client of a hub node.
 
-The receiver serves a `def` handler that takes bytes and an `async def` one that takes a Struct, once for casts and once
-for calls. Each cast is an `await node.cast(...)` of its own, but for the kind `many`. The handlers count the casts.
+The receiver serves a `def` handler that takes bytes and an `async def` handler that takes a Struct, once for casts and
+once for calls. The cast handlers count their messages, and the sender reads the counts from the service `bench.tally`.
+Each cast is its own `await node.cast(...)`, except that the kind `many` uses `cast_many`.
 """
 
 import asyncio
@@ -24,22 +25,22 @@ from fdn.settings import DataSettings, Settings
 __all__ = ("BURST", "CLUSTER", "Sample", "hub", "joined", "receiver", "sender", "service_app")
 
 CLUSTER: Final = "fdn-bench"
-BURST: Final = 4096  # one-way messages of a client between two tallies, because a receiving client slows no sender
-_STILL_S: Final = 5.0  # without a further message for this long, the missing ones are lost
+BURST: Final = 4096  # one-way messages between two tallies; a receiving client exerts no back-pressure
+_STILL_S: Final = 5.0  # after this long without a new message, the missing messages count as lost
 _BULK: Final = 1000  # payloads of one `cast_many`
 _LOOK_S: Final = 0.0005
 _TALLY_TIMEOUT_S: Final = 60.0
 
 
 class Sample(msgspec.Struct):
-    """What the `async def` handlers take."""
+    """The argument of the `async def` handlers."""
 
     seq: int
     data: bytes
 
 
 def service_app() -> App:
-    """The services under test, with counters of their own."""
+    """Return an app with the services under test, and fresh counters."""
     app = App("bench")
     for name, handler in _handlers().items():
         app.service(name)(handler)
@@ -62,8 +63,11 @@ def _handlers() -> dict[str, Callable[..., Any]]:
         return sample
 
     async def tally(handler: str, expected: int) -> tuple[int, float, float]:
-        """Messages handled since the start, when all have come or no more come; seconds waited in vain; processor
-        time of this process, in seconds.
+        """Wait until `handler` has received `expected` casts in total, or no more arrive.
+
+        Returns:
+            The casts received since the start, the seconds spent waiting for casts that never arrived, and this
+            process's CPU time in seconds.
         """
         loop = asyncio.get_running_loop()
         last_at = await await_count(lambda: received[handler], expected, _LOOK_S, _STILL_S, loop.time)
@@ -90,7 +94,7 @@ def joined(name: str, endpoint: str, join: str, key_file: str, app: App | None =
 
 
 async def hub(endpoint: str, key_file: str = "") -> None:
-    """Be the node of the clients until there are no more orders."""
+    """Run the node to which the clients connect, until stdin closes."""
     app = App("hub")
     app.service("bench.hub-cpu")(lambda: time.process_time())
     async with joined("hub", endpoint, "", key_file, app) as node:
@@ -98,7 +102,7 @@ async def hub(endpoint: str, key_file: str = "") -> None:
 
 
 async def receiver(endpoint: str, latency: str = "sleep", key_file: str = "", join: str = "") -> None:
-    """Serve until there are no more orders; `latency` is that of the settings."""
+    """Serve the handlers until stdin closes. `latency` is the value of the setting `data.latency`."""
     async with joined("receiver", endpoint, join, key_file, service_app(), latency) as side:
         if isinstance(side, Client):
             for name, handler in _handlers().items():
@@ -107,13 +111,14 @@ async def receiver(endpoint: str, latency: str = "sleep", key_file: str = "", jo
 
 
 async def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "") -> None:
-    """Join the receiver's cluster, and cast or call as ordered."""
+    """Join the receiver's cluster, and cast or call on the controller's commands."""
     async with joined("sender", endpoint, join, key_file, None, latency) as side:
         work = _WORK if endpoint else {**_WORK, "cast": _cast_in_bursts}
         await orders_on_loop({}, lambda order: work[order.pop("order")](side, **order))
 
 
 async def _cast(node: Node, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
+    """Cast for one round, and return the counts, the elapsed time, both processes' CPU time and the bytes sent."""
     data = bytes(size)
     cast, number = node.cast, -1
     is_bulk, handler = handler == "many", handler.replace("many", "def")
@@ -146,6 +151,7 @@ async def _cast(node: Node, handler: str, size: int, seconds: float, count: int 
 
 
 async def _cast_in_bursts(client: Client, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
+    """Cast from a client for one round, and wait after each burst until the receiver has counted it."""
     data, limit, sent = bytes(size), count or sys.maxsize, 0
     target = "bench.take" if handler == "def" else "bench.take-async"
     before, _, _ = await client.call("bench.tally", {"handler": handler, "expected": 0})
@@ -200,7 +206,7 @@ _WORK: Final[Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]] = {
 
 
 async def _cpu_s(node: Node | Client) -> float:
-    """Processor time of all processes and threads."""
+    """Return the total CPU time of the sender, the receiver and, if the sender is a client, the hub."""
     _, _, there = await node.call("bench.tally", {"handler": "def", "expected": 0})
     if isinstance(node, Client):
         there += await node.call("bench.hub-cpu")
@@ -208,6 +214,6 @@ async def _cpu_s(node: Node | Client) -> float:
 
 
 async def _bytes_sent(node: Node) -> int:
-    """Of the links of the data plane."""
+    """Return the bytes that the node has sent over all links of its data plane."""
     links = (await node.stats()).data.links
     return sum(stats.bytes_sent for stats in links.values())

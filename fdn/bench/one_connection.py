@@ -1,9 +1,9 @@
-"""The baseline B0: fdn's codec over one FIFO connection a pair, as a cluster has it that knows no channels.
+"""The baseline B0: fdn's codec over one FIFO connection per pair, as in a cluster without channels.
 
-Two bare DEALERs, one connection, and everything on it: a round trip of coordination waits behind the objects that were
-handed over before it, and behind a consumer that does not read. All else is as kind to it as can be: one thread a
-process, blocking polls, no event loop; objects go as frames of their own without a copy; each of its senders has one
-object on the way at a time, as each of fdn's.
+Two bare DEALER sockets carry all traffic. A coordination round trip therefore waits behind earlier bulk objects, and
+behind a consumer that does not read (head-of-line blocking). Everything else favours the baseline: one thread per
+process, blocking polls, no event loop, and zero-copy frames for objects. Each sender has one object in flight at a
+time, as fdn's senders do.
 """
 
 import time
@@ -25,7 +25,7 @@ _BULK, _STUCK, _BLOCK, _PING, _END = "bench.bulk", "bench.stuck", "bench.block",
 
 
 def receiver(endpoint: str) -> None:
-    """Bind, and answer one round for each order."""
+    """Bind, and serve one round for each command."""
     context = zmq.Context()
     dealer = context.socket(zmq.DEALER)
     dealer.linger = _LINGER_MS
@@ -54,7 +54,7 @@ def receiver(endpoint: str) -> None:
 
 
 def sender(endpoint: str) -> None:
-    """Connect, and send as ordered: see `fdn.bench.mixed_nodes`, whose orders these are."""
+    """Connect, and run rounds on the controller's commands, which are those of `fdn.bench.mixed_nodes`."""
     context = zmq.Context()
     dealer = context.socket(zmq.DEALER)
     dealer.linger = _LINGER_MS
@@ -69,7 +69,10 @@ def sender(endpoint: str) -> None:
 
 
 class _Round:
-    """One round of the sender: what is due, what is on the way, and what has come back."""
+    """The sender's state in one round: pings that await a reply, unacknowledged objects, and measured latencies.
+
+    `order` names the load, and `senders` is the window of unacknowledged objects.
+    """
 
     def __init__(
         self,
@@ -90,14 +93,14 @@ class _Round:
         self._due: dict[int, float] = {}
         self._round_trips: list[tuple[float, float]] = []
         self._sent = self._acknowledged = 0
-        self._first_id = self._next_id = time.monotonic_ns()  # late answers from an earlier round then match no request
+        self._first_id = self._next_id = time.monotonic_ns()  # late replies from an earlier round then match no request
 
     def run(self) -> dict[str, Any]:
         poller = zmq.Poller()
         poller.register(self._dealer, zmq.POLLIN)
         poller.register(self._metronome.fileno(), zmq.POLLIN)
         started_at = self._metronome.begins_at
-        time.sleep(max(0.0, started_at - time.monotonic()))  # what is sent before would count as sent in no time
+        time.sleep(max(0.0, started_at - time.monotonic()))  # bytes sent before the start would inflate the rate
         ends_at = started_at + self._seconds
         give_up_at = ends_at + _ANSWER_TIMEOUT_S
         ticking, last_at = True, started_at
@@ -122,7 +125,7 @@ class _Round:
         return result
 
     def _goes_on(self, ends_at: float) -> bool:
-        return self._sent == 0 or time.monotonic() < ends_at  # one at least, however late it is
+        return self._sent == 0 or time.monotonic() < ends_at  # at least one object, even if the round is over
 
     def _send_object(self, hold_s: float) -> None:
         self._next_id += 1
@@ -132,6 +135,7 @@ class _Round:
         self._dealer.send_multipart([batch, self._data], copy=False)
 
     def _on_ticks(self) -> bool:
+        """Send one ping for each new tick. Return whether more ticks will come."""
         ticks = self._metronome.read()
         for due_at in ticks or ():
             self._next_id += 1
@@ -151,7 +155,7 @@ class _Round:
 
 
 def _hold(seconds: float, *, busy: bool) -> None:
-    """The consumer does not read: because it waits, or because its code computes."""
+    """Keep the consumer from reading for `seconds`: by sleeping, or by computing if `busy`."""
     ends_at = time.monotonic() + seconds
     if not busy:
         time.sleep(seconds)

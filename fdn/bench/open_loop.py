@@ -1,8 +1,8 @@
 """An open-loop load generator: it makes requests on a fixed schedule, on the event loop that is measured.
 
-Unlike `fdn.bench.metronome` it is bound to the loop's own timers, which are up to a millisecond late; in return it
-makes tens of thousands of requests a second. Latencies count from the time at which a request was due, so that what
-waits because the loop was late counts as late.
+Unlike `fdn.bench.metronome`, it uses the loop's own timers, which fire up to a millisecond late. In return it can make
+tens of thousands of requests a second. A latency counts from the time at which the request was due, so the loop's own
+delay is included (no coordinated omission).
 """
 
 import asyncio
@@ -17,17 +17,18 @@ from fdn.errors import DeadlineExceeded, Error, Overloaded
 
 __all__ = ("Offered", "offer", "poisson", "steady")
 
-_AT_ONCE_MAX: Final = 32  # requests that are begun, when late, before anything else has its turn
+_AT_ONCE_MAX: Final = 32  # a generator that is behind schedule yields to the loop after this many requests
 
 
 @dataclasses.dataclass(slots=True)
 class Offered:
-    """What became of the requests.
+    """The latencies and outcomes of one open-loop run.
 
     Attributes:
-        durations_s: Of those that were answered in the window of time that counts, from when each was due.
-        outcomes: How many, window or not, were `answered`, `expired` (their deadline passed), `refused`
-            (`Overloaded`), `failed`, or `turned_away` before they were made, because too many were under way.
+        durations_s: The latency, from its due time, of each request whose reply arrived in the measured window.
+        outcomes: The number of requests by outcome, inside the window or not. The outcomes are `answered`, `expired`
+            (the deadline passed), `refused` (`Overloaded`), `failed`, and `turned_away` (never sent, because too many
+            requests were in flight).
     """
 
     durations_s: list[float] = dataclasses.field(default_factory=list)
@@ -35,12 +36,12 @@ class Offered:
 
     @property
     def offered(self) -> int:
-        """All of them."""
+        """The number of requests that were due, whatever their outcome."""
         return self.outcomes.total()
 
 
 def steady(rate: float, seconds: float) -> Iterator[float]:
-    """Seconds after the start at which requests are due: the same time between any two."""
+    """Return evenly spaced due times, in seconds after the start."""
     return (number / rate for number in range(round(rate * seconds)))
 
 
@@ -58,13 +59,14 @@ async def offer(
     under_way_max: int = 1_000_000,
     window: tuple[float, float] = (0.0, math.inf),
 ) -> Offered:
-    """Make a request at each of those times, however many are still under way, and wait for all.
+    """Start a request at each of `times`, without waiting for earlier requests. Return when all have finished.
 
     Args:
-        request: Makes one; its errors of fdn are counted, any other one is a bug and ends the run.
-        times: Ascending, in seconds from now.
-        under_way_max: Limit on open requests. Past it, the next request is not made, and counts as turned away.
-        window: Seconds from now between which answers count: after queues have filled, before they are drained.
+        request: Makes one request. An `fdn.Error` is counted; any other exception is a bug, and ends the run.
+        times: The due times in ascending order, in seconds from now.
+        under_way_max: The limit on requests in flight. At the limit, a request is not sent, and counts as turned away.
+        window: The start and end of the period in which latencies are recorded, in seconds from now. Choose it to begin
+            after the queues have filled, and to end before they drain.
     """
     loop = asyncio.get_running_loop()
     offered, under_way = Offered(), 0

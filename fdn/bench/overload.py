@@ -1,8 +1,8 @@
 """The overload benchmark: goodput, memory and losses when a node is offered twice its capacity.
 
-Capacity is measured first, in a closed loop. Then requests come in an open loop at a multiple of it, whatever becomes
-of the ones before: as calls with a deadline, whose goodput is what was answered in time; and as casts, each of which is
-promised as soon as it was taken.
+Each round first measures the capacity in a closed loop. Then an open loop offers a multiple of that rate, as calls with
+a deadline. The goodput is the rate of replies that arrive in time. Finally the same rate is offered as casts, and every
+cast that fdn accepted must be handled.
 """
 
 import collections
@@ -20,10 +20,10 @@ from fdn.bench.worker import BenchProcess
 
 __all__ = ("OverloadPlan", "measure_overload")
 
-_IN_FLIGHT: Final = 64  # over all clients, when capacity is measured
+_IN_FLIGHT: Final = 64  # concurrent calls of all clients together, in the measurement of the capacity
 _ROUNDS: Final = 3
 _FILLING: Final = (
-    1.5  # times the rate of the rounds: what waits is bounded by the clients' deadlines, and so by the rate
+    1.5  # the warm-up's rate relative to a round's; deadlines bound the backlog, so it grows with the rate
 )
 _RATES: Final = ("capacity_per_s", "offered_per_s", "goodput_per_s")
 _NEVER: Final = 1 << 62
@@ -31,16 +31,17 @@ _NEVER: Final = 1 << 62
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OverloadPlan:
-    """One run.
+    """The options of one run of the overload benchmark.
 
     Attributes:
-        duration_s: Seconds that calls are measured, over all rounds; each begins with a deadline's time that is not.
-        factor: How many times the capacity is asked for.
-        work_s: Processor seconds that a request costs the handler.
-        deadline_s: Deadline of a call.
-        clients: How many processes ask.
+        duration_s: Seconds of measured calls, summed over all rounds. Each round begins with an unmeasured
+            `deadline_s`.
+        factor: The offered rate as a multiple of the capacity.
+        work_s: CPU seconds that the handler spends on a request.
+        deadline_s: The deadline of a call.
+        clients: The number of calling processes.
         handlers: Any of `def`, `async` and `actor`; the first is reported at the top level.
-        say: Told what begins.
+        say: Called with a progress message when a step begins.
     """
 
     duration_s: float = 6.0
@@ -53,14 +54,14 @@ class OverloadPlan:
 
 
 def measure_overload(plan: OverloadPlan) -> dict[str, Any]:
-    """Start the processes, measure, and end them.
+    """Start the processes, measure each kind of handler, and stop the processes.
 
     Returns:
-        For the first kind of handler `capacity_per_s`, `offered_per_s`, `goodput_per_s` (answered in time), their ratio
-        `goodput_to_capacity`; `outcomes` of all calls offered; `wasted`, requests carried out after their caller gave
-        up; the latencies of those answered; `memory` of each process during it; and under `casts` how many were
-        `offered`, `accepted` (the promised ones), `handled`, `lost`, and `memory`. Each further kind has its name as
-        key. An actor takes no casts.
+        The first kind's figures at the top level, and each further kind's under its name. They are `capacity_per_s`,
+        `offered_per_s`, `goodput_per_s` (replies in time), `goodput_to_capacity`, the `outcomes` of all offered calls,
+        the latencies of the replies, and each process's `memory`. `wasted` counts the requests that ran after their
+        caller had given up. `casts` has the counts `offered`, `accepted`, `handled` and `lost`, and `memory`; it is
+        missing for actors, which take no casts.
     """
     reports = {}
     with _cluster(plan) as (server, clients):
@@ -113,7 +114,7 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
     before = run.settled()
     with MemoryWatch(processes) as casting:
         cast_at = time.monotonic()
-        # Twice as long: whatever may be queued on the way must be full before memory is looked at.
+        # Run twice as long, and report memory for the second half only: by then every queue on the path is full.
         outcomes = _outcomes(run.all_clients("casts", rate=rate / len(clients), seconds=2 * plan.duration_s))
     accepted = outcomes.get("answered", 0)
     handled = run.done(before + accepted) - before
@@ -128,7 +129,7 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
 
 
 class _Run:
-    """The orders of one kind of handler."""
+    """The controller's commands to the clients for one kind of handler."""
 
     def __init__(self, handler: str, plan: OverloadPlan, clients: Sequence[BenchProcess]) -> None:
         self._handler = handler
@@ -141,18 +142,19 @@ class _Run:
         return [client.answer(2 * self._plan.duration_s + ANSWER_S) for client in self._clients]
 
     def capacity(self, seconds: float) -> tuple[float, int]:
-        """Answers a second in a closed loop; and how many there were."""
+        """Run a closed loop, and return the replies a second and their number."""
         each = max(1, _IN_FLIGHT // len(self._clients))
         closed = self.all_clients("capacity", seconds=seconds, in_flight=each)
         return sum(one["answered"] / one["elapsed_s"] for one in closed), sum(one["answered"] for one in closed)
 
     def fill(self, seconds: float) -> None:
-        """Warm up, and let more wait than ever will again: from then on memory must be flat."""
+        """Warm up with a larger backlog than any round builds, so that memory must stay flat afterwards."""
         capacity, _ = self.capacity(seconds)
         rate = _FILLING * self._plan.factor * capacity / len(self._clients)
         self.all_clients("calls", rate=rate, seconds=seconds, deadline_s=self._plan.deadline_s)
 
     def round(self, seconds: float) -> dict[str, Any]:
+        """Measure the capacity, then offer `factor` times that rate, and return the round's figures."""
         plan = self._plan
         self.settled()  # the last round's backlog still runs, although its callers are gone
         capacity, asked = self.capacity(max(0.2, seconds / 2))
@@ -170,12 +172,12 @@ class _Run:
         }
 
     def done(self, expected: int) -> int:
-        """Requests carried out so far, once there are as many as expected, or no more come."""
+        """Return the number of executed requests, once it has reached `expected` or stopped growing."""
         count: int = self._clients[0].ask("done", ANSWER_S, handler=self._handler, expected=expected)["done"]
         return count
 
     def settled(self) -> int:
-        """Return the number of requests carried out, once no more arrive."""
+        """Return the number of executed requests, once it has stopped growing."""
         return self.done(_NEVER)
 
 

@@ -1,4 +1,4 @@
-"""A node whose service costs processor time, and nodes that ask more of it than it can do, each a process."""
+"""The workers of the overload benchmark: a server with CPU-bound handlers, and the nodes that overload it."""
 
 import collections
 import functools
@@ -19,11 +19,11 @@ from fdn.settings import Settings
 
 __all__ = ("client", "server", "spin")
 
-_WORKERS: Final = 4  # of the `async def` handler
+_WORKERS: Final = 4  # the concurrency of the `async def` handler
 _STILL_S: Final = 1.0
 _LOOK_S: Final = 0.002
 _TALLY_TIMEOUT_S: Final = 60.0
-_WAITING_CASTS_MAX: Final = 4096  # past this many waiting casts, a client turns further ones away itself
+_WAITING_CASTS_MAX: Final = 4096  # with this many casts blocked, a client drops further casts without sending them
 
 
 def spin(seconds: float) -> None:
@@ -34,7 +34,7 @@ def spin(seconds: float) -> None:
 
 
 def server(endpoint: str, work_s: float) -> None:
-    """Serve at `endpoint` until there are no more orders."""
+    """Serve at `endpoint` until stdin closes. Each request costs `work_s` of CPU time."""
     _keep_apart(is_server=True)
     app = App("bench")
     done: collections.Counter[str] = collections.Counter()
@@ -60,7 +60,7 @@ def server(endpoint: str, work_s: float) -> None:
 
     @app.service("bench.done")
     async def tally(handler: str, expected: int) -> int:
-        """Requests carried out since the start, when all have been, or no more are."""
+        """Return the number of executed requests, once it has reached `expected` or stopped growing."""
         await await_count(lambda: done[handler], expected, _LOOK_S, _STILL_S)
         return done[handler]
 
@@ -68,7 +68,7 @@ def server(endpoint: str, work_s: float) -> None:
 
 
 def client(endpoint: str, join: str, seed: int) -> None:
-    """Join the server, and ask as ordered."""
+    """Join the server, and generate load on the controller's commands."""
     _keep_apart(is_server=False)
 
     async def main() -> None:
@@ -86,7 +86,10 @@ def client(endpoint: str, join: str, seed: int) -> None:
 
 
 def _keep_apart(*, is_server: bool) -> None:
-    """Give half of the cores to the server. Otherwise twice the load takes cores from it, and lowers its capacity."""
+    """Pin the server to one half of the cores, and the clients to the other.
+
+    Otherwise the clients' doubled load would take CPU time from the server, and lower its capacity.
+    """
     if sys.platform == "linux" and len(cores := sorted(os.sched_getaffinity(0))) > 1:
         half = len(cores) // 2
         os.sched_setaffinity(0, cores[:half] if is_server else cores[half:])
@@ -107,14 +110,17 @@ async def _capacity(node: Node, handler: str, seconds: float, in_flight: int) ->
 async def _calls(
     node: Node, handler: str, rate: float, seconds: float, deadline_s: float, rng: random.Random
 ) -> dict[str, Any]:
-    """What counts begins after a deadline's time: until then queues fill, and that is no steady state yet."""
+    """Run an open loop of calls. The first `deadline_s` is not measured, because the queues are still filling."""
     request = functools.partial(_caller(node, handler, deadline_s), 1)
     offered = await offer(request, poisson(rate, deadline_s + seconds, rng), window=(deadline_s, deadline_s + seconds))
     return {"outcomes": dict(offered.outcomes), "durations_s": offered.durations_s}
 
 
 async def _casts(node: Node, handler: str, rate: float, seconds: float, rng: random.Random) -> dict[str, Any]:
-    """A cast is promised only once `await cast(...)` has returned, and then only while its link stays."""
+    """Run an open loop of casts.
+
+    fdn promises to deliver a cast only once `await cast(...)` has returned, and only while its link stays up.
+    """
     request = functools.partial(node.cast, f"bench.{handler}", 1)
     offered = await offer(request, poisson(rate, seconds, rng), _WAITING_CASTS_MAX)
     return {"outcomes": dict(offered.outcomes)}

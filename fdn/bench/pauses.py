@@ -1,15 +1,15 @@
 """Detects pauses of the machine itself, so that a benchmark does not blame them on the measured system.
 
-A virtual machine is stopped by its host once it has had its share of the real processors, and work inside the system's
-kernel may hold one for longer than any time slice. Measured on a small one under load: 4 ms ten times a second, now and
-then 25. Whatever waits then is late, however it is written.
+A hypervisor suspends a virtual machine that has used its CPU share, and the kernel can hold a processor for longer than
+a time slice. A small virtual machine under load paused for 4 ms ten times a second, and occasionally for 25 ms. Any
+program is late by such a pause.
 
-One witness for each processor sleeps for a millisecond at a time, with real-time priority: no program can keep it
-waiting, so what does was the machine. That takes the right to such a priority (root, or CAP_SYS_NICE); without it
-nothing is known of pauses, and no delay is excused.
+One probe process per processor sleeps for a millisecond at a time, at real-time priority. No ordinary program can delay
+it, so a late wake-up is a pause of the machine. That priority needs root or CAP_SYS_NICE. Without it no pauses are
+detected, and no delay is excused.
 
-Run: `python -m fdn.bench.pauses PROCESSOR`. Says `watching` when it does, and at the end of its standard input the
-pauses, as JSON.
+Run: `python -m fdn.bench.pauses PROCESSOR`. The probe prints `watching` once it runs, and the pauses as JSON when its
+stdin closes.
 """
 
 import contextlib
@@ -26,19 +26,19 @@ from fdn.hosting.processes.launcher import launch
 
 __all__ = ("Pause", "Pauses", "main", "merged", "within")
 
-Pause = tuple[float, float]  # from and until, as times of `time.monotonic`
+Pause = tuple[float, float]  # start and end, in `time.monotonic` seconds
 
 _SLEEP_S: Final = 0.001
-_PAUSE_S: Final = 0.001  # what is shorter is the system's own work, or the witness's
+_PAUSE_S: Final = 0.001  # a shorter delay is the normal overhead of the kernel or the probe
 _PRIORITY: Final = 50
 
 
 class Pauses:
-    """Watches from the beginning of a block until its end.
+    """A context manager that records the machine's pauses during its block.
 
     Attributes:
-        watched: Whether there are witnesses; known within the block.
-        found: The pauses of any processor, in order and apart from one another; known behind the block.
+        watched: Whether the probes are running. It is set on entry.
+        found: The pauses of all processors, sorted and merged. It is set on exit.
     """
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Pauses:
         commands = ([sys.executable, "-m", "fdn.bench.pauses", str(processor)] for processor in processors)
         self._witnesses = [launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) for command in commands]
         said = [witness.stdout.readline() for witness in self._witnesses if witness.stdout is not None]
-        self.watched = bool(said) and all(said)  # one that may not watch says nothing
+        self.watched = bool(said) and all(said)  # a probe without the permission prints nothing
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -75,7 +75,7 @@ def merged(pauses: Iterable[Pause]) -> list[Pause]:
 
 
 def within(pauses: Sequence[Pause], began: float, ended: float) -> float:
-    """Seconds of `pauses`, as `merged` gives them, that lie between two times."""
+    """Return the seconds of `pauses` that lie between two times. The pauses must not overlap: see `merged`."""
     return sum(max(0.0, min(until, ended) - max(since, began)) for since, until in pauses)
 
 

@@ -1,4 +1,4 @@
-"""The plan of a benchmark run, and the pairs of processes that carry it out."""
+"""The options that the basic benchmarks share, and the functions that start their worker processes."""
 
 import contextlib
 import dataclasses
@@ -29,25 +29,26 @@ __all__ = (
 
 _T = TypeVar("_T")
 ROUNDS: Final = 5
-# Beyond its own duration, what an answer may take: the slowest machine still finishes, a hung one is noticed.
+# How long a worker's reply may take beyond the command's own duration. The slowest machine still finishes, and a hung
+# worker is noticed.
 ANSWER_S: Final = 90.0
 _WARM_UP_S: Final = 0.3
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """One bench run.
+    """The options of one run of a sender-to-receiver benchmark.
 
     Attributes:
         size: Bytes of data in each message.
-        duration_s: Seconds for each figure, over all rounds.
-        count: Messages (or calls) for each figure, over all rounds, in place of a duration; None goes by time.
-        handlers: `def`, `async`, or both; the first is reported at the top level.
-        in_flight: Calls under way at once.
+        duration_s: Seconds spent on each figure, summed over all rounds.
+        count: Messages or calls for each figure, summed over all rounds. If it is None, `duration_s` applies.
+        handlers: The kinds of handler to measure, such as `def` and `async`. The first is reported at the top level.
+        in_flight: The number of concurrent calls.
         transport: `tcp` or `ipc`.
-        keys: Whether to measure two nodes with keys as well, in the same rounds, with the first kind of handler.
-        clients: The ends that are clients of one further node: `none`, `sender` or `both`.
-        say: Told what begins.
+        keys: Whether to measure two nodes with CURVE keys too, in the same rounds, with the first kind of handler.
+        clients: Which ends are clients of an additional hub node: `none`, `sender` or `both`.
+        say: Called with a progress message when a step begins.
     """
 
     size: int = 100
@@ -62,21 +63,21 @@ class Plan:
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        """What is measured in turns."""
+        """The contestants that take turns: each kind of handler, nodes with keys if requested, and bare pyzmq."""
         return (*self.handlers, *(("keys",) if self.keys else ()), "raw")
 
     def handler(self, kind: str) -> str:
-        """Which handler takes what is sent for one of the kinds."""
+        """Return the kind of handler that receives the messages of the contestant `kind`."""
         return self.handlers[0] if kind == "keys" else kind
 
     def round(self, rounds: int = ROUNDS) -> dict[str, Any]:
-        """Return the workers' order for one of the given number of rounds."""
+        """Return the workload of one of `rounds` rounds, as arguments of a worker command."""
         if self.count is None:
             return {"size": self.size, "seconds": self.duration_s / rounds, "count": None}
         return {"size": self.size, "seconds": ANSWER_S / 2, "count": -(-self.count // rounds)}
 
     def warm_up(self) -> dict[str, Any]:
-        """How much is done before anything counts: connections open, code paths and caches warm."""
+        """Return the workload of the unmeasured warm-up, which opens connections and warms code paths and caches."""
         return {"size": self.size, "seconds": min(_WARM_UP_S, self.duration_s), "count": None}
 
 
@@ -88,7 +89,7 @@ def announced_rounds(count: int, say: Callable[[str], None]) -> Iterator[int]:
 
 
 def in_turn(kinds: Iterable[_T], number: int) -> list[_T]:
-    """All kinds, beginning with another one in each round: none is always the first, or always behind the same one."""
+    """Return `kinds` rotated by the round's `number`, so that no contestant always runs first."""
     kinds = list(kinds)
     first = number % len(kinds) if kinds else 0
     return [*kinds[first:], *kinds[:first]]
@@ -96,13 +97,19 @@ def in_turn(kinds: Iterable[_T], number: int) -> list[_T]:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Pair:
-    """Two connected processes."""
+    """A receiver process, and a sender process that is connected to it."""
 
     receiver: BenchProcess
     sender: BenchProcess
 
     def one_way(self, sending: str, counting: str, **amount: Any) -> dict[str, Any]:
-        """Give each bare pyzmq process its order. Return the receiver's counts, with `sent` and `elapsed_s`."""
+        """Run a one-way round on a bare pyzmq pair. Return the receiver's counts, with `sent` and `elapsed_s`.
+
+        Args:
+            sending: The sender's command.
+            counting: The receiver's command.
+            **amount: The workload, as arguments of the sender's command.
+        """
         self.receiver.tell(counting)
         sent = self.sender.ask(sending, ANSWER_S, **amount)
         counted = self.receiver.answer(ANSWER_S)
@@ -112,14 +119,14 @@ class Pair:
 
 @contextlib.contextmanager
 def endpoints(transport: str) -> Iterator[Callable[[str], str]]:
-    """Where the processes of one run may listen, by a name for each; the folder of `ipc` goes with the block."""
+    """Yield a function that maps a process's name to its bind endpoint. Remove the `ipc` folder on exit."""
     with tempfile.TemporaryDirectory(prefix="fdn-bench-") as folder:
         yield lambda name: "tcp://127.0.0.1:0" if transport == "tcp" else f"ipc://{Path(folder, name)}"
 
 
 @contextlib.contextmanager
 def pairs(plan: Plan) -> Iterator[Mapping[str, Pair]]:
-    """Two connected processes for each of the plan's kinds: nodes, nodes with keys, or bare pyzmq."""
+    """Start the processes of every contestant, and yield the pairs by kind. All kinds of handler share one pair."""
     with contextlib.ExitStack() as stack:
         endpoint = stack.enter_context(endpoints(plan.transport))
         made = dict.fromkeys(plan.handlers, _pair(stack, plan, has_keys=False))
@@ -137,7 +144,7 @@ def start_raw_pair(stack: contextlib.ExitStack, endpoint: str) -> Pair:
 def start_members(
     stack: contextlib.ExitStack, role: str, own: Iterable[Mapping[str, Any]], **common: Any
 ) -> list[BenchProcess]:
-    """Start a node on loopback for each map of arguments in `own`. All join the first."""
+    """Start one node on loopback for each map of arguments in `own`. All nodes join the first."""
     members: list[BenchProcess] = []
     for arguments in own:
         join = members[0].ready["endpoint"] if members else ""
@@ -149,7 +156,11 @@ def start_members(
 def start_cluster(
     stack: contextlib.ExitStack, transport: str, roles: Mapping[str, str], clients: Collection[str], *, has_keys: bool
 ) -> dict[str, BenchProcess]:
-    """Start a process for each name in `roles`. All join the first, which is a further node if there are `clients`."""
+    """Start a process for each name in `roles`, and return the processes by name.
+
+    All processes join the first. The names in `clients` run as clients; if there are any, an additional hub node starts
+    first. With `has_keys`, each process gets a CURVE key from a temporary key folder.
+    """
     roles = {"hub": "node-hub", **roles} if clients else roles
     endpoint = stack.enter_context(endpoints(transport))
     options = {name: {"endpoint": "" if name in clients else endpoint(name)} for name in roles}

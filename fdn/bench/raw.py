@@ -1,8 +1,11 @@
 """Bare pyzmq between two processes: the baseline for fdn's figures.
 
-As fast as pyzmq goes without tricks: blocking sockets, one message a send, copies for small messages. PUSH to PULL one
-way; for round trips two DEALERs, which carry no address frames: if anything kinder to pyzmq than REQ and REP. Large
-messages go without a copy at either end, from one buffer that is never changed, and are not looked at.
+It is as fast as pyzmq goes without tricks: blocking sockets, one message per send, and copies for small messages.
+One-way messages go from PUSH to PULL. Round trips use two DEALERs, which carry no address frames, and so cost no more
+than REQ and REP.
+
+Large messages are zero-copy at both ends. They come from one constant buffer and are not read, except in the shared
+memory benchmark (`bulk-fresh` and `bulk-read`).
 """
 
 import sys
@@ -17,14 +20,14 @@ from fdn.bench.worker import orders, until
 
 __all__ = ("receiver", "sender")
 
-_END = b""  # no measured message is empty
+_END = b""  # marks the end of a round; no measured message is empty
 _LINGER_MS = 0
 _FRESH_BUFFERS = 4
-_BULK_HWM = 16  # of large messages: a thousand, which is the default, may be more than a machine has memory
+_BULK_HWM = 16  # the default high-water mark of 1,000 large messages could exhaust the memory
 
 
 def receiver(endpoint: str) -> None:
-    """Bind three sockets at `endpoint` (`ipc://PATH` or `tcp://HOST:0`), and count or echo as ordered."""
+    """Bind three sockets at `endpoint` (`ipc://PATH` or `tcp://HOST:*`), and count or echo on command."""
     context = zmq.Context()
     pull, dealer, large = context.socket(zmq.PULL), context.socket(zmq.DEALER), context.socket(zmq.PULL)
     large.rcvhwm = _BULK_HWM
@@ -47,7 +50,7 @@ def receiver(endpoint: str) -> None:
         return {"received": received, "bytes": bytes_, "ended_at": time.monotonic()}
 
     def read_bulk() -> dict[str, Any]:
-        from fdn.bench.shared_nodes import read  # which needs numpy
+        from fdn.bench.shared_nodes import read  # imported late, because it needs numpy
 
         received = total = 0
         while len(frame := large.recv(copy=False)):
@@ -68,7 +71,7 @@ def receiver(endpoint: str) -> None:
 
 
 def sender(pull: str, dealer: str, bulk: str) -> None:
-    """Send what is ordered to those endpoints."""
+    """Connect to the receiver's three endpoints, and send on the controller's commands."""
     context = zmq.Context()
     push, peer, large = context.socket(zmq.PUSH), context.socket(zmq.DEALER), context.socket(zmq.PUSH)
     push.linger = peer.linger = large.linger = _LINGER_MS
@@ -96,7 +99,7 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
     def fill_and_send(size: int, count: int) -> dict[str, Any]:
         from fdn.bench.shared_nodes import fill
 
-        # As many pieces of memory as may be under way at once; each is filled anew when it has left.
+        # One buffer for each message that may be in flight. A buffer is refilled once ZeroMQ has sent it.
         buffers = [bytearray(size) for _ in range(_FRESH_BUFFERS)]
         trackers: list[Any] = [None] * _FRESH_BUFFERS
         started_at = time.monotonic()

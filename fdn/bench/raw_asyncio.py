@@ -37,7 +37,7 @@ def receiver(endpoint: str) -> None:
 
 
 def sender(endpoint: str) -> None:
-    """Time sequential round trips to `endpoint`, once for each order."""
+    """Time sequential round trips to `endpoint`, one round for each command."""
 
     async def one_at_a_time(socket: zmq.asyncio.Socket, order: dict[str, Any]) -> dict[str, Any]:
         payload, send, receive, clock = bytes(order["size"]), socket.send, socket.recv, time.perf_counter

@@ -1,4 +1,4 @@
-"""Instances of a service that can be made slow, and a node that calls them by a policy, each a process."""
+"""The workers of the balance and retry storm benchmarks: instances that can be slowed down, and their caller."""
 
 import asyncio
 import collections
@@ -19,14 +19,14 @@ from fdn.settings.policy import Policy
 
 __all__ = ("SLICE_S", "caller", "instance")
 
-SLICE_S: Final = 0.25  # answers are counted in such parts of the time
+SLICE_S: Final = 0.25  # replies are counted in time slices of this length
 _WORK: Final = "bench.work"
 
 
 async def instance(endpoint: str, name: str, work_s: float, workers: int, join: str = "") -> None:
-    """Serve until there are no more orders; each call takes a worker for `work_s`, which an order may change.
+    """Serve until stdin closes. Each call occupies one of `workers` for `work_s`, which a command can change.
 
-    It waits in place of working, so that instances do not take the processor from one another.
+    The handler sleeps instead of computing, so that the instances do not compete for processors.
     """
     app = App("bench")
     now = {"work_s": work_s}
@@ -49,20 +49,20 @@ async def instance(endpoint: str, name: str, work_s: float, workers: int, join: 
 
 
 async def caller(endpoint: str, join: str) -> None:
-    """Join the instances, and call them as ordered."""
+    """Join the instances, and call them on the controller's commands."""
     async with Node(settings=_settings("caller", endpoint, join)) as node:
         await orders_on_loop({}, lambda order: _calls(node, **order))
 
 
 def _settings(name: str, endpoint: str, join: str) -> Settings:
-    # On a busy machine an instance would be suspected now and then, and get nothing for a while: that is not measured.
+    # The preset "wan" avoids false suspicions on a busy machine, which would divert calls and distort the result.
     return Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else (), preset="wan")
 
 
 async def _calls(
     node: Node, order: str, policy: dict[str, Any], rate: float, seconds: float, deadline_s: float, seed: int
 ) -> dict[str, Any]:
-    """Make calls in an open loop. Return their outcomes, the answering instances, and the answers per time slice."""
+    """Make calls in an open loop. Return their outcomes, latencies, and replies per instance and time slice."""
     loop = asyncio.get_running_loop()
     call = functools.partial(node.call, _WORK, returns=str, timeout=deadline_s, policy=Policy(**policy))
     answered_by: collections.Counter[str] = collections.Counter()

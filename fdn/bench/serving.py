@@ -1,4 +1,4 @@
-"""The routines that the benchmarks' node processes share."""
+"""Routines that the benchmarks' worker processes share: serving an app, awaiting a count, a closed loop."""
 
 import asyncio
 import time
@@ -14,7 +14,7 @@ __all__ = ("await_count", "closed_loop", "serve")
 
 
 def serve(*apps: App, settings: Settings) -> None:
-    """Run a node, report its endpoint, and return when there are no more orders."""
+    """Run a node, report its endpoint to the controller, and return when stdin closes."""
 
     async def main() -> None:
         async with Node(*apps, settings=settings) as node:
@@ -26,7 +26,11 @@ def serve(*apps: App, settings: Settings) -> None:
 async def await_count(
     count: Callable[[], int], expected: int, look_s: float, still_s: float, clock: Callable[[], float] = time.monotonic
 ) -> float:
-    """Wait until a count reaches `expected`, or stands still for `still_s`. Return the time of its last change."""
+    """Poll `count` every `look_s` until it reaches `expected`, or has not changed for `still_s`.
+
+    Returns:
+        The time at which the count last changed, by `clock`.
+    """
     last, last_at = count(), clock()
     while last < expected and clock() - last_at < still_s:
         await asyncio.sleep(look_s)
@@ -38,7 +42,7 @@ async def await_count(
 async def closed_loop(
     call: Callable[[int], Awaitable[object]], numbers: Iterator[int], in_flight: int
 ) -> dict[str, Any]:
-    """Keep a constant number of calls in flight, and count the answers. `call` gets each of `numbers` once."""
+    """Keep a constant number of calls in flight, and count the replies. `call` gets each of `numbers` once."""
     answered = 0
 
     async def keep_calling() -> None:

@@ -1,8 +1,8 @@
 """The shared memory benchmark: handles compared with frames for the same bytes, and the cost of a handle.
 
-fdn passes shared memory as handles, bare pyzmq sends frames over `ipc` without a copy of its own. At both, the sender
-fills memory with fresh bytes and the receiver reads every one of them. Then a piece of memory is passed without being
-read, small and large.
+fdn passes shared memory as handles, while bare pyzmq sends zero-copy frames over `ipc`. In both cases the sender fills
+a buffer with new bytes, and the receiver reads all of them. A second measurement passes small and large buffers without
+reading them.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ __all__ = ("HANDLE_SIZES", "KINDS", "SIZES", "SharedPlan", "measure_shared")
 KINDS: Final = ("again", "fresh", "raw")
 _MIB: Final = 1024 * 1024
 SIZES: Final = (_MIB, 4 * _MIB, 16 * _MIB)
-# The last is as much as a message may be, which is 1 GiB and counts what goes around it.
+# The largest size stays below the message limit of 1 GiB, which includes the envelope.
 HANDLE_SIZES: Final = (_MIB, 32 * _MIB, 1023 * _MIB)
 _HANDLE_CALLS: Final = 300
 _FIRST_COUNT: Final = 4
@@ -37,13 +37,13 @@ _FIRST_COUNT: Final = 4
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SharedPlan(Plan):
-    """One run.
+    """The options of one run of the shared memory benchmark.
 
     Attributes:
-        sizes: Bytes that are written and read, in turn.
-        handle_sizes: Bytes of what is passed and not looked at.
-        handle_calls: Round trips of each, over all rounds.
-        rounds: How many.
+        sizes: The sizes of the buffers that are written and read, in bytes.
+        handle_sizes: The sizes of the buffers that are passed without being read, in bytes.
+        handle_calls: Round trips for each of `handle_sizes`, summed over all rounds.
+        rounds: The number of rounds.
     """
 
     sizes: tuple[int, ...] = SIZES
@@ -53,14 +53,14 @@ class SharedPlan(Plan):
 
 
 def measure_shared(plan: SharedPlan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, measure in rounds, and stop the processes.
 
     Returns:
-        `rows`: for each size of `again` (fdn; the same memory filled anew once it was read), `fresh` (fdn; fresh memory
-        each time) and `raw` (pyzmq over ipc, memory filled anew once it has left) `mb_s`, the median of the rounds,
-        `lowest`, `highest`, `sent`, `received`; for fdn's `to_raw`, the median of the ratios within each round, and
-        `as_handles`, how many did not go as frames. `handles`: for each size `p50_us` and `p99_us` of a round trip,
-        medians of the rounds.
+        `rows` has one row for each size and kind. The kinds are `again` (fdn, reusing a buffer once it has been read),
+        `fresh` (fdn, a new buffer each time) and `raw` (pyzmq over ipc, reusing a buffer once it has been sent). A row
+        has `mb_s` (the median of the rounds), `lowest`, `highest`, `sent` and `received`. fdn's rows also have
+        `to_raw`, the median of each round's ratio to pyzmq, and `as_handles`, the number of buffers passed as handles.
+        `handles` has each size's round trip `p50_us` and `p99_us`, as medians of the rounds.
     """
     rounds: dict[tuple[int, str], list[dict[str, Any]]] = {(size, kind): [] for size in plan.sizes for kind in KINDS}
     passes: dict[int, list[dict[str, Any]]] = {size: [] for size in plan.handle_sizes}
@@ -89,6 +89,7 @@ def measure_shared(plan: SharedPlan) -> dict[str, Any]:
 
 
 def _calibrated(one: tuple[int, str], nodes: Pair, raw: Pair, seconds: float) -> int:
+    """Return the number of buffers that makes a round of this size and kind last about `seconds`."""
     count = _FIRST_COUNT
     for _ in range(3):
         started = time.perf_counter()

@@ -1,6 +1,6 @@
-"""Two fdn nodes on one host that pass shared memory, as `fdn bench shared` drives them.
+"""The workers of `fdn bench shared`: two nodes on one host that pass shared memory.
 
-The work: the sender fills memory with fresh bytes, the receiver reads every one of them and adds them up.
+The sender fills a buffer with new bytes, and the receiver reads and sums all of them.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from fdn.settings import Settings
 __all__ = ("fill", "read", "receiver", "sender")
 
 _TIMEOUT_S: Final = 60.0
-_UNDER_WAY: Final = 4  # as many as bare pyzmq may have queued
+_UNDER_WAY: Final = 4  # equal to the number of buffers that bare pyzmq may have in flight
 
 
 def fill(buffer: Any, number: int) -> None:
@@ -31,12 +31,12 @@ def fill(buffer: Any, number: int) -> None:
 
 
 def read(buffer: Any) -> int:
-    """Read every byte; returns their sum, by eights. The size is a multiple of eight."""
+    """Read every byte, and return the sum of the 64-bit words. The size must be a multiple of eight."""
     return int(np.frombuffer(buffer, np.uint64).sum(dtype=np.uint64))
 
 
 def receiver(endpoint: str) -> None:
-    """Serve at `endpoint` until there are no more orders."""
+    """Serve at `endpoint` until stdin closes."""
     app = App("bench")
 
     @app.service("bench.read")
@@ -51,21 +51,21 @@ def receiver(endpoint: str) -> None:
 
 
 async def sender(endpoint: str, join: str) -> None:
-    """Join the receiver, and pass memory as ordered."""
+    """Join the receiver, and pass buffers on the controller's commands."""
     async with Node(settings=Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
         work: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {"pass": _pass, "handles": _handles}
         await orders_on_loop({}, lambda order: work[order.pop("order")](node, **order))
 
 
 async def _pass(node: Node, size: int, count: int, again: bool) -> dict[str, Any]:
-    """Fresh bytes each time, filled in here and read there; some under way at once.
+    """Fill buffers, and call the receiver to read each. Up to `_UNDER_WAY` calls are in flight.
 
     Args:
         node: The sender.
-        size: Bytes of each.
-        count: How many.
-        again: Whether memory is filled anew as soon as its call was answered, when the receiver no longer reads it;
-            otherwise each is in fresh memory, which the system has to find and to clear.
+        size: Bytes of each buffer.
+        count: The number of calls.
+        again: Whether a buffer is reused once its call has returned. Otherwise each call gets new memory, which the
+            kernel must allocate and zero.
     """
     passed_before = (await node.stats()).shared.passed
     under_way: deque[tuple[Any, asyncio.Task[int]]] = deque()
@@ -96,7 +96,7 @@ async def _pass(node: Node, size: int, count: int, again: bool) -> dict[str, Any
 
 
 async def _handles(node: Node, size: int, count: int) -> dict[str, Any]:
-    """Time round trips that pass one filled piece of memory without reading it."""
+    """Time round trips that pass one filled buffer without reading it."""
     buffer = await asyncio.to_thread(node.shared_buffer, size)
     await asyncio.to_thread(fill, buffer, 1)
     durations_s = []
@@ -104,4 +104,4 @@ async def _handles(node: Node, size: int, count: int) -> dict[str, Any]:
         started = time.perf_counter()
         assert await node.call("bench.size", buffer, returns=int, timeout=_TIMEOUT_S) == size
         durations_s.append(time.perf_counter() - started)
-    return latency(durations_s[1:])  # the first one maps it
+    return latency(durations_s[1:])  # the first call also maps the buffer

@@ -1,7 +1,8 @@
-"""A whole cluster of real nodes on this machine: many in a process, over several processes, on real sockets.
+"""The scale benchmark behind `tools soak`: a large cluster of real nodes on one machine, many per process.
 
-Everything is measured from outside or from the system where that is possible: connections, open files, processor time
-and memory are what the kernel says of the processes.
+It measures cluster formation, the idle cost of a node, the propagation of an announcement, and the recovery after a
+process is frozen or killed. Connections, open files, CPU time and memory are the kernel's figures for the processes,
+not the nodes' own.
 """
 
 import contextlib
@@ -23,32 +24,32 @@ from fdn.errors import ConfigError
 __all__ = ("SoakPlan", "processes_needed", "soak")
 
 _FILES_A_LINK: Final = 6  # measured: the sockets of a dialled connection and of its monitor, and the peer's end
-_FILES_A_NODE: Final = 80  # listeners, contexts, the client side of a few calls
-_LINKS_OF_FEW: Final = 24  # of a node in an overlay of few links, while it joins
+_FILES_A_NODE: Final = 80  # listeners, contexts, and the client side of a few calls
+_LINKS_OF_FEW: Final = 24  # the links of one node in a partial-view overlay, while it joins
 _CHANNELS: Final = 2  # coordination and gossip; the others open when they are used
 _FILES_SPARE: Final = 0.8
-_SEEDS: Final = 3  # that each node is given to join through
+_SEEDS: Final = 3  # the number of seeds that each node gets
 _MIB: Final = 2**20
 _ANSWER_S: Final = 30.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SoakPlan:
-    """One run.
+    """The options of one run of the scale benchmark.
 
     Attributes:
-        nodes: How many.
-        processes: Over how many processes they are spread; 0: as many as the limit of open files asks for, at least 4.
-        topology: Of the cluster; full-mesh by default.
+        nodes: The number of nodes.
+        processes: The number of host processes. 0 means as many as the limit on open files requires, and at least 4.
+        topology: The cluster's topology.
         transport: `tcp` or `ipc`.
-        preset: Of the failure detector. `lan`, as of nodes on machines of their own: with `local`, four probes a second
-            and node, a hundred leave two cores no time for the rest.
-        idle_s: Seconds in which nothing happens but what keeps the cluster together.
-        news: Announcements whose way to all nodes is measured.
-        pause_s: Seconds that one process is stopped (SIGSTOP); 0 leaves it out.
-        kill: Whether one process is killed (SIGKILL) in the end.
-        timeout_s: For forming, and for each recovery.
-        say: Told what is being done.
+        preset: The failure detector's preset. With `local`, each node probes four times a second, and 100 nodes
+            saturate two cores. The default is therefore `lan`.
+        idle_s: The duration of the idle phase, which has only membership traffic.
+        news: The number of service announcements whose propagation to all nodes is timed.
+        pause_s: How long one process is frozen with SIGSTOP; 0 skips this phase.
+        kill: Whether one process is killed with SIGKILL at the end.
+        timeout_s: The time limit for the formation, and for each recovery.
+        say: Called with a progress message when a step begins.
     """
 
     nodes: int = 100
@@ -65,7 +66,7 @@ class SoakPlan:
 
 
 def processes_needed(plan: SoakPlan, files_max: int) -> int:
-    """Return the number of processes needed under the given limit on open files.
+    """Return the number of processes needed if each may open `files_max` files.
 
     Raises:
         ConfigError: Not even a single node fits into a process.
@@ -83,11 +84,11 @@ def processes_needed(plan: SoakPlan, files_max: int) -> int:
 
 
 def soak(plan: SoakPlan) -> dict[str, Any]:
-    """Start the cluster, measure it, hurt it, and end it.
+    """Start the cluster, measure it, inject the faults, and stop it.
 
     Raises:
-        ConfigError: The machine's limits do not allow it; says what to do.
-        Error: A process has ended by itself.
+        ConfigError: The machine's limits are too low for the plan. The hint says what to change.
+        Error: A host process exited unexpectedly.
     """
     needed = processes_needed(plan, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     processes = plan.processes or min(plan.nodes, max(4, needed))
@@ -97,7 +98,7 @@ def soak(plan: SoakPlan) -> dict[str, Any]:
         )
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-soak-"))
-        # What is the default is left out, so that every version of the node can be soaked.
+        # The default topology is not passed, so that every version of the node can be measured.
         settings: dict[str, Any] = {} if plan.topology == "full-mesh" else {"topology": plan.topology}
         settings["preset"] = plan.preset
         settings["join_timeout_s"] = plan.timeout_s
@@ -111,6 +112,8 @@ def soak(plan: SoakPlan) -> dict[str, Any]:
 
 
 class _Run:
+    """The phases of one run, over the host processes that run the nodes."""
+
     def __init__(self, plan: SoakPlan, hosts: Sequence[BenchProcess], folder: str) -> None:
         self._plan = plan
         self._hosts = list(hosts)
@@ -145,7 +148,7 @@ class _Run:
         plan = self._plan
         plan.say(f"starting {plan.nodes} nodes")
         begun = time.monotonic()
-        # One in each process first, then the others through these, so that no single node has to welcome them all.
+        # Start one node per process first. The others join through those, so that no single seed handles every join.
         join = [self._start([0], first=True, join=[])[0]]
         join += self._start(range(1, len(self._hosts)), first=True, join=join)
         self._start(range(len(self._hosts)), first=False, join=join)
@@ -159,7 +162,7 @@ class _Run:
         }
 
     def _start(self, places: Sequence[int], *, first: bool, join: Sequence[str]) -> list[str]:
-        """The first node, or all others, of these processes; returns their endpoints."""
+        """Start the first node, or all further nodes, of the hosts at `places`. Return each host's first endpoint."""
         told = []
         for place in places:
             binds = dict(list(self._binds[place].items())[:1] if first else list(self._binds[place].items())[1:])
@@ -170,7 +173,10 @@ class _Run:
         return [host.answer(self._plan.timeout_s + _ANSWER_S)["endpoint"] for host in told]
 
     def _idle(self) -> dict[str, Any]:
-        """What it costs to be there: figures a node, by the system's own account but for the bytes."""
+        """Measure the idle cost per node.
+
+        Messages and bytes come from the nodes' counters, the rest from the kernel.
+        """
         plan = self._plan
         plan.say(f"idle for {plan.idle_s:g} s")
         processes = [psutil.Process(host.pid) for host in self._hosts]
@@ -184,7 +190,7 @@ class _Run:
         )
         node_seconds = plan.nodes * took_s
         return {
-            # Each connection has both its ends here. Those of ipc are no TCP connections, and are not counted.
+            # Both ends of each connection are counted here. Connections over ipc are not counted at all.
             "connections_a_node": connections / 2 / plan.nodes if plan.transport == "tcp" else None,
             "messages_a_node_second": (after["messages"] - before["messages"]) / node_seconds,
             "bytes_a_node_second": (after["bytes"] - before["bytes"]) / node_seconds,
@@ -195,7 +201,7 @@ class _Run:
         }
 
     def _spread(self) -> dict[str, Any]:
-        """How long it takes until all know what one node announces: a new service."""
+        """Announce new services one at a time, and measure how long each takes to reach all nodes."""
         plan, took, reached = self._plan, [], 0
         for number in range(plan.news):
             plan.say(f"news {number + 1} of {plan.news}")
@@ -214,7 +220,7 @@ class _Run:
         }
 
     def _pause(self) -> dict[str, Any]:
-        """One process does nothing for a while; all its nodes must be seen by all again."""
+        """Freeze one process for `pause_s`, and measure the time until all nodes reach each other again."""
         plan, host = self._plan, self._hosts[-1]
         plan.say(f"one process stopped for {plan.pause_s:g} s")
         host.signal(signal.SIGSTOP)
@@ -225,7 +231,7 @@ class _Run:
         return {"nodes": len(self._binds[-1]), "stopped_s": plan.pause_s} | self._recover(plan.nodes)
 
     def _kill(self) -> dict[str, Any]:
-        """One process is killed; all others must hold its nodes dead, and see each other."""
+        """Kill one process, and measure the time until the survivors consider its nodes dead and reach each other."""
         plan = self._plan
         plan.say("one process killed")
         self._hosts.pop().signal(signal.SIGKILL)
@@ -245,6 +251,7 @@ class _Run:
         return {figure: sum(answer[figure] for answer in answers) for figure in ("messages", "bytes")}
 
     def _wait(self, order: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
+        """Run a waiting command on all hosts. Return when each node met its condition, and the nodes that did not."""
         answers = self._everybody(order, timeout_s + _ANSWER_S, within_s=timeout_s, **arguments)
         return {
             "at": sorted(at for answer in answers for at in answer["at"]),

@@ -1,6 +1,6 @@
-"""Many real nodes in one process, as `tools soak` orders them about.
+"""The worker of `tools soak`: a host process that runs many real nodes.
 
-Times are those of the system's monotonic clock, which all processes of a machine share.
+All times come from the monotonic clock, which the processes of a machine share.
 """
 
 import asyncio
@@ -17,14 +17,14 @@ from fdn.node import Node
 __all__ = ("host",)
 
 _CLUSTER: Final = "fdn-soak"
-_LOOK_S: Final = 0.01  # for news, which takes that long
-_LOOK_AROUND_S: Final = 0.1  # at all members of all nodes: ten times as often would take a processor by itself
-_AT_ONCE: Final = 4  # nodes of this process that are starting: more keep those that run from answering in time
+_LOOK_S: Final = 0.01  # for announcements, which propagate in about this time
+_LOOK_AROUND_S: Final = 0.1  # for the member lists of all nodes; ten times as often would use a whole processor
+_AT_ONCE: Final = 4  # nodes that start concurrently; more would keep the running nodes from replying in time
 
 
 async def host(settings: Mapping[str, Any]) -> None:
-    """Start nodes, watch what they know, and stop them, as ordered. `settings` are those of every node."""
-    die_with(os.getppid())  # a measurement that is killed must not leave a cluster behind
+    """Start, observe and stop nodes on the controller's commands. `settings` apply to every node."""
+    die_with(os.getppid())  # a killed controller must not leave a cluster behind
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
@@ -36,17 +36,19 @@ async def host(settings: Mapping[str, Any]) -> None:
 
 
 class _Nodes:
+    """The nodes of this process. Each public method is the command of the same name."""
+
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self._settings = settings
         self._nodes: list[Node] = []
 
     async def start(self, binds: Mapping[str, str], join: list[str]) -> dict[str, Any]:
-        """Start nodes (name to endpoint); returns where the first listens."""
+        """Start a node for each name and endpoint in `binds`, and return the endpoint of this process's first node."""
         turns = asyncio.Semaphore(_AT_ONCE)
 
         async def start_one(name: str, bind: str) -> Node:
             async with turns:
-                # Their control planes share this loop: two threads more for each node would only fight for two cores.
+                # The control planes share this loop: two more threads per node would only compete for the cores.
                 node = Node(
                     name=name, bind=bind, cluster=_CLUSTER, join=tuple(join), control="inline", **self._settings
                 )
@@ -57,7 +59,7 @@ class _Nodes:
         return {"endpoint": self._nodes[0].endpoint}
 
     async def see(self, count: int, within_s: float) -> dict[str, Any]:
-        """Wait until each of our nodes can talk to `count` members, itself included, and holds no other alive."""
+        """Wait until each local node has exactly `count` live members, itself included, and can reach them all."""
 
         def sees(node: Node) -> bool:
             living = [member for member in node.members() if member.status in ("alive", "suspect")]
@@ -66,19 +68,19 @@ class _Nodes:
         return await self._all(sees, within_s, _LOOK_AROUND_S)
 
     async def offer(self, name: str) -> dict[str, Any]:
-        """Our first node begins to serve this."""
+        """Announce the service `name` on the first local node."""
         at = time.monotonic()
         self._nodes[0].serve(name, _nothing)
         return {"node": self._nodes[0].id, "at": at}
 
     async def hear(self, node: str, name: str, within_s: float) -> dict[str, Any]:
-        """Wait until all our nodes know that `node` serves this."""
+        """Wait until every local node knows that `node` serves `name`."""
         return await self._all(
             lambda one: any(offer.name == name for offer in one.offers().get(node, ())), within_s, _LOOK_S
         )
 
     async def sent(self) -> dict[str, Any]:
-        """Bytes and messages that the control planes of our nodes received since their start."""
+        """Return the messages and bytes that the local nodes' control planes have received since they started."""
         messages = size = 0
         for node in self._nodes:
             for listener in (await node.stats()).control.listeners.values():
@@ -92,7 +94,11 @@ class _Nodes:
         return {}
 
     async def _all(self, knows: Callable[[Node], bool], within_s: float, look_s: float) -> dict[str, Any]:
-        """When each of our nodes knew something, in the order in which they did; those that did not are missing."""
+        """Poll until `knows` is true for every local node, or `within_s` has passed.
+
+        Returns:
+            `at`, the ascending times at which the nodes met the condition, and `missing`, the names of the other nodes.
+        """
         ends_at = time.monotonic() + within_s
         waiting, at = list(self._nodes), []
         while waiting and time.monotonic() < ends_at:

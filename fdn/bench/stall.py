@@ -1,8 +1,8 @@
 """The stall benchmark: the effect on a cluster of a node whose user code blocks its loop or holds the GIL.
 
-A victim is made to block: in `time.sleep`, in a Python loop, in C code that keeps the GIL (sorting floats), in the
-garbage collector. Meanwhile a driver calls a service that all nodes offer, pings the victim's coordination channel, and
-counts the suspicions.
+The victim, node `n1`, blocks in `time.sleep`, in a Python loop, in C code that holds the GIL (sorting floats), or in
+the garbage collector. Meanwhile a driver node calls a service that all nodes offer, pings the victim's coordination
+channel, and counts suspicions.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ _CALL_PAUSE_S = 0.01
 _PING_PAUSE_S = 0.02
 _CALL_TIMEOUT_S = 1.0
 _BLOCK_TIMEOUT_S = 120.0
-_QUIET_S = 1.0  # measured after the victim is back, so that late consequences count too
+_QUIET_S = 1.0  # measuring continues this long after the victim is back, so that late effects count
 
 # name -> (method of the service below, argument)
 SCENARIOS: dict[str, tuple[str, float]] = {
@@ -45,14 +45,14 @@ SCENARIOS: dict[str, tuple[str, float]] = {
 
 @app.service("stall")
 class Stall:
-    """Plain `def` methods: they run on the node's own loop, which is the point here."""
+    """Handlers that block. They are plain `def` methods, so they run on the node's event loop."""
 
     def sleep(self, seconds: float) -> float:
         """Block without the GIL."""
         return _timed(lambda: time.sleep(seconds))
 
     def loop(self, seconds: float) -> float:
-        """Block in Python code, which gives the GIL away every few milliseconds."""
+        """Block in Python code, which releases the GIL every few milliseconds."""
 
         def spin() -> None:
             ends_at = time.monotonic() + seconds
@@ -62,13 +62,13 @@ class Stall:
         return _timed(spin)
 
     def sort(self, count: float) -> float:
-        """Block in C code that never gives the GIL away; building the list is not counted."""
+        """Block in C code that never releases the GIL. Building the list is not timed."""
         chance = random.Random(1)
         floats = [chance.random() for _ in range(int(count))]
         return _timed(floats.sort)
 
     def collect(self, count: float) -> float:
-        """Block in the garbage collector, over this many objects; making them is not counted."""
+        """Block in the garbage collector, over `count` objects. Creating them is not timed."""
         gc.disable()
         try:
             objects: list[list[Any]] = [[] for _ in range(int(count))]
@@ -78,28 +78,28 @@ class Stall:
             gc.enable()
 
     def where(self, context: Context) -> str:
-        """The node that answers."""
+        """Return the node that handles the call."""
         return context.node
 
 
 @dataclasses.dataclass
 class ScenarioResult:
-    """What one scenario did.
+    """The measurements of one scenario.
 
     Attributes:
-        blocked_s: How long the handler was stuck, as it measured itself; None if it was declared dead meanwhile.
-        suspicions: Suspicions raised by any node meanwhile.
-        deaths: Deaths declared by any node meanwhile.
-        avoided_after_ms: From the call that blocks to the driver's view saying `stalled`; None if it never did.
-        calls: Calls made meanwhile to a service that all nodes offer, one about every 10 ms.
-        calls_failed: Those of them that raised.
-        calls_to_victim: Those answered by the victim.
-        call_p50_ms: Median duration of the calls.
-        call_p99_ms: 99th percentile.
-        call_max_ms: The longest.
-        control_p50_ms: Median round trip to the victim's control plane.
-        control_p99_ms: 99th percentile.
-        control_max_ms: The longest.
+        blocked_s: How long the handler blocked, by its own clock. None if the victim was declared dead meanwhile.
+        suspicions: Suspicions raised by any node during the scenario.
+        deaths: Deaths declared by any node during the scenario.
+        avoided_after_ms: The time from the blocking call until the driver saw the victim as `stalled`, or None.
+        calls: The calls to a service that all nodes offer, one about every 10 ms.
+        calls_failed: The calls that raised an error.
+        calls_to_victim: The calls that the victim handled.
+        call_p50_ms: The median duration of the calls.
+        call_p99_ms: The 99th percentile of the calls' durations.
+        call_max_ms: The longest call.
+        control_p50_ms: The median round trip to the victim's control plane.
+        control_p99_ms: The 99th percentile of those round trips.
+        control_max_ms: The longest of those round trips.
     """
 
     blocked_s: float | None = 0.0
@@ -118,12 +118,12 @@ class ScenarioResult:
 
 
 async def measure(folder: Path, names: Sequence[str], say: Callable[[str], None]) -> dict[str, Any]:
-    """Run scenarios one after another on a cluster of their own; returns name to `ScenarioResult`, as plain values.
+    """Run the scenarios in sequence on a new cluster. Return each `ScenarioResult` as a dict, by name.
 
     Args:
-        folder: For the nodes' data and logs.
-        names: Of `SCENARIOS`.
-        say: Told what begins.
+        folder: The folder for the nodes' data and logs.
+        names: The scenarios to run, out of `SCENARIOS`.
+        say: Called with a progress message when a scenario begins.
     """
     cluster = LocalCluster(ClusterPlan(folder, cluster="fdn-stall", base_port=0, apps=("fdn.bench.stall:app",)))
     try:
@@ -151,7 +151,7 @@ async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:
         ]
         try:
             outcome.blocked_s = await driver.call(f"stall.{method}@n1", argument, timeout=_BLOCK_TIMEOUT_S)
-        except Unreachable:  # it was declared dead while it was stuck, so its answer had nowhere to come to
+        except Unreachable:  # the victim was declared dead while it blocked, so its reply cannot arrive
             outcome.blocked_s = None
         await _until_alive(driver)
         await _pause(_QUIET_S)
@@ -180,7 +180,7 @@ async def _call(driver: Node, outcome: ScenarioResult, taken_s: list[float]) -> 
 async def _ping(driver: Node, taken_s: list[float]) -> None:
     while True:
         started = asyncio.get_running_loop().time()
-        with contextlib.suppress(Error):  # counted with the time it took to fail
+        with contextlib.suppress(Error):  # a failed ping counts with the time that it took
             await driver.ping("n1", "coordination", timeout=60.0)
         taken_s.append(asyncio.get_running_loop().time() - started)
         await _pause(_PING_PAUSE_S)
@@ -201,7 +201,7 @@ async def _until_alive(driver: Node) -> None:
 
 
 async def _accusations(driver: Node) -> tuple[int, int]:
-    """Suspicions and deaths counted so far by the driver and by every node."""
+    """Return the totals of suspicions and declared deaths over all live members, the driver included."""
     suspicions = deaths = 0
     for member in driver.members():
         if member.status in ("alive", "suspect"):
@@ -222,6 +222,7 @@ def _timed(work: Callable[[], object]) -> float:
 
 
 def _spread_ms(taken_s: list[float]) -> tuple[float, float, float]:
+    """Return the median, the p99 and the maximum, in milliseconds."""
     ordered = sorted(taken_s)
     if not ordered:
         return 0.0, 0.0, 0.0

@@ -1,9 +1,8 @@
 """The retry storm benchmark: goodput and recovery time when a service is slow for a while and its callers retry.
 
-Calls come at a fixed rate that the instances can well do. Then each call takes several times as long: less can be done
-than is asked for, tries run out of time and are made again, which asks for still more. What matters is how much is
-answered meanwhile, how much more the service is asked for, and how long it takes to do all of it again once it is as
-quick as before.
+Calls arrive at a fixed rate below the instances' capacity. Then every call takes several times as long, so the capacity
+falls below the demand. Attempts time out and are retried, which raises the demand further. For each retry policy, the
+benchmark reports the goodput and the attempts during the storm, and the time to recover once the service is fast again.
 """
 
 import collections
@@ -27,24 +26,24 @@ POLICIES: Final[Mapping[str, Mapping[str, Any]]] = {
     "budget, breaker": {**_INSISTENT, "breaker_share": 0.5, "breaker_open_s": 0.25},
     "budget, 12 at once": {**_INSISTENT, "calls_max": 12},
 }
-_BACK: Final = 0.9  # of what was answered in a second before the storm is recovered
+_BACK: Final = 0.9  # the service has recovered at this share of its goodput before the storm
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StormPlan:
-    """One run.
+    """The options of one run of the retry storm benchmark.
 
     Attributes:
-        instances: How many, a process each.
-        work_s: What a call takes.
-        workers: Calls that an instance works on at once.
-        load: Which part of what they can do is asked for.
-        slow: How many times as long a call takes during the storm.
-        deadline_s: Of a call.
-        try_timeout_s: Of a single try.
-        storm_s: Seconds for which it is slow. Before, it is watched for half as long; afterwards, for as long.
-        rounds: How often all is done; the medians count.
-        say: Told what begins.
+        instances: The number of service instances, one process each.
+        work_s: The normal duration of a call.
+        workers: The number of calls that an instance handles concurrently.
+        load: The offered rate as a share of the normal capacity.
+        slow: The factor by which a call takes longer during the storm.
+        deadline_s: The deadline of a call, with all its attempts.
+        try_timeout_s: The timeout of one attempt.
+        storm_s: The duration of the storm. The measurement begins `calm_s` before it, and ends `storm_s` after it.
+        rounds: The number of rounds. The report has their medians.
+        say: Called with a progress message when a step begins.
     """
 
     instances: int = 2
@@ -60,7 +59,7 @@ class StormPlan:
 
     @property
     def calm_s(self) -> float:
-        """Seconds before the storm; enough to count what is answered."""
+        """The seconds measured before the storm: half its duration, and at least three time slices."""
         return max(self.storm_s / 2, 3 * SLICE_S)
 
     @property
@@ -70,13 +69,13 @@ class StormPlan:
 
 
 def measure_storm(plan: StormPlan) -> dict[str, Any]:
-    """For each policy the goodput, the tries for each call during the storm, and the time to recover."""
+    """Return for each policy the goodput, the rate of attempts during the storm, and the time to recover."""
     rounds: dict[str, list[dict[str, Any]]] = collections.defaultdict(list)
     seconds = plan.calm_s + 2 * plan.storm_s
     with cluster(plan.instances, plan.work_s, plan.workers) as (instances, caller):
 
         def all_take(work_s: float) -> int:
-            """Calls begun so far."""
+            """Set the duration of a call at every instance, and return the number of attempts begun so far."""
             return sum(one.ask("work", ANSWER_S, work_s=work_s)["begun"] for one in instances)
 
         for number in range(plan.rounds):
@@ -102,14 +101,14 @@ def measure_storm(plan: StormPlan) -> dict[str, Any]:
 
 
 def recovery_s(slices: Sequence[int], rate: float, over_at_s: float) -> float:
-    """Seconds from the end of the storm until a second begins in which nearly as much is answered as before it.
+    """Return the time from the storm's end to the start of the first second with nearly the former goodput.
 
-    If there is none, all that was measured.
+    If the goodput never recovers, return the whole time measured after the storm.
 
     Args:
-        slices: Answers, for each `SLICE_S`.
-        rate: Answers a second before the storm.
-        over_at_s: When it ended.
+        slices: The number of replies in each `SLICE_S`.
+        rate: Replies a second before the storm.
+        over_at_s: The end of the storm, in seconds from the first slice.
     """
     first, width = round(over_at_s / SLICE_S), round(1.0 / SLICE_S)
     for begin in range(first, len(slices) - width + 1):
@@ -123,7 +122,7 @@ def _figures(plan: StormPlan, slices: Sequence[int], begun: int) -> dict[str, fl
     could_do = plan.instances * plan.workers / (plan.work_s * plan.slow)
     calm_per_s = sum(slices[1:calm]) / (
         plan.calm_s - SLICE_S
-    )  # without the first, when there was nothing to answer yet
+    )  # the first slice is left out, because no calls were in flight when it began
     return {
         "calm_per_s": calm_per_s,
         "storm_per_s": sum(slices[calm:over]) / plan.storm_s,

@@ -1,4 +1,4 @@
-"""Streams between two nodes: a streamed reply read by an iterator and by a callback, and a request stream, in turns."""
+"""The streaming call benchmark: a streamed reply read by iterator or by callback, and a request stream."""
 
 import contextlib
 import statistics
@@ -11,17 +11,17 @@ from fdn.bench.worker import BenchProcess
 
 __all__ = ("measure_stream",)
 
-_ROUNDS: Final = 3 * ROUNDS  # many short ones: what is compared differs by a few per cent
+_ROUNDS: Final = 3 * ROUNDS  # many short rounds, because the contestants differ by only a few per cent
 
 
 def measure_stream(plan: Plan) -> dict[str, Any]:
-    """Start the processes, measure in rounds, and end them.
+    """Start the processes, measure in rounds, and stop the processes.
 
     Returns:
-        `items_per_s` of a streamed reply that is read by `async for`, the median of the rounds; `client_us`, processor
-        time of the client's process for an item; the same under `callback` and `function` for replies that are read so
-        (`fdn.bench.stream_nodes` says how), and under `request` for a request stream; `iterator_to_callback` and
-        `iterator_to_function`, medians of the ratios of the rates within each round; and every round under `rounds`.
+        For a streamed reply that is read by `async for`: `items_per_s`, the median of the rounds, and `client_us`, the
+        client's CPU time per item. The same figures are under `callback` and `function` for the forms that
+        `fdn.bench.stream_nodes` describes, and under `request` for a request stream. `iterator_to_callback` and
+        `iterator_to_function` are the medians of each round's ratio of the rates. `rounds` has every round.
     """
     results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in KINDS}
     with contextlib.ExitStack() as stack:

@@ -1,11 +1,11 @@
-"""A node that streams and one that reads, each a process, as `fdn bench stream` drives them.
+"""The workers of `fdn bench stream`: a node that serves streaming calls, and a node that makes them.
 
-The reply is read by `async for`; or, to compare, in the two forms that a callback could have, which fdn does not offer
-for streams. Both are the least that they would cost, with the same decoding and flow control:
+fdn delivers a streamed reply only through `async for`. For comparison, this module emulates two callback APIs at their
+lowest possible cost, with the same decoding and flow control:
 
-- `callback`, an `async def` that is awaited for each item, in order; it may wait, as the body of a loop may.
-- `function`, a plain `def` that is run for each item where that arrives, without a queue; it can neither wait nor hold
-  the sender up.
+- `callback`: an `async def` that is awaited for each item, in order. It may wait, as the body of a loop may.
+- `function`: a plain `def` that runs as each item arrives, without a queue. It can neither wait nor exert
+  back-pressure.
 """
 
 import asyncio
@@ -29,12 +29,12 @@ from fdn.transports.parcel import Body
 __all__ = ("KINDS", "client", "server")
 
 KINDS: Final = ("iterator", "callback", "function", "request")
-_ITEMS_PER_PASS_MAX: Final = 256  # as an iterator
+_ITEMS_PER_PASS_MAX: Final = 256  # items between two yields to the event loop, as in fdn's iterator
 _TIMEOUT_S: Final = 60.0
 
 
 def server(endpoint: str) -> None:
-    """Serve streams until there are no more orders."""
+    """Serve streaming calls until stdin closes."""
     app = App("bench")
 
     @app.service("bench.items")
@@ -54,7 +54,7 @@ def server(endpoint: str) -> None:
 
 
 async def client(endpoint: str, join: str) -> None:
-    """Join the server, and read its streams, or send it one, as ordered."""
+    """Join the server, and read or send a stream on each of the controller's commands."""
     settings = Settings(name="client", cluster=CLUSTER, bind=endpoint, join=(join,))
     async with Node(settings=settings) as node:
         work = {"iterator": _by_iterator, "callback": _by_callback, "function": _by_function, "request": _request}
@@ -104,7 +104,7 @@ async def _by_function(node: Node, size: int, seconds: float, count: int | None)
         nonlocal received
         received += 1
 
-    # What is open has not waited since it was sent, so nothing has come that the receiver put in its place would miss.
+    # `open` does not yield after it has sent the call, so no item can arrive before the receiver is replaced.
     call = await node._streams.open("bench.items", _wanted(size, seconds, count), None, _TIMEOUT_S)
     calls = node.settings.calls
     window = (calls.stream_window_items, calls.stream_window_bytes)
@@ -132,7 +132,7 @@ def _wanted(size: int, seconds: float, count: int | None) -> dict[str, Any]:
 
 
 class _Called(StreamReceiver):
-    """Runs a function for each item, in place of keeping it until it is read."""
+    """A stream receiver that calls a function for each item, instead of queueing the item."""
 
     __slots__ = ("_decode", "_function")
 

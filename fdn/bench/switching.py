@@ -1,7 +1,7 @@
 """The topology switch benchmark: it counts lost, duplicated and reordered messages during repeated switches.
 
-All nodes run in this process, on real sockets. Each sends numbered casts to every other, and publishes numbered events
-that all get, as fast as asked for, all the time; both are sent at most once, so that nothing repairs a loss.
+All nodes run in this process, on real sockets. Each continuously sends numbered casts to every other node, and
+publishes numbered events to all. Both kinds are delivered at most once, so that no retry hides a loss.
 """
 
 import asyncio
@@ -22,19 +22,19 @@ from fdn.settings import OverlaySettings
 __all__ = ("SequenceLedger", "SwitchPlan", "measure_switches", "switch_under_traffic")
 
 _ROUND: Final = ("hyparview", "client-server", "full-mesh")
-_STILL_S: Final = 5.0  # without a further message for this long, the missing ones are lost
+_STILL_S: Final = 5.0  # after this long without a new message, the missing messages count as lost
 _SINK, _SUBJECT = "bench.sink", "bench.numbers"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SwitchPlan:
-    """What is done.
+    """The options of one run of the topology switch benchmark.
 
     Attributes:
-        nodes: How many.
-        rounds: Times that the topology goes from full mesh to HyParView to client-server and back.
-        rate: Messages a second that each node sends, of each kind.
-        say: Told of what begins.
+        nodes: The number of nodes.
+        rounds: How often the topology goes from full mesh to HyParView to client-server and back.
+        rate: The casts, and also the events, that each node sends per second.
+        say: Called with a progress message when a step begins.
     """
 
     nodes: int = 8
@@ -44,7 +44,10 @@ class SwitchPlan:
 
 
 class SequenceLedger:
-    """Numbers that came in by way and sender, each of which counts from 0."""
+    """Detects lost, duplicated and reordered messages by their sequence numbers.
+
+    A route is a tuple of kind, sender and receiver. Each route numbers its messages from 0.
+    """
 
     def __init__(self) -> None:
         self._next: dict[tuple[str, ...], int] = {}
@@ -52,7 +55,7 @@ class SequenceLedger:
         self.received = self.duplicated = self.reordered = 0
 
     def add(self, way: tuple[str, ...], number: int) -> None:
-        """One has come."""
+        """Record the arrival of message `number` on the route `way`."""
         self.received += 1
         expected = self._next.get(way, 0)
         missing = self._missing.setdefault(way, set())
@@ -66,20 +69,20 @@ class SequenceLedger:
             self.duplicated += 1
 
     def lost(self, sent: dict[tuple[str, ...], int]) -> int:
-        """How many of those that were sent have not come."""
+        """Return the number of messages that have not arrived, given the number sent on each route."""
         return sum(count - self._next.get(way, 0) + len(self._missing.get(way, ())) for way, count in sent.items())
 
 
 @dataclasses.dataclass(slots=True)
 class _Traffic:
-    """Everything that is sent, and what becomes of it."""
+    """The test traffic: the counts of sent messages by route, their arrivals, and the senders' errors."""
 
     ledger: SequenceLedger = dataclasses.field(default_factory=SequenceLedger)
     sent: dict[tuple[str, ...], int] = dataclasses.field(default_factory=dict)
     faults: list[str] = dataclasses.field(default_factory=list)
 
     async def send(self, node: Node, others: list[str], rate: float) -> None:
-        """Casts to each in turn, and as many events to all, until cancelled."""
+        """Cast to each of `others` in turn, and publish one event per cast, until cancelled."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         for number, other in zip(itertools.count(), itertools.cycle(others), strict=False):
@@ -96,7 +99,7 @@ class _Traffic:
             await asyncio.sleep(max(0.0, began + (number + 1) / rate - loop.time()))
 
     async def come_to_rest(self) -> None:
-        """Return when nothing more comes in."""
+        """Wait until no message has arrived for `_STILL_S`."""
         loop = asyncio.get_running_loop()
         seen, since = -1, loop.time()
         while seen != self.ledger.received or loop.time() - since < _STILL_S:
@@ -106,17 +109,17 @@ class _Traffic:
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - nodes tell of many changes, and each would have to be asked
+    while not condition():  # noqa: ASYNC110  # polling is simpler than following the facts of every node
         await asyncio.sleep(0.01)
 
 
 def _who_takes(node: Node) -> list[str]:
-    """Which nodes take casts, as this one knows."""
+    """Return the nodes that, in the view of `node`, serve the sink for casts."""
     return [other for other, offers in node.offers().items() if any(offer.name == _SINK for offer in offers)]
 
 
 async def _listen(node: Node, ledger: SequenceLedger) -> None:
-    """Take what is sent to this node."""
+    """Serve the sink and subscribe to the events on `node`, and record every arrival in `ledger`."""
     me = node.name
 
     def take(sender: str, number: int) -> None:
@@ -133,11 +136,11 @@ async def _listen(node: Node, ledger: SequenceLedger) -> None:
 async def switch_under_traffic(
     nodes: list[Node], rounds: int, rate: float, say: Callable[[str], None] = lambda text: None
 ) -> dict[str, Any]:
-    """Change the topology of running nodes, while they talk.
+    """Switch the topology of running nodes repeatedly, while they exchange casts and events.
 
     Returns:
-        A map of `sent`, `received`, `lost`, `duplicated`, `reordered`, `errors` (of the senders), and `switches`, a
-        list of maps with `topology`, `took_s`, `why_not`, and `neighbours` of all nodes together.
+        The counts `sent`, `received`, `lost`, `duplicated`, `reordered` and `errors` (the senders'), and `switches`.
+        Each switch has `topology`, `took_s`, `why_not`, and `neighbours`, the sum over all nodes.
     """
     traffic = _Traffic()
     for node in nodes:
@@ -176,7 +179,7 @@ async def switch_under_traffic(
 
 @contextlib.asynccontextmanager
 async def _cluster(count: int) -> AsyncIterator[list[Node]]:
-    """Nodes on loopback, a quarter of them servers."""
+    """Start nodes on loopback, tag a quarter of them as servers, and yield them once all reach each other."""
     async with contextlib.AsyncExitStack() as stack:
         nodes: list[Node] = []
         for index in range(count):
@@ -193,8 +196,10 @@ async def _cluster(count: int) -> AsyncIterator[list[Node]]:
 
 
 def measure_switches(plan: SwitchPlan) -> dict[str, Any]:
-    """Run the plan; see `switch_under_traffic`. Adds `slowest_s`, and `connections`: those of this process, by the
-    operating system, in a full mesh and under HyParView.
+    """Run the benchmark, and return the result of `switch_under_traffic` with further figures.
+
+    `slowest_s` is the longest switch, and `given_up` counts the abandoned switches. `connections` has this process's
+    TCP connections, as the kernel counts them, in a full mesh and under HyParView.
     """
 
     async def main() -> dict[str, Any]:
@@ -203,9 +208,9 @@ def measure_switches(plan: SwitchPlan) -> dict[str, Any]:
             for topology in ("full-mesh", "hyparview"):
                 if topology != "full-mesh":
                     await nodes[0].topology.set(topology)
-                await asyncio.sleep(10.0)  # what was made for a message is closed by then
+                await asyncio.sleep(10.0)  # on-demand connections have closed by then
                 established = [it for it in psutil.Process().net_connections("tcp") if it.status == "ESTABLISHED"]
-                connections[topology] = len(established) // 2  # both ends are here
+                connections[topology] = len(established) // 2  # both ends are in this process
             await nodes[0].topology.set("full-mesh")
             found = await switch_under_traffic(nodes, plan.rounds, plan.rate, plan.say)
             return {**found, "connections": connections}

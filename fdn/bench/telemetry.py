@@ -1,4 +1,8 @@
-"""The cost of telemetry, measured in one process in processor time of the thread."""
+"""The telemetry benchmark: the CPU time and memory that metrics cost, measured in one process.
+
+Times are the thread's CPU time. A histogram collects its samples in a batch, and periodically *folds* the batch into
+its buckets. It folds with numpy once the process has imported numpy.
+"""
 
 import asyncio
 import importlib
@@ -25,14 +29,14 @@ _OFF: Final = {"metrics": MetricsSettings(messages=False)}
 
 
 def measure_telemetry(rounds: int) -> dict[str, Any]:
-    """Return the figures of a busy process, and as `*_without_numpy_*` those before it has imported numpy."""
+    """Return the figures of a busy process. The keys `*_without_numpy_*` hold those from before it imports numpy."""
     rng = random.Random(0)
     samples = [rng.lognormvariate(-7, 0.5) for _ in range(_SAMPLES)]
     unrecorded_mb = asyncio.run(_memory_mb(_OFF, 2000 * rounds))
     recorded_mb = asyncio.run(_memory_mb({}, 2000 * rounds)) - unrecorded_mb
     python_ns = _each_ns("metric.observe(sample)", HistogramMetric("bench"), samples, 5)
     before_mb = _rss_mb()
-    importlib.import_module("numpy")  # a histogram does so after a million samples
+    importlib.import_module("numpy")  # a histogram imports it after a million samples
     histogram_ns = _each_ns("metric.observe(sample)", HistogramMetric("bench"), samples, 30 * rounds)
     numpy_mb = _rss_mb() - before_mb
     fold_ns = min(_fold_ns(samples) for _ in range(3 * rounds))
@@ -53,7 +57,7 @@ def measure_telemetry(rounds: int) -> dict[str, Any]:
 
 
 def _each_ns(statement: str, metric: object, samples: list[float], repeat: int) -> float:
-    """The best time of a statement, less that of the empty loop around it."""
+    """Return the best time per execution of `statement`, minus that of the empty loop around it."""
     full, empty = (
         timeit.Timer(f"for sample in samples: {body}", "metric = it", time.thread_time_ns, names).repeat(repeat, 1)
         for names in [{"it": metric, "samples": samples}]
@@ -63,6 +67,7 @@ def _each_ns(statement: str, metric: object, samples: list[float], repeat: int) 
 
 
 def _fold_ns(samples: list[float]) -> float:
+    """Return the time per sample that a histogram needs to fold one batch."""
     histogram, batch = HistogramMetric("bench"), samples[:4000]
     for part in (samples, batch):
         histogram.read()
@@ -72,6 +77,7 @@ def _fold_ns(samples: list[float]) -> float:
 
 
 async def _memory_mb(parts: dict[str, Any], calls: int) -> float:
+    """Return the process's resident memory after `calls` local calls on a node with these part settings."""
     async with Node(parts=parts) as node:
         node.serve("def", _echo)
         for _ in range(calls // _CALLS):
@@ -82,7 +88,10 @@ async def _memory_mb(parts: dict[str, Any], calls: int) -> float:
 
 
 async def _added_ns() -> dict[str, float]:
-    """Compare default settings with recording turned off. Calls go to the own node: a socket would hide the cost."""
+    """Return the time that recording adds to a call, by kind of handler.
+
+    The calls are local, because a socket's latency would hide the cost.
+    """
     added = {}
     async with Node(parts=_OFF) as off, Node() as on:
         for name, handler in (("def", _echo), ("async", _echo_async)):
@@ -91,7 +100,8 @@ async def _added_ns() -> dict[str, float]:
             for _ in range((5 if handler is _echo else 2) * _TURNS):  # fills the ring, and grows the batches
                 await _call_ns(on, name, _CALLS)
             turns = [[await _call_ns(node, name, _CALLS) for node in (off, on, on, off)] for _ in range(_TURNS)]
-            added[name] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)  # two blocks, two sides
+            # per call and side: there are two pairs of blocks, and both caller and handler record
+            added[name] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)
     return added
 
 
@@ -106,7 +116,7 @@ async def _record_alone_ns(samples: list[float], repeat: int) -> float:
 
 
 async def _call_ns(node: Node, target: str, calls: int) -> float:
-    await asyncio.sleep(0)  # local calls never yield, and the loop must answer its beats
+    await asyncio.sleep(0)  # local calls never yield, and the loop must keep responding to its heartbeats
     began = time.thread_time_ns()
     for number in range(calls):
         await node.call(target, number)

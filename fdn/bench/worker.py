@@ -1,8 +1,11 @@
-"""The measured processes: how the measuring side starts one and talks to it, and what runs inside.
+"""Benchmark worker processes: the controller's handle on a worker, and the command loop inside a worker.
 
-Two processes exchange the messages that are measured, and a third tells them when. It speaks to each over its standard
-streams, one JSON object a line each way, so that nothing of the control goes through the sockets under test. A worker
-ends when its standard input does: even SIGKILL of the measuring side leaves none behind.
+The controller (the `fdn bench` process) starts workers, which exchange the measured messages among themselves. It
+controls each worker over stdin and stdout, so that no control traffic uses the sockets under test.
+
+The protocol has one JSON object per line. A worker writes one object when it is ready, and then one reply per command.
+A command is `{"order": NAME, **arguments}`. A worker exits when its stdin closes, so even SIGKILL of the controller
+leaves no worker behind.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from fdn.hosting.processes.launcher import launch
 
 __all__ = ("ROLES", "BenchProcess", "exchange", "main", "orders", "orders_on_loop", "run_loop", "until")
 
-# Role -> where it lives: a function of its arguments and of `exchange`.
+# Role -> "module:function". The worker calls the function with the role's arguments as keywords.
 ROLES: Final[Mapping[str, str]] = {
     "b0-receiver": "fdn.bench.one_connection:receiver",
     "b0-sender": "fdn.bench.one_connection:sender",
@@ -69,16 +72,15 @@ Exchange = Callable[[Mapping[str, Any]], dict[str, Any] | None]
 
 
 class BenchProcess:
-    """One measured process. A context manager: it is ended with the block, by its process id.
+    """The controller's handle on one worker process. As a context manager, it stops the worker on exit.
 
     Args:
-        role: Of `ROLES`.
-        program: What to start in place of this module: the command of a worker of another library, which speaks the
-            same lines.
-        **arguments: For the role; plain values.
+        role: A key of `ROLES`, or a role that `program` knows.
+        program: A command line to start instead of this module: another library's worker with the same protocol.
+        **arguments: Keyword arguments for the role's function. They must be JSON values.
 
     Attributes:
-        ready: What it said when it was ready.
+        ready: The object that the worker wrote when it was ready, often with its endpoint.
     """
 
     def __init__(self, role: str, program: Sequence[str] = (), **arguments: Any) -> None:
@@ -99,7 +101,7 @@ class BenchProcess:
         self.close(at_once=kind is not None)
 
     def tell(self, order: str, **arguments: Any) -> None:
-        """Give an order, whose answer is fetched with `answer`."""
+        """Send a command without waiting. Read its reply with `answer`."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(json.dumps({"order": order, **arguments}).encode() + b"\n")
@@ -108,29 +110,29 @@ class BenchProcess:
             raise self._ended() from None
 
     def answer(self, timeout_s: float) -> dict[str, Any]:
-        """The answer to the last order.
+        """Wait for the reply to the last command, and return it.
 
         Raises:
-            Error: The worker has ended, or takes too long.
+            Error: The worker has exited, or does not reply within `timeout_s`.
         """
         return self._answer(timeout_s)
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The worker's process id."""
         return self._process.pid
 
     def ask(self, order: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
-        """Give an order and wait for its answer."""
+        """Send a command, and return its reply."""
         self.tell(order, **arguments)
         return self._answer(timeout_s)
 
     def signal(self, number: int) -> None:
-        """Send it a signal; SIGSTOP must be followed by SIGCONT before it is closed."""
+        """Send a signal to the worker. After SIGSTOP, send SIGCONT before `close`."""
         self._process.send_signal(number)
 
     def close(self, at_once: bool = False) -> None:
-        """End it. Idempotent."""
+        """Stop the worker. Unless `at_once` is set, first close its stdin and let it exit by itself. Idempotent."""
         assert self._process.stdin is not None
         with self._process, contextlib.suppress(BrokenPipeError, subprocess.TimeoutExpired):
             if not at_once:
@@ -153,7 +155,7 @@ class BenchProcess:
 
 
 def exchange(answer: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Inside a worker: answer, and wait for the next order; None when there will be none."""
+    """In a worker: write a reply, and block for the next command. Return None when stdin has closed."""
     sys.stdout.write(json.dumps(answer) + "\n")
     sys.stdout.flush()
     line = sys.stdin.readline()
@@ -161,7 +163,7 @@ def exchange(answer: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def orders(first_answer: Mapping[str, Any], carry_out: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
-    """Inside a worker that only ever waits for orders: carry them out until there are no more."""
+    """In a worker: write the ready message, then execute commands and reply to each until stdin closes."""
     answer: Mapping[str, Any] = first_answer
     while (order := exchange(answer)) is not None:
         answer = carry_out(order)
@@ -170,15 +172,15 @@ def orders(first_answer: Mapping[str, Any], carry_out: Callable[[dict[str, Any]]
 async def orders_on_loop(
     first_answer: Mapping[str, Any], carry_out: Callable[[dict[str, Any]], Awaitable[Mapping[str, Any]]]
 ) -> None:
-    """Like `orders`, but on an event loop, which keeps running between orders."""
+    """Execute commands as `orders` does, but on an event loop, which keeps running between commands."""
     answer = first_answer
     while (order := await asyncio.to_thread(exchange, answer)) is not None:
         answer = await carry_out(order)
 
 
 def until(limit: int, seconds: float, step: int) -> Iterator[int]:
-    """Numbers below `limit`, until `seconds` have passed; the clock is read once every `step`."""
-    # Chained, because a generator of our own in the measured loop would cost as much as a tenth of a cast.
+    """Yield the numbers below `limit` until `seconds` have passed. Read the clock once per `step` numbers."""
+    # Chained ranges: a Python generator in the measured loop would cost as much as a tenth of a cast.
     return itertools.chain.from_iterable(_spans(limit, seconds, step))
 
 
@@ -191,15 +193,15 @@ def _spans(limit: int, seconds: float, step: int) -> Iterator[range]:
 
 
 def run_loop(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run a worker's node as `fdn node run` runs one."""
-    from fdn.hosting.own_process import settle_process  # a role with bare pyzmq does not load it
+    """Run a worker's coroutine with the process settings and event loop of `fdn node run`."""
+    from fdn.hosting.own_process import settle_process  # imported late: bare pyzmq roles must not load it
 
     settle_process()
     asyncio.run(work())
 
 
 def main() -> None:
-    """One worker: role and arguments are on the command line. An `async def` role gets a node's loop."""
+    """Run the role that the command line names, with its JSON arguments. An `async def` role gets an event loop."""
     module, _, function = ROLES[sys.argv[1]].partition(":")
     work = getattr(importlib.import_module(module), function)(**json.loads(sys.argv[2]))
     if isinstance(work, Coroutine):

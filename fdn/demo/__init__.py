@@ -1,3 +1,3 @@
-"""A local cluster of processes, and the demonstration that puts it to work: what `fdn up` runs."""
+"""The implementation of `fdn up`: a local cluster of processes, and a demonstration that runs on it."""
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""The app of the demonstration, run by every node: an `index` service that keeps its entries in memory, and a task."""
+"""The demonstration's app, which every node runs: an in-memory `index` service, an `add` service, and a task."""
 
 import os
 
@@ -23,12 +23,12 @@ class FileSource(msgspec.Struct, frozen=True):
 
 
 class Indexed(msgspec.Struct, frozen=True):
-    """An entry, and the node that made it and holds it.
+    """An index entry, and the node that made and holds it.
 
     Attributes:
-        entry: What is known of the file.
+        entry: The file's entry.
         node: The node's name.
-        pid: Its process: a restarted node has lost what the process before it held.
+        pid: The node's process id. A restarted node has lost the entries of its former process.
     """
 
     entry: IndexEntry
@@ -37,14 +37,14 @@ class Indexed(msgspec.Struct, frozen=True):
 
 
 class Sum(msgspec.Struct, frozen=True):
-    """A sum, and the node that worked it out."""
+    """A sum, and the node that computed it."""
 
     sum: int
     node: str
 
 
-# Parsing keeps a core busy for milliseconds: on a thread of its own, the node's loop goes on turning and the node stays
-# well in the eyes of the others. One thread, because two would only take turns with the GIL.
+# Parsing keeps a core busy for milliseconds. On a separate thread it does not block the node's loop, so the other nodes
+# still see the node as healthy. A second thread would only compete for the GIL.
 @app.service("index", version="1", threads=1)
 class IndexShard:
     """This node's share of the index."""
@@ -53,21 +53,21 @@ class IndexShard:
         self._entries: dict[str, IndexEntry] = {}
 
     def file(self, request: FileSource, context: Context) -> Indexed:
-        """Index one file. Doing it again replaces its entry, so a repeated call does no harm."""
+        """Index one file. This is idempotent: a second call replaces the file's entry."""
         entry = index_source(request.path, request.source)
         self._entries[entry.path] = entry
         return Indexed(entry, context.node, os.getpid())
 
     def find(self, name: str) -> list[str]:
-        """The files here that define `name`, sorted."""
+        """Return the sorted paths of this node's files that define `name`."""
         return sorted(path for path, entry in self._entries.items() if name in entry.names)
 
     def files(self) -> dict[str, str]:
-        """Every file held here, with its digest."""
+        """Return the digest of every file that this node holds, by path."""
         return {path: entry.digest for path, entry in self._entries.items()}
 
 
 @app.service("add")
 def add(a: int, b: int, context: Context) -> Sum:
-    """The smallest possible call. Its answer names the node."""
+    """Add two numbers: the smallest possible call. The reply names the node."""
     return Sum(a + b, context.node)

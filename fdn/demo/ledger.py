@@ -10,11 +10,13 @@ __all__ = ("Ledger",)
 
 
 class Ledger:
-    """Results by file. A file that was indexed twice (its first node died) replaces its entry: it counts once.
+    """The driver's view of the whole index: the latest result for each file.
+
+    A file is indexed twice if its first node dies. The second result replaces the first, so the file counts once.
 
     Attributes:
-        results: By path.
-        answers: Results taken in, repeated ones included.
+        results: The latest result, by path.
+        answers: The number of recorded results, duplicates included.
     """
 
     def __init__(self) -> None:
@@ -22,37 +24,37 @@ class Ledger:
         self.answers = 0
 
     def record(self, result: Indexed) -> None:
-        """Take in one answer."""
+        """Record one result."""
         self.results[result.entry.path] = result
         self.answers += 1
 
     def by_node(self) -> dict[str, int]:
-        """How many files each node accounts for."""
+        """Return the number of files that each node holds."""
         return dict(collections.Counter(result.node for result in self.results.values()))
 
     def held_by(self, pid: int) -> list[str]:
-        """The files whose entry lives in the memory of one process, sorted."""
+        """Return the sorted paths whose entries are in the memory of the process `pid`."""
         return sorted(path for path, result in self.results.items() if result.pid == pid)
 
     def bytes_indexed(self) -> int:
         return sum(result.entry.size for result in self.results.values())
 
     def is_complete(self, files: Collection[str]) -> bool:
-        """Whether exactly these files are in it: none lost, none invented."""
+        """Return whether the index has exactly these files."""
         return self.results.keys() == set(files)
 
     def counts_each_once(self, files: Collection[str]) -> bool:
-        """Whether the nodes' shares add up to the number of files."""
+        """Return whether the nodes' shares add up to the number of files."""
         return sum(self.by_node().values()) == len(files)
 
     def agrees_with(self, reference: Mapping[str, IndexEntry]) -> bool:
-        """Whether every digest and every count is the one that a single process has found."""
+        """Return whether every entry equals the one in `reference`, which a single process has computed."""
         return {path: result.entry for path, result in self.results.items()} == dict(reference)
 
     def agrees_with_shares(self, shares: Iterable[Mapping[str, str]]) -> bool:
-        """Whether what the nodes hold now (path to digest, a mapping a node) adds up to this index.
+        """Return whether the nodes' shares add up to this index. Each share maps paths to digests.
 
-        A file may be held twice, when the answer to the first call was lost with its link; then both must agree.
+        Two nodes may hold one file, if the reply to the first call was lost. Their digests must then agree.
         """
         held: dict[str, str] = {}
         for share in shares:

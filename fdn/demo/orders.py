@@ -1,4 +1,7 @@
-"""The demonstration's tasks: orders that wait at a gate, so that the killed node is certain to be running some."""
+"""The demonstration's background tasks, which ship a shop's orders.
+
+Every task waits at a closed gate, so the node that is killed is certain to be running some of them.
+"""
 
 import asyncio
 import os

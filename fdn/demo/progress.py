@@ -8,18 +8,18 @@ __all__ = ("ProgressBar",)
 
 _CELLS: Final = 28
 _REDRAW_S: Final = 0.1
-_STEPS: Final = 5  # lines in all where there is no terminal
+_STEPS: Final = 5  # the total number of lines if the stream is not a terminal
 
 
 @dataclasses.dataclass(slots=True)
 class ProgressBar:
-    """Draws on one stream.
+    """Shows the progress of the indexing on one stream.
 
     Attributes:
         stream: Usually standard error.
-        total: Pieces of work.
+        total: The number of files.
         bar: Whether the stream is a terminal that can redraw a line.
-        started: When the work began, in the seconds that `update` is given.
+        started: When the work began, on the clock of `update`.
     """
 
     stream: TextIO
@@ -31,7 +31,7 @@ class ProgressBar:
     _width: int = 0
 
     def update(self, done: int, by_node: Mapping[str, int], now: float) -> None:
-        """Show that `done` pieces are done, if it is time to."""
+        """Show that `done` files are finished, unless the last output is too recent."""
         if self.bar:
             if now - self._drawn_at < _REDRAW_S and done < self.total:
                 return
@@ -44,7 +44,7 @@ class ProgressBar:
             self.stream.flush()
 
     def clear(self) -> None:
-        """Wipe the bar, so that a line of text may stand there."""
+        """Erase the bar, so that a line of text can be printed in its place."""
         if self._width:
             self._redraw("")
             self.stream.write("\r")

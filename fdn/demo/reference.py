@@ -15,11 +15,11 @@ __all__ = ("ReferenceResult", "index_all")
 
 
 class ReferenceResult(msgspec.Struct, frozen=True):
-    """The result of one process.
+    """The index that a single process has computed.
 
     Attributes:
-        entries: By path.
-        seconds: Time it took, reading included.
+        entries: The entries, by path.
+        seconds: The time that it took, reading the files included.
     """
 
     entries: dict[str, IndexEntry]

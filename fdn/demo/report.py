@@ -1,4 +1,7 @@
-"""The demonstration's report: one object for programs, or one line for each promise for people."""
+"""The demonstration's report: a JSON object for programs, or one line per check for people.
+
+A *promise* is a property that the demonstration checks, such as "no file is lost".
+"""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -10,7 +13,7 @@ __all__ = ("DETECT_MS_MAX", "PROMISES", "Report")
 
 DETECT_MS_MAX = 1000.0
 
-# Name -> what it says. In the order in which they are told.
+# The name and the printed text of each promise, in the order of the output.
 PROMISES: Mapping[str, str] = {
     "formed": "every node saw every other",
     "channels_answer": "all four channels to every node answered a ping",
@@ -30,23 +33,23 @@ PROMISES: Mapping[str, str] = {
 
 @dataclasses.dataclass(slots=True)
 class Report:
-    """Everything that was measured. Milliseconds and seconds are wall time.
+    """The demonstration's measurements. All durations are wall time.
 
     Attributes:
-        pids: Name to process id, the restarted node's last.
-        killed: Name, node id, the killed process and the one after it.
-        form_s: From the first process's start to every node seeing all.
-        rtt_ms: Channel to node to round trip.
-        detect_ms: View to time from SIGKILL to "dead" in it; empty if it never was everywhere.
-        rejoin_ms: From the start of the new process to "alive" in every view, or None.
-        index_s: Time for all files, death, return and repeated work included.
-        files_per_s: Files indexed in a second, before the kill.
+        pids: Each node's process id, by name. The restarted node has its new id.
+        killed: The victim's name and node id, and its process ids before and after the restart.
+        form_s: The time from the first process's start until every node saw all others.
+        rtt_ms: The round trip times, by channel and node.
+        detect_ms: For each node, the time from SIGKILL until it saw the victim as dead. Empty if a node never did.
+        rejoin_ms: The time from the restart until every node saw the victim as alive, or None.
+        index_s: The time to index all files, including the kill, the restart and the repeated work.
+        files_per_s: Files indexed per second before the kill.
         gap_ms: The longest time without a result after the kill.
-        done_while_dead: Files indexed between the kill and the return.
-        dealt_again: Files that died with the killed process's memory, and were indexed again.
-        query_ms: Time for one query to all nodes.
-        reference_s: Time that a single process took for the same files.
-        promises: Name of `PROMISES` to whether it held.
+        done_while_dead: Files indexed between the kill and the victim's return.
+        dealt_again: Files whose entries were lost with the killed process, and were indexed again.
+        query_ms: The time of one query to all nodes.
+        reference_s: The time that a single process took for the same files.
+        promises: Whether each of `PROMISES` held, by name.
     """
 
     pids: dict[str, int] = dataclasses.field(default_factory=dict)
@@ -66,15 +69,15 @@ class Report:
 
     @property
     def all_held(self) -> bool:
-        """Whether every promise was looked at, and held."""
+        """Whether every promise was checked, and held."""
         return all(self.promises.get(name, False) for name in PROMISES)
 
     def verdicts(self) -> Sequence[str]:
-        """A line for each promise."""
+        """Return one line for each promise, marked "ok" or "FAIL"."""
         return [f"{'ok' if self.promises.get(name) else 'FAIL':<5}{text}" for name, text in PROMISES.items()]
 
     def as_object(self, ledger: Ledger, root: str) -> dict[str, Any]:
-        """All of it for another program, with a row for every file."""
+        """Return the report as a JSON object, with one row for each file."""
         files = [
             {
                 "path": path,

@@ -1,15 +1,14 @@
-"""The demonstration: three nodes index a library, one of them is killed at the work, and nothing is lost.
+"""The demonstration: three nodes index Python's standard library, one is killed midway, and nothing is lost.
 
-1. Facts of the cluster: members, channels, who answers.
-2. Every file goes as a call to an `index` service that all nodes offer. Half way a node is killed with SIGKILL. Calls
-   that were on their way to it are made again elsewhere (`Retry`: indexing a file twice does no harm), and the rest is
-   dealt to those that are left.
-3. The node is started again with its data directory, and is the same member with a new incarnation. What it held in
-   memory died with it: those files are dealt again, to all nodes, itself included.
-4. Tasks were running on every node at the kill. Those of the killed node run again, and all succeed.
-5. The index is queried on all nodes, and compared with one made by a single process.
+The driver is a member of the cluster that serves nothing. It takes these steps:
 
-The driver is a member of the cluster that serves nothing.
+1. It shows the members, pings every channel, and shows that calls rotate over the nodes.
+2. It sends each file to the `index` service, which all nodes offer. Halfway it kills a node with SIGKILL. Calls in
+   flight to that node are retried elsewhere, which is safe because indexing is idempotent.
+3. It restarts the node with its data directory, as the same member with a new incarnation. The node's in-memory entries
+   are lost, so those files are reassigned among all nodes.
+4. It finishes the tasks that every node was running at the kill. The killed node's tasks run again, and all succeed.
+5. It queries the index on all nodes, and compares the index with one that a single process has made.
 """
 
 import asyncio
@@ -60,7 +59,7 @@ _PINGS: Final = 5
 
 @dataclasses.dataclass(slots=True)
 class _Killed:
-    """The victim, before and after."""
+    """The killed node, its process id and generation before the kill, and the time of the kill."""
 
     node: LocalNode
     pid: int
@@ -69,13 +68,13 @@ class _Killed:
 
 
 class Demonstration:
-    """One run. It belongs to the loop of the driver.
+    """One run of the demonstration. Use it on the driver's event loop.
 
     Args:
-        cluster: Formed; each node serves `APP`.
+        cluster: A formed cluster whose nodes all serve `APP`.
         driver: A running member.
-        say: Takes each fact as a line.
-        stream: Where progress goes.
+        say: Called with each line of the demonstration's output.
+        stream: The stream for the progress bar.
     """
 
     def __init__(self, cluster: LocalCluster, driver: Node, say: Callable[[str], None], stream: TextIO) -> None:
@@ -94,14 +93,14 @@ class Demonstration:
         self.report = Report()
 
     async def run(self) -> Report:
-        """Do all of it.
+        """Run all steps, and return the report.
 
         Raises:
-            Error: It could not be carried through; a promise that was missed is no error.
+            Error: A step could not be completed. A failed check is only recorded in the report.
         """
         facts = asyncio.create_task(self._follow())
         try:
-            # On a thread: looking through the folders takes half a second, and the driver is a node like any other.
+            # On a thread: scanning the folders takes half a second, which would block the driver node's loop.
             self._files = await offload(choose_files, self._root)
             self._tell_members()
             await self._tell_channels()
@@ -121,11 +120,11 @@ class Demonstration:
         return self.report
 
     def as_object(self) -> dict[str, Any]:
-        """The result for another program."""
+        """Return the result as a JSON object."""
         return self.report.as_object(self.ledger, str(self._root))
 
     def commands(self) -> list[str]:
-        """Commands to try next. They name the program in full: another terminal has no activated environment."""
+        """Return commands to try next. They give the program's full path: another terminal has no active virtualenv."""
         script = Path(sys.executable).with_name("fdn")
         fdn = shlex.join([str(script)] if script.exists() else [sys.executable, "-m", "fdn.cli"])
         name = QUERIES[0]
@@ -159,7 +158,8 @@ class Demonstration:
         self.report.promises["channels_answer"] = len(self.report.rtt_ms) == len(Channel)
 
     async def _round_trip(self, node: LocalNode, channel: Channel) -> float:
-        # A gossip round trip is that of the last probe, and each member waits its turn for one.
+        """Return the median round trip time to `node` on `channel`, in milliseconds."""
+        # The gossip channel reports the round trip of the last probe, so retry until this member has been probed.
         ping = functools.partial(self._driver.ping, node.id, channel.value)
         times = [
             await repeat(ping, 0.02, when=lambda it: isinstance(it, NotFound), limit_s=_SEEN_S) for _ in range(_PINGS)
@@ -167,6 +167,7 @@ class Demonstration:
         return round(statistics.median(times) * 1e3, 3)
 
     async def _take_turns(self) -> None:
+        """Check that consecutive calls are spread over all nodes."""
         count = 2 * len(self._cluster.nodes)
         sums = [await self._driver.call("add", {"a": 2, "b": 3}, returns=Sum) for _ in range(count)]
         names = [answer.node for answer in sums]
@@ -199,12 +200,12 @@ class Demonstration:
         )
 
     def _begin_work(self, started: float) -> None:
-        """Nothing is done yet, of the files that were chosen."""
+        """Create the progress bar, and the event that is set when half of the files are indexed."""
         self._progress = ProgressBar(self._stream, len(self._files), self._stream.isatty(), started)
         self._half_way = asyncio.Event()
 
     async def _deal(self) -> None:
-        """Deal out what is in the queue, a few files per node at a time, until each has its answer."""
+        """Index the queued files, with a few calls in flight per node, until every file has its reply."""
         await run_all(self._work() for _ in range(_IN_FLIGHT_PER_NODE * len(self._cluster.nodes)))
 
     async def _work(self) -> None:
@@ -220,6 +221,7 @@ class Demonstration:
                 self._half_way.set()
 
     async def _deal_again(self, killed: _Killed) -> None:
+        """Index again the files whose entries were lost with the killed process."""
         lost = self.ledger.held_by(killed.pid)
         self.report.dealt_again = len(lost)
         self._tell(f"reassigned: {len(lost)} files, whose entries died with process {killed.pid}")
@@ -229,7 +231,7 @@ class Demonstration:
         self.report.promises["worked_again"] = again > 0
         self._tell(f"{killed.node.name} works again: {again} files since its return")
 
-    # -- 3: death and return
+    # -- 3: the kill and the restart
 
     async def _kill_and_restart(self) -> None:
         await self._half_way.wait()
@@ -247,6 +249,7 @@ class Demonstration:
         self._tell_of_the_meantime(killed.at, time.monotonic())
 
     async def _detect(self, killed: _Killed) -> None:
+        """Measure how long each surviving node takes to see the victim as dead."""
         def is_dead(rows: Rows) -> bool:
             return any(row["node"] == killed.node.id and row["status"] == "dead" for row in rows)
 
@@ -262,6 +265,7 @@ class Demonstration:
         self._tell(f"{killed.node.name} is dead, seen after ms by: {shown}")
 
     async def _rejoin(self, killed: _Killed, started: float) -> None:
+        """Measure how long it takes until every node sees the victim alive in its next generation."""
         victim, generation = killed.node, killed.generation + 1
 
         def is_back(rows: Rows) -> bool:
@@ -290,14 +294,14 @@ class Demonstration:
     async def _until_seen(
         self, holds: Callable[[Rows], bool], what: str, but: LocalNode | None = None
     ) -> Mapping[str, float]:
-        """When each view came to hold, the driver's own included."""
+        """Wait until `holds` is true of every node's member list, the driver's included. Return each node's time."""
         views = {node.name: node.endpoint for node in self._cluster.nodes if node is not but}
         views["driver"] = self._driver.endpoint
         plan = self._cluster.plan
         return await until_seen(views, plan.cluster, holds, what, _SEEN_S, plan.key_file())
 
     async def _until_offered(self, node: LocalNode) -> None:
-        """Return when the driver's calls may go to it: its offers come a moment after its membership."""
+        """Wait until the driver knows the node's services, which it learns shortly after the node's membership."""
         deadline_at = time.monotonic() + _SEEN_S
         while not self._driver.offers().get(node.id):
             if time.monotonic() > deadline_at:
@@ -305,10 +309,12 @@ class Demonstration:
             await asyncio.sleep(0.02)
 
     def _tell_of_the_meantime(self, killed_at: float, back_at: float) -> None:
+        """Report the files indexed while the victim was down, and the longest gap between two results."""
         meanwhile = [at for at in self._done_at if killed_at < at < back_at]
         self.report.done_while_dead = len(meanwhile)
         self.report.promises["work_went_on"] = bool(meanwhile)
-        is_done = len(self.ledger.results) == len(self._files)  # then silence is no gap
+        # with no files left, the time until the return is no gap
+        is_done = len(self.ledger.results) == len(self._files)
         times = [killed_at, *meanwhile, *([] if is_done else [back_at])]
         self.report.gap_ms = round(max((b - a for a, b in itertools.pairwise(times)), default=0.0) * 1e3, 1)
         self._tell(
@@ -345,7 +351,7 @@ class Demonstration:
         self.report.promises["tasks_survived"] = 0 < len(again) == len(orders.interrupted)
         self._say(f"tasks succeeded: {len(finished_by)}, of which {len(again)} ran again after the kill")
 
-    # -- 5: is it right?
+    # -- 5: verification
 
     async def _query(self) -> None:
         nodes = self._cluster.nodes
@@ -389,7 +395,7 @@ class Demonstration:
         return next((member.incarnation[0] for member in self._driver.members() if member.node == node.id), 0)
 
     def _tell(self, text: str) -> None:
-        """Say a fact in the middle of the work, above the bar."""
+        """Print a line during the indexing, after erasing the progress bar."""
         if hasattr(self, "_progress"):
             self._progress.clear()
         self._say(text)

@@ -1,6 +1,6 @@
 """The demonstration's input and its parser: the files of Python's standard library, and the index entry of one file.
 
-All of it is plain functions, so that the nodes of a cluster and a single process do exactly the same.
+These are plain functions, so that the cluster's nodes and the single reference process run the same code.
 """
 
 import ast
@@ -16,8 +16,8 @@ from blake3 import blake3
 __all__ = ("FILES_MAX", "FILE_BYTES_MAX", "IndexEntry", "choose_files", "index_source", "library_root")
 
 FILES_MAX: Final = 1200
-# Parsing holds the GIL for about 0.5 us a byte: a larger file would stop its node's control plane for longer than a
-# probe waits, and show the limits of a process with threads where the subject is a cluster.
+# Parsing holds the GIL for about 0.5 us a byte. A larger file would block its node's control plane for longer than the
+# probe timeout, and the demonstration would show the GIL's limits instead of the cluster.
 FILE_BYTES_MAX: Final = 256 * 1024
 _TEST_FOLDERS: Final = frozenset({"idle_test", "lib2to3", "test", "tests"})
 _PACKAGE_FOLDERS: Final = frozenset({"dist-packages", "site-packages"})
@@ -25,17 +25,17 @@ _DEFINITIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
 class IndexEntry(msgspec.Struct, frozen=True):
-    """What the index knows of one file.
+    """The index entry of one file.
 
     Attributes:
-        path: Relative to the library's root, with forward slashes.
-        digest: BLAKE3 of the source, hex.
-        size: Bytes of source.
-        functions: Functions and methods defined.
-        classes: Classes defined.
-        imports: Import statements.
-        names: What it defines, at any depth: each name once, sorted.
-        error: Why it cannot be parsed, or empty. The library's tests hold such files on purpose.
+        path: The path relative to the library's root, with forward slashes.
+        digest: The BLAKE3 digest of the source, in hex.
+        size: The size of the source in bytes.
+        functions: The number of functions and methods that it defines.
+        classes: The number of classes that it defines.
+        imports: The number of import statements.
+        names: The distinct names of its functions and classes, at any depth, sorted.
+        error: Why the file cannot be parsed, or empty. The library's tests contain such files on purpose.
     """
 
     path: str
@@ -49,17 +49,17 @@ class IndexEntry(msgspec.Struct, frozen=True):
 
 
 def library_root() -> Path:
-    """Where this Python keeps its standard library."""
+    """Return the folder of this Python's standard library."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def choose_files(root: Path, files_max: int = FILES_MAX) -> tuple[str, ...]:
-    """The files to index, the same on every call: the library proper, then its tests, then installed packages.
+    """Select the files to index, deterministically: the library first, then its tests, then installed packages.
 
-    Some systems ship the library without its tests; it is then a few hundred files, and packages make up the number.
+    Some systems ship the library without its tests. It then has only a few hundred files, and packages fill the rest.
 
     Returns:
-        Paths relative to `root`, sorted, at most `files_max`.
+        At most `files_max` sorted paths, relative to `root`.
     """
     tiers: tuple[list[str], list[str], list[str]] = ([], [], [])
     for path in sorted(root.rglob("*.py")):
@@ -70,7 +70,7 @@ def choose_files(root: Path, files_max: int = FILES_MAX) -> tuple[str, ...]:
 
 
 def index_source(path: str, source: bytes) -> IndexEntry:
-    """Parse one file and count what it defines. Never raises for what is in it."""
+    """Parse one file and count its definitions. A parse error goes into the entry, and is never raised."""
     digest = blake3(source).hexdigest()
     try:
         with warnings.catch_warnings():

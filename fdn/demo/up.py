@@ -24,22 +24,22 @@ __all__ = ("ClusterReporter", "UpOptions", "up")
 INTERRUPTED: Final = 130
 TARGET_MISSED: Final = 10
 _FORM_S: Final = 15.0
-_LOOK_S: Final = 0.25  # between two looks at the members while the cluster stays up
+_LOOK_S: Final = 0.25  # the interval at which the member list is polled while the cluster stays up
 _BACKOFF: Final = Backoff(0.5, 30.0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UpOptions:
-    """What is wanted.
+    """The options of `fdn up`.
 
     Attributes:
-        plan: The nodes.
-        count: How many.
+        plan: How the nodes are started.
+        count: The number of nodes.
         demo: Whether to run the demonstration.
-        stay: Whether to stay up afterwards, until a signal.
-        restart: Whether a node that dies is started again.
-        settings: For the demonstration's driver.
-        dashboard: The address of the web page; empty for none.
+        stay: Whether the cluster stays up afterwards, until a signal.
+        restart: Whether a node that dies is restarted.
+        settings: The settings of the demonstration's driver and of the dashboard.
+        dashboard: The dashboard's listen address; empty for no dashboard.
     """
 
     plan: ClusterPlan
@@ -56,11 +56,11 @@ class ClusterReporter:
     """The callbacks that report the cluster's progress.
 
     Attributes:
-        ready: Told once when the cluster has formed, with one row for each node and the seconds it took.
-        fact: A line of the demonstration.
-        note: A line for the person at the terminal.
-        result: The demonstration's result, for programs.
-        dashboard: Gets the link to the web page, before `ready`.
+        ready: Called once when the cluster has formed, with one row for each node and the seconds that it took.
+        fact: Called with each line of the demonstration's output.
+        note: Called with each message for the person at the terminal.
+        result: Called with the demonstration's result as a JSON object.
+        dashboard: Called with the dashboard's link, before `ready`.
     """
 
     ready: Callable[[Sequence[dict[str, Any]], float], None]
@@ -71,14 +71,15 @@ class ClusterReporter:
 
 
 async def up(order: UpOptions, voice: ClusterReporter) -> int:
-    """Do what was ordered, and end every process that was started. For the main thread.
+    """Run the cluster as `order` says, and stop every started process on exit. Call this on the main thread.
 
     Returns:
-        The exit status: 0, `TARGET_MISSED` when the demonstration broke a promise, `INTERRUPTED` when a signal came
-        before all was done, or a second one did not let the nodes drain.
+        The exit status. It is 0 on success, and `TARGET_MISSED` if a check of the demonstration failed. It is
+        `INTERRUPTED` if a signal came before the work was done, or a second signal cut the nodes' drain short. It is 1
+        if all nodes exited by themselves.
 
     Raises:
-        Error: The cluster could not be started, or the demonstration not be carried through.
+        Error: The cluster could not be started, or the demonstration could not be completed.
     """
     cluster = LocalCluster(_with_app(order))
     page = contextlib.AsyncExitStack()
@@ -104,6 +105,7 @@ async def up(order: UpOptions, voice: ClusterReporter) -> int:
 async def _work(
     order: UpOptions, cluster: LocalCluster, voice: ClusterReporter, page: contextlib.AsyncExitStack
 ) -> int:
+    """Start the cluster, wait until it has formed, and start the dashboard and the demonstration if requested."""
     started = time.monotonic()
     await cluster.start(order.count)
     ids = [node.id for node in cluster.nodes]
@@ -167,7 +169,7 @@ async def _driver(order: UpOptions, cluster: LocalCluster) -> AsyncIterator[Node
 
 
 async def _keep(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter) -> int:
-    """Tell what becomes of the nodes until all have ended."""
+    """Supervise the nodes and report membership changes. Return 1 once every node has exited."""
     look = asyncio.create_task(_look(cluster, voice))
     tends = [asyncio.create_task(_tend(order, cluster, node, voice)) for node in cluster.nodes]
     try:
@@ -179,7 +181,10 @@ async def _keep(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter)
 
 
 async def _tend(order: UpOptions, cluster: LocalCluster, node: LocalNode, voice: ClusterReporter) -> None:
-    """Return when a node has ended for good; one that left, or was told to end, is not started again."""
+    """Restart `node` with backoff whenever it fails, if restarts are enabled. Return when it stays down.
+
+    A node that exits with status 0 has left on purpose, and is not restarted.
+    """
     pause = _BACKOFF.first_s
     while True:
         status = await node.ended()
@@ -200,7 +205,7 @@ async def _tend(order: UpOptions, cluster: LocalCluster, node: LocalNode, voice:
 
 
 async def _look(cluster: LocalCluster, voice: ClusterReporter) -> None:
-    """Follow the members as one node sees them, and tell what changes; ask the next one when that one falls silent."""
+    """Poll one node's member list, and report the changes. Move to the next node when that node stops replying."""
     loop = asyncio.get_running_loop()
     known: Rows = ()
     with concurrent.futures.ThreadPoolExecutor(1, "fdn-eye") as thread:
@@ -215,7 +220,7 @@ async def _look(cluster: LocalCluster, voice: ClusterReporter) -> None:
                         known = rows
                         await asyncio.sleep(_LOOK_S)
                 except Error:
-                    pass  # silent; the others will say what they think of it
+                    pass  # no reply; the next node's member list will show what became of this node
                 finally:
                     thread.submit(eye.close)
             await asyncio.sleep(_LOOK_S)

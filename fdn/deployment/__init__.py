@@ -1,4 +1,4 @@
-"""Files that run the nodes of an app in Kubernetes, under systemd, or with Docker Compose. Each is complete as printed.
+"""Generators of deployment files for Kubernetes, systemd and Docker Compose. Each file is complete as printed.
 
 The folder `static` holds a Grafana dashboard and Prometheus rules.
 """

@@ -1,4 +1,4 @@
-"""A Compose file: one service for each node that holds state, and one scalable service for the workers."""
+"""The Docker Compose file: one service for each node that holds state, and one scalable service for the workers."""
 
 from typing import Final
 
@@ -88,8 +88,9 @@ def compose_file_of(it: Deployment) -> str:
 
 
 def _anchors(group: NodeGroup, join: str) -> str:
+    """Return the YAML anchors with the service definition and the environment that a group's nodes share."""
     is_worker, command = group.role == "worker", group.command
-    if is_worker:  # replicas share their variables, and differ in the host name that Docker gives and resolves
+    if is_worker:  # replicas share one environment, so each takes its name from the host name that Docker assigns
         own = "FDN_NODE_NAME=worker-$$HOSTNAME FDN_ADVERTISE=$$HOSTNAME"
         command = ("sh", "-c", f"{own} exec {' '.join(command)}")
     return filled(

@@ -1,4 +1,7 @@
-"""One description of a deployment, and the groups of nodes that follow from it. Every platform's file shows them."""
+"""The platform-independent description of a deployment, and the groups of nodes that follow from it.
+
+The generators for Kubernetes, systemd and Docker Compose all render these groups.
+"""
 
 import re
 from typing import Final, Literal
@@ -10,9 +13,10 @@ __all__ = ("DASHBOARD_PORT", "GRACE_S", "HTTP_PORT", "TOKENS_FILE", "Deployment"
 
 HTTP_PORT: Final = 7480
 DASHBOARD_PORT: Final = 7390
-GRACE_S: Final = 40  # drain_timeout_s, stop_timeout_s, and a little
+GRACE_S: Final = 40  # drain_timeout_s plus stop_timeout_s, with a margin
 TOKENS_FILE: Final = "/etc/fdn/dashboard-tokens"
-_NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")  # of a service in Kubernetes, with room for a suffix
+# a Kubernetes service name, short enough to take a suffix
+_NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
 _IMAGE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/:@-]{0,254}")
 _APP: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
 _LABEL: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")  # a label's value in Kubernetes
@@ -102,13 +106,13 @@ class Deployment:
 
     @property
     def summary(self) -> str:
-        """The shape, for a file's first line."""
+        """A one-line description of the deployment, for a file's header."""
         shape = f"{self.nodes} state nodes, and {self.workers} workers" if self.workers else f"{self.nodes} nodes"
         return f"{self.name}: {shape}{self.app and f' of {self.app}'}"
 
     @property
     def workers_ceiling(self) -> int:
-        """The most workers that may run."""
+        """The maximum number of workers."""
         return (self.workers_max or 3 * self.workers) if self.autoscale else self.workers
 
     @property

@@ -11,7 +11,10 @@ _CONDITION = re.compile(r"\?(!?)(\w+) ")
 
 
 def filled(template: str, **values: object) -> str:
-    """Insert each `$name`. A line that begins with `?name ` stays only if that value is true; `?!name ` inverts it."""
+    """Substitute each `$name` in `template`.
+
+    A line that begins with `?name ` is kept only if that value is true, and one with `?!name ` only if it is false.
+    """
     lines = [
         line[found.end() :] if found else line
         for line in template.splitlines(keepends=True)

@@ -103,7 +103,7 @@ def unit_of(it: Deployment, program: str, directory: str = "", role: str = "") -
 
 
 def home_folders(program: str, directory: str) -> list[Path]:
-    """The outermost folders with code that `ProtectHome=` would hide from the unit."""
+    """Return the outermost folders with code that `ProtectHome=` would hide from the unit."""
     named = [*map(str, code_folders(program)), *filter(None, [directory])]
     if os.path.exists(program):  # otherwise the unit is for another machine
         named = [folder for folder in named if os.path.exists(folder)]
@@ -113,7 +113,7 @@ def home_folders(program: str, directory: str) -> list[Path]:
 
 
 def _quoted(path: str) -> str:
-    """A path as one word of a unit file."""
+    """Quote a path as one word of a unit file."""
     return path if re.fullmatch(r"[\w/.+@-]+", path) else f'"{_escaped(path)}"'
 
 

@@ -1,3 +1,3 @@
-"""The parts of a node, a folder for each. `fdn.parts` lists them."""
+"""The parts of a node, one folder each. A part is a feature that plugs into the kernel; `fdn.parts` lists them."""
 
 __all__ = ()

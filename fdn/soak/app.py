@@ -1,4 +1,8 @@
-"""The handlers that the soak's traffic reaches. Each name begins with the prefix of the run."""
+"""The handlers that the soak's traffic reaches: a service, a durable subscription, a task and a workflow.
+
+Every name begins with the run's prefix. The event handler and the workflow's steps record their effects in the
+`PromiseLedger`.
+"""
 
 import asyncio
 import os
@@ -19,18 +23,18 @@ async def _echo(number: int) -> int:
 
 
 def _token() -> str:
-    """Return a result that differs in each run, so that a repeated run shows."""
+    """Return a random result, so that a second execution of a task or step is detectable."""
     return os.urandom(6).hex()
 
 
 class SoakHandlers:
-    """The handlers of some kinds of traffic, for a node or a client.
+    """The handlers for the selected kinds of traffic, to run on a node or a client.
 
     Args:
-        prefix: The beginning of each name.
-        ledger: The record of the handlers' effects.
+        prefix: The prefix of every name.
+        ledger: Records the handlers' effects.
         kinds: The kinds of traffic that need a handler.
-        keep: The time for which finished tasks stay.
+        keep: How long finished tasks are retained.
     """
 
     def __init__(self, prefix: str, ledger: PromiseLedger, kinds: Collection[str], keep: str) -> None:

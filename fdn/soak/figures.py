@@ -7,18 +7,18 @@ from typing import Any, Final
 
 __all__ = ("Outage", "SoakFigures", "percentile")
 
-_PROMPT_S: Final = 1.0  # a request that takes longer is part of an outage
+_PROMPT_S: Final = 1.0  # a slower request counts as part of an outage
 _PERCENTILES: Final = {"p50_ms": 0.5, "p99_ms": 0.99, "max_ms": 1.0}
 
 
 @dataclasses.dataclass(slots=True)
 class Outage:
-    """A span of time in which, at each moment, a slow or failed request was waiting.
+    """A period that is covered without a gap by slow or failed requests.
 
     Attributes:
         began_at: The start of the earliest request.
         ended_at: The end of the last request.
-        requests: The number of such requests, by kind.
+        requests: The number of those requests, by kind.
     """
 
     began_at: float
@@ -27,13 +27,13 @@ class Outage:
 
 
 class SoakFigures:
-    """The counts of one run.
+    """The counts, latencies and outages of one run.
 
     Attributes:
         tried: The number of operations, by kind.
         failed: The number of failed first attempts, by kind and error.
         slow: The number of operations whose first attempt did not succeed within a second.
-        latencies: For each kind, the number of operations by their milliseconds. Three digits keep the table small.
+        latencies: For each kind, a histogram of milliseconds. Rounding to three significant digits keeps it small.
         outages: The outages, in order.
     """
 
@@ -45,7 +45,7 @@ class SoakFigures:
         self.outages: list[Outage] = []
 
     def note_end(self, kind: str, began_at: float, now: float, *, has_failed: bool) -> None:
-        """Count the time of an operation, with its repetitions."""
+        """Record an operation's duration, retries included. A slow or failed operation begins or extends an outage."""
         self.latencies[kind][float(f"{1000 * (now - began_at):.3g}")] += 1
         if not has_failed and now - began_at <= _PROMPT_S:
             return

@@ -1,4 +1,4 @@
-"""A cluster of real processes in which each node has its own key."""
+"""A cluster of real processes in which each node has its own CURVE key."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -20,7 +20,10 @@ class _KeyedNode(NodeProcess):
 
 
 class KeyedCluster(ProcessCluster):
-    """Call `issue_keys` before the first start. The fault proxy cannot tell the senders apart in such a cluster."""
+    """A `ProcessCluster` with keys. Call `issue_keys` before the first node starts.
+
+    The traffic is encrypted, so the fault proxy cannot tell the senders apart.
+    """
 
     def issue_keys(self, names: Sequence[str]) -> None:
         """Authorise these nodes and the operator. Commands then use the operator's key."""

@@ -1,8 +1,11 @@
-"""The soak's own record of the truth. It lies in files, because the cluster under test must not keep its own score.
+"""The soak's history of acknowledged operations and observed effects, and the checker that compares them.
 
-Each line is `NAME VALUE TIME`. `promised.txt` holds what the client was told, and `effects.txt` what handlers or later
-reads saw. A promise without an effect is lost. A name with two values is doubled. An effect that repeats with one value
-is harmless: handlers run at least once.
+The history is kept in plain files, so that the verdict does not depend on the cluster under test. Each line is
+`NAME VALUE TIME`. `promised.txt` holds the *promises*: what the cluster acknowledged to the client. `effects.txt` holds
+the *effects*: what handlers or later reads saw.
+
+A promise without an effect is *lost*. A name with two different values is *doubled*. An effect that repeats with the
+same value is harmless, because handlers run at least once.
 """
 
 import contextlib
@@ -14,8 +17,8 @@ from typing import Any, Final
 
 __all__ = ("ANY", "UNFINISHED", "PromiseLedger")
 
-ANY: Final = "*"  # as a promised value: one effect, whatever its value
-UNFINISHED: Final = "unfinished:"  # begins the promised value of an operation whose outcome is unknown
+ANY: Final = "*"  # a promised value that any single effect value satisfies
+UNFINISHED: Final = "unfinished:"  # the prefix of the promised value of an operation whose outcome is unknown
 _EXAMPLES_MAX: Final = 10
 _COMPARISON: Final = """
     SELECT name, value, (SELECT group_concat(value, ' ') FROM effects WHERE name = promised.name) FROM promised
@@ -23,7 +26,7 @@ _COMPARISON: Final = """
 
 
 class PromiseLedger:
-    """The files in `folder`. Several processes may append at once, and a killed process loses no line."""
+    """The history files in `folder`. Several processes may append at once, and a killed process loses no line."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -62,7 +65,7 @@ class PromiseLedger:
     def _rows(self, file: str, prefix: str) -> Iterator[list[str]]:
         with contextlib.suppress(FileNotFoundError), (self._folder / f"{file}.txt").open(encoding="utf-8") as stream:
             for line in stream:
-                if line.startswith(prefix) and line.endswith("\n"):  # the last line may be under way
+                if line.startswith(prefix) and line.endswith("\n"):  # the last line may still be incomplete
                     yield line.split()[:2]
 
 

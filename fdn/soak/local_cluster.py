@@ -1,7 +1,7 @@
-"""Local nodes with the user's settings as the soak's target, and the faults that the soak causes among them.
+"""The soak's local target: nodes with the user's settings, and the faults that the soak injects into them.
 
-Each node runs the handlers, so a fault strikes stored state and running work. One node is harmed at a time, and the
-next fault waits until all nodes see each other. A majority therefore always runs.
+Every node runs the handlers, so a fault hits both stored state and running work. Only one node has a fault at a time,
+and the next fault waits until all nodes see each other. A majority is therefore always running.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ __all__ = ("local_cluster",)
 
 _FAULTS: Final = ("kill", "freeze", "cut", "restart")
 _CALM_S: Final = 5.0
-_HARM_S: Final = 10.0  # longer than the detection of a death
+_HARM_S: Final = 10.0  # longer than the failure detector needs to declare a node dead
 _OUTWARD_VARIABLES: Final = ("OTEL_", "NOTIFY_SOCKET")
 _APP: Final = """
 from pathlib import Path
@@ -42,10 +42,10 @@ app = SoakHandlers({plan.prefix!r}, PromiseLedger(Path.cwd()), {plan.kinds!r}, {
 def local_cluster(
     plan: RunPlan, values: Mapping[str, Any], count: int, say: Callable[[str], None], *, has_keys: bool
 ) -> Iterator[SoakTarget]:
-    """Run `count` nodes with the settings `values` in the plan's folder. Call it on the main thread.
+    """Run `count` nodes with the settings `values` in the plan's folder. Call this on the main thread.
 
     Raises:
-        Error: A node does not start, or the nodes do not meet.
+        Error: A node does not start, or the nodes do not form a cluster.
     """
     names = [f"n{number + 1}" for number in range(count)]
     own: dict[str, Any] = {"expect": count, "traces.opentelemetry": False}
@@ -106,13 +106,14 @@ class _LocalCluster(SoakTarget):
         return caused
 
     async def _cause(self, fault: str, node: NodeProcess, stop: asyncio.Event) -> None:
+        """Inject one fault into `node`, let it last, and undo it."""
         if fault == "kill":
             node.kill()
         elif fault == "freeze":
             node.pause()
         elif fault == "restart":
             await offload(node.stop)
-        elif self._has_keys:  # the proxy takes every encrypted sender for a client
+        elif self._has_keys:  # the proxy treats every encrypted sender as a client
             self._cluster.cut_clients(node)
         else:
             self._cluster.cut([node])

@@ -1,6 +1,6 @@
-"""One run of the soak: prepare, send, check, and remove what the run has stored.
+"""One run of the soak: prepare, send traffic, check the history, and remove what the run has stored.
 
-Every name begins with a random prefix, so two runs do not meet, and the removal cannot reach a user's name.
+Every name begins with a random prefix, so two runs cannot collide, and the cleanup cannot delete a user's data.
 """
 
 import abc
@@ -22,9 +22,9 @@ from fdn.transports.offload import offload
 
 __all__ = ("KEEP", "PREFIX_PATTERN", "RunPlan", "SoakRun", "SoakTarget", "remove_names")
 
-KEEP: Final = "1h"  # for events, their ids, and finished tasks; the checks assume shorter outages
+KEEP: Final = "1h"  # retention of events, their ids, and finished tasks; the checks assume shorter outages
 PREFIX_PATTERN: Final = r"soak-[0-9a-f]{8}"
-_WINDOW_S: Final = 30.0  # of traffic that may be unanswered
+_WINDOW_S: Final = 30.0  # this many seconds' worth of traffic may be unanswered
 _WINDOW_MIN: Final = 64
 _PROBE_S: Final = 2 * TIMEOUT_S
 _REMOVAL_S: Final = 2 * TIMEOUT_S
@@ -33,15 +33,15 @@ _TICK_S: Final = 0.25
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunPlan:
-    """The extent of a run.
+    """The options of one soak run.
 
     Attributes:
         folder: A scratch folder for the ledger and for local nodes.
-        duration_s: The time of traffic.
-        rate: The operations a second, of all kinds together.
-        grace_s: The longest wait for the operations under way at the end.
+        duration_s: How long traffic is sent.
+        rate: Operations a second, of all kinds together.
+        grace_s: The longest wait at the end for the operations in flight.
         kinds: The kinds of traffic.
-        prefix: The beginning of each name.
+        prefix: The prefix of every name.
     """
 
     folder: Path
@@ -70,7 +70,7 @@ class SoakTarget(abc.ABC):
         """Run the handlers during the block, and yield the reason for each kind that they cannot serve."""
 
     async def disturb(self, stop: asyncio.Event) -> list[dict[str, Any]]:
-        """Cause faults until `stop` is set, and return them. By default the operator causes the faults."""
+        """Inject faults until `stop` is set, and return a list of them. The default leaves faults to the operator."""
         return []
 
 
@@ -78,10 +78,10 @@ class SoakRun:
     """Drives one run.
 
     Args:
-        plan: The extent of the run.
+        plan: The options of the run.
         target: The cluster under test.
         say: Shows a line to the operator.
-        progress: Takes the seconds of traffic so far, and a line of counts.
+        progress: Called with the seconds of traffic so far, and a line of counts.
 
     Attributes:
         is_interrupted: Whether `interrupt` was called.
@@ -105,10 +105,10 @@ class SoakRun:
             self._phase.reschedule(asyncio.get_running_loop().time())
 
     async def run(self) -> dict[str, Any]:
-        """Return the report.
+        """Run all phases, and return the report.
 
         Raises:
-            Error: A kind of traffic does not work before the first fault.
+            Error: A kind of traffic fails before the first fault.
         """
         async with self._target.client() as client:
             try:
@@ -138,6 +138,7 @@ class SoakRun:
             return await self._send(traffic) | {"skipped": skipped}
 
     async def _send(self, traffic: SoakTraffic) -> dict[str, Any]:
+        """Send traffic while the target injects faults, wait for the outstanding effects, and check the history."""
         clock = asyncio.get_running_loop().time
         figures = traffic.figures
         stop = asyncio.Event()
@@ -156,7 +157,7 @@ class SoakRun:
             self._say(f"checking, for at most {self._plan.grace_s:g} s; Ctrl-C ends the wait")
             async with self._at_most(self._plan.grace_s):
                 await sending
-                # Only an event's effect can follow its operation. Other processes may write that effect.
+                # Only an event's effect can arrive after its operation has ended, and another process may write it.
                 while (await offload(self._ledger.judge, "event/"))["lost"]:  # noqa: ASYNC110
                     await asyncio.sleep(_TICK_S)
         verdict = await offload(self._ledger.judge)
@@ -176,7 +177,7 @@ class SoakRun:
 
     @contextlib.asynccontextmanager
     async def _preparing(self, kind: str, traffic: SoakTraffic | None = None) -> AsyncIterator[None]:
-        """Name the kind of traffic in an error of its first use."""
+        """Limit the time of the first use of a kind of traffic, and name that kind in any error."""
         try:
             async with self._at_most(_PROBE_S) as phase:
                 yield
@@ -185,13 +186,13 @@ class SoakRun:
                 raise last_error or DeadlineExceeded(f"the first {kind} has not ended within {_PROBE_S:g} s")
         except Error as error:
             error.add_note(f"note: {kind}s fail before any fault; mend that, or pass --skip {kind}")
-            if isinstance(error, Denied):  # its hint names only the first of many permissions
+            if isinstance(error, Denied):  # the error's own hint names only the first of many missing permissions
                 error.add_note("note: the soak's key needs `fdn acl set allow NAME all '>'`")
             raise
 
     @contextlib.asynccontextmanager
     async def _at_most(self, seconds: float) -> AsyncIterator[asyncio.Timeout]:
-        """Leave the block quietly after `seconds`, or at an interruption."""
+        """Leave the block without an error after `seconds`, or when `interrupt` is called."""
         try:
             async with asyncio.timeout(seconds) as phase:
                 self._phase = phase
@@ -207,10 +208,10 @@ async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> b
     """Delete the stream, keys and tasks of a run. Locks and barriers end with their leases.
 
     Returns:
-        Whether any of them has existed.
+        Whether any of them existed.
 
     Raises:
-        Error: One of the deletions has failed. The others were tried.
+        Error: A deletion failed. The other deletions were still attempted.
     """
     removals = [
         repeat(functools.partial(_remove_kind, client, prefix, kind), when=_will_pass, limit_s=_REMOVAL_S)
@@ -237,4 +238,4 @@ async def _remove_kind(client: Client, prefix: str, kind: str) -> bool:
 
 
 def _will_pass(error: Error) -> bool:
-    return is_outage(error) or isinstance(error, Conflict)  # a task's name is in use until its worker has gone
+    return is_outage(error) or isinstance(error, Conflict)  # a task's name is in use until its worker has left

@@ -1,6 +1,7 @@
 """The user's running cluster as the soak's target. The handlers run in the soak's own process.
 
-Only a member runs workflows, so the process joins as a stateless worker where it can. Otherwise a client serves.
+Only a member can run workflows, so the process joins as a stateless worker if it can. Otherwise a client serves the
+handlers, and the run has no workflows.
 """
 
 import contextlib
@@ -26,7 +27,7 @@ from fdn.transports.endpoint import Endpoint
 __all__ = ("RunningCluster", "close_alerts")
 
 _TAG: Final = "soak-worker"
-_SHARED: Final = ("streams.", "healing.", "alerts.")  # with these settings, a node changes the whole cluster
+_SHARED: Final = ("streams.", "healing.", "alerts.")  # a node with these settings would change the whole cluster
 _KEY_HINT: Final = "issue a node key for the soak (`fdn keys issue soak`), and set FDN_KEY_FILE"
 
 
@@ -47,7 +48,7 @@ class RunningCluster(SoakTarget):
     def client(self) -> Client:
         settings = self._loaded.settings
         client = Client(*self._seeds, cluster=settings.cluster, key_file=settings.key_file, timeout=TIMEOUT_S)
-        # At the soak's own worker, calls would succeed without any of the user's members.
+        # A client connected to the soak's own worker would get replies without using any of the user's members.
         client._core.connection.addresses.avoided_tag = _TAG
         return client
 
@@ -67,6 +68,11 @@ class RunningCluster(SoakTarget):
             yield skipped
 
     async def _worker_settings(self, client: Client, prefix: str) -> Settings:
+        """Return the settings with which the soak's worker joins the cluster.
+
+        Raises:
+            ConfigError: The key is a client's key, or belongs to one of the user's members.
+        """
         name = prefix
         settings = self._loaded.settings
         if settings.key_file:
@@ -92,10 +98,11 @@ class RunningCluster(SoakTarget):
 
 
 async def close_alerts(client: Client, prefix: str) -> None:
-    """Close the alerts about a killed run's worker and services, which never return."""
+    """Close the alerts about a killed run's worker and services, which will never return."""
 
     async def dead_workers() -> list[str]:
-        workers = [it for it in await client.members() if prefix in it.tags]  # a key gives the worker another name
+        # match by tag: with a key, the worker has the key's name
+        workers = [it for it in await client.members() if prefix in it.tags]
         if any(it.status == "suspect" for it in workers):
             raise Unreachable(f"the worker of {prefix} is not declared dead yet", hint="repeat this command")
         return [it.name for it in workers if it.status == "dead"]

@@ -1,7 +1,8 @@
-"""Selects the user's settings that a node of the soak may have.
+"""Selects which of the user's settings the soak's nodes inherit.
 
-A number or a choice cannot name an address, a file or a command, so it stays. Free text stays only if this module lists
-its key. So a setting that a later version adds cannot lead a soak's node to the user's systems.
+A soak node must never reach the user's real systems. A number or a choice cannot name an address, a file or a command,
+so it is kept. Free text is kept only if this module lists its key. A setting that a later version adds is therefore
+safe by default.
 """
 
 import json
@@ -18,13 +19,13 @@ _HARMLESS_TEXT: Final = frozenset(
     {"tags", "warnings_off", "overlay.server_tag", "healing.enable"}
     | {"alerts.builtin", "alerts.quiet", "alerts.notices", "alerts.rules", "alerts.patterns"}
 )
-# The soak gives each node its role.
+# The soak assigns each node's role itself.
 _ROLES: Final = frozenset({"expect", "stateless", "consensus.witness", "streaming.stores", "tasks.runs"})
 _OUTWARD: Final = ("insecure", "metrics.public", "traces.opentelemetry", "federation.")
 
 
 def split_settings(loaded: Loaded) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return the values that stay, and the origin of each ignored setting. Both omit defaults."""
+    """Return the values that are kept, and the origin of each ignored setting. Both omit defaults."""
     kept, ignored = {}, {}
     for key, origin in loaded.origins.items():
         if origin == "default":

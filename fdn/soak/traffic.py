@@ -1,8 +1,8 @@
-"""One client's checked traffic, in real or virtual time.
+"""The soak's load generator: one client's checked operations, in real or virtual time.
 
-Operations start on a schedule, whether or not earlier ones have ended, so a stall cannot hide in the figures. An
-operation is available if its first attempt succeeds: one method call with a time limit, and no loop around it. A failed
-write is then repeated under its id, so that every write has a known outcome.
+Operations start on a schedule, whether or not earlier ones have ended (an open loop), so a stall cannot hide in the
+figures. An operation counts as available if its first attempt succeeds: one method call with a time limit, without
+retries around it. A failed write is then retried under the same id, so that every write has a known outcome.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ __all__ = ("RATES", "TIMEOUT_S", "SoakTraffic")
 
 RATES: Final = {"call": 12.0, "event": 4.0, "key": 2.0, "lock": 0.5, "barrier": 0.5, "task": 2.0, "workflow": 1.0}
 TIMEOUT_S: Final = 15.0
-_REREAD_S: Final = 15.0  # between a write and its check, so that a failover can fall between them
+_REREAD_S: Final = 15.0  # the delay between a write and its check, so that a failover can fall between them
 _LEASE_S: Final = 10.0  # below the time limit, so that a wait outlasts an abandoned claim
 _HOLD_S: Final = 0.05
 _PAUSE_S: Final = 0.5
@@ -35,10 +35,10 @@ class SoakTraffic:
 
     Args:
         client: A client with the time limit `TIMEOUT_S`.
-        prefix: The beginning of each name.
+        prefix: The prefix of every name.
         ledger: The record of promises and effects.
         rates: The operations a second, by kind.
-        window: The number of unanswered requests at which a due operation is not sent, and counts as failed.
+        window: The limit on unanswered requests. At the limit, a due operation is not sent, and counts as failed.
 
     Attributes:
         scale: A factor for the rates, which the owner may change.
@@ -65,7 +65,7 @@ class SoakTraffic:
         self._stop = asyncio.Event()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Send until `stop` is set, and wait for the operations under way. A cancellation leaves them unfinished."""
+        """Send until `stop` is set, and wait for the operations in flight. Cancellation leaves them unfinished."""
         self._stop = stop
         self._reread_s = _REREAD_S
         async with asyncio.TaskGroup() as group:
@@ -127,7 +127,10 @@ class SoakTraffic:
             self._ledger.effect(f"key/{number}", number)
 
     async def _lock(self, number: int) -> None:
-        """Let two holders contend. Their own clock, and not the cluster, says whether a lease may have expired."""
+        """Let two tasks contend for a lock, and check mutual exclusion and rising fencing tokens.
+
+        The local clock, not the cluster, decides whether a lease may have expired.
+        """
         leases_end_at: list[float] = []
 
         async def hold(name: str) -> None:
@@ -149,6 +152,7 @@ class SoakTraffic:
         self._ledger.effect(f"lock/{number}", "one-holder")
 
     async def _barrier(self, number: int) -> None:
+        """Let two parties arrive at a barrier. Check that neither passes alone, and that both get the same round."""
         arrivals = collections.Counter[str]()
 
         async def arrive(name: str, delay_s: float) -> int:
@@ -168,6 +172,7 @@ class SoakTraffic:
         self._ledger.effect(f"barrier/{number}", late_round)
 
     async def _task(self, number: int) -> None:
+        """Submit a task, and check that a later read returns the same result."""
         run = await self._submit("task", number)
         with self._losing(f"task/{number}"):
             result = await self._result(run)
@@ -176,6 +181,7 @@ class SoakTraffic:
             self._ledger.promise(f"task/{number}", result)
 
     async def _workflow(self, number: int) -> None:
+        """Run a workflow, and check that each step received the previous step's reported result."""
         run = await self._submit("workflow", number)
         with self._losing(f"workflow/{number}/result"):
             first, second = await self._result(run)
@@ -199,7 +205,10 @@ class SoakTraffic:
 
     @contextlib.contextmanager
     def _own_name(self, kind: str) -> Iterator[str]:
-        """Lend a name that no other operation uses. After an error a request may be under way, so the name retires."""
+        """Lend a name that no other operation uses.
+
+        After an error the name is never reused, because a request for it may still be in flight.
+        """
         free = self._free_names[kind]
         name = free.pop() if free else f"{self._prefix}/{kind}/{next(self._serials)}"
         yield name
@@ -211,7 +220,7 @@ class SoakTraffic:
     # -- attempts
 
     async def _first(self, kind: str, attempt: Callable[[], Awaitable[_T]]) -> _T:
-        """Count the first attempt, and repeat it after a failure."""
+        """Run an operation's first attempt, and count it in the figures. After a failure, retry until it succeeds."""
         began_at = _now()
         has_failed = False
         self.figures.tried[kind] += 1
@@ -232,7 +241,10 @@ class SoakTraffic:
             self.figures.note_end(kind, began_at, _now(), has_failed=has_failed)
 
     async def _insist(self, attempt: Callable[[], Awaitable[_T]], *final: type[Error]) -> _T:
-        """Repeat an attempt until the run is cancelled. This loop must not rely on the repetition that it tests."""
+        """Retry `attempt` until it succeeds, raises `Denied` or one of `final`, or the run is cancelled.
+
+        The loop is written out, because the soak must not rely on the retry logic that it tests.
+        """
         with self._asking():
             while True:
                 try:
@@ -245,6 +257,7 @@ class SoakTraffic:
 
     @contextlib.contextmanager
     def _asking(self) -> Iterator[None]:
+        """Count a request as unanswered during the block."""
         self._unanswered += 1
         try:
             yield
@@ -257,7 +270,7 @@ def _now() -> float:
 
 
 async def _both(one: Awaitable[_T], other: Awaitable[_T]) -> list[_T]:
-    """Await both to their end, also if one fails, so that a repetition never overlaps its first attempt."""
+    """Await both to their end, even if one fails, so that a retry never overlaps its first attempt."""
     results = []
     for result in await asyncio.gather(one, other, return_exceptions=True):
         if isinstance(result, BaseException):

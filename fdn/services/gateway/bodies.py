@@ -1,4 +1,9 @@
-"""JSON to values and back. JSON lacks bytes, arrays, decimals and most keys; a signature marks their places. Pure."""
+"""Converts between the gateway's JSON bodies and the values of fdn's messages. Pure.
+
+JSON has no bytes, numpy arrays, decimals or non-string keys. A handler's signature, a JSON Schema, marks where a value
+needs one of these, and the conversion walks the value and the schema together. The gateway only converts: the receiving
+node validates.
+"""
 
 import base64
 import collections
@@ -39,7 +44,7 @@ _BOUNDS: Final = {
     "maximum": operator.le,
     "exclusiveMaximum": operator.lt,
 }
-_CONVERTED: Final = ("contentEncoding", "x-array", "x-key", "x-keys")  # the marks of `forms`
+_CONVERTED: Final = ("contentEncoding", "x-array", "x-key", "x-keys")  # schema keywords that mark a conversion
 _HINT: Final = "send bytes as base64, an array as nested lists of numbers, and a key that is no text as its JSON"
 _decode: Final = msgspec.json.Decoder(float_hook=read_number).decode
 
@@ -74,10 +79,10 @@ def input_of(signature: Schema, body: Any) -> Any:
 
 
 def typed(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
-    """Return a JSON value in the form that its schema's type has in a message. The receiver checks all else.
+    """Convert a JSON value to the message form of its schema's type. The receiver does all further validation.
 
     Raises:
-        BadRequest: The value cannot stand for such a type.
+        BadRequest: The value cannot be converted to that type.
     """
     try:
         return _Reader(definitions).convert(value, schema, "$")
@@ -86,7 +91,10 @@ def typed(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
 
 
 def shown(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
-    """Return a result in which the bytes that a pydantic model has written as base64 are text."""
+    """Return a result in which bytes that a pydantic model has already encoded as base64 are text.
+
+    `write_json` would otherwise encode them a second time.
+    """
     return _Shower(definitions).convert(value, schema, "$")
 
 
@@ -114,11 +122,12 @@ def _loses_number(value: Any) -> bool:
 
 
 def _parts_of(schema: Any, definitions: Mapping[str, Schema]) -> Iterator[Mapping[str, Any]]:
+    """Yield every subschema of `schema`, and of the definitions that it refers to."""
     return schemas_in([schema, *needed(schema, collections.defaultdict(dict, definitions)).values()])
 
 
 def write_answer(value: Any, warn: Warn, place: str) -> bytes:
-    """Do `write_json`, and report a number that becomes null."""
+    """Return the JSON of a result, as `write_json` does, and warn if NaN or an infinity becomes null."""
     written = write_json(value)
     if b"null" in written and _loses_number(value):
         warn(NUMBER_BECOMES_NULL, place, "NaN or an infinity becomes null")
@@ -149,7 +158,7 @@ def _to_json(value: Any) -> Any:
 
 
 def _with_text_keys(value: Any) -> Any:
-    """Msgspec writes no key that is null, a boolean or an array."""
+    """Replace null, boolean and tuple keys with their JSON text, because msgspec cannot encode such keys."""
     if isinstance(value, msgspec.Struct):
         value = msgspec.structs.asdict(value)
     if isinstance(value, list | tuple):
@@ -163,12 +172,15 @@ def _with_text_keys(value: Any) -> Any:
 
 
 class _Walk:
-    """Follows a value and its schema. Of a union, it takes the member that fits best, as pydantic does."""
+    """The base of the converters: it walks a value and its schema together, and calls `_scalar` on each leaf.
+
+    For a union it takes the member that fits best, as pydantic does.
+    """
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         self._definitions = definitions
         self._scores: dict[tuple[int, int], float] = {}
-        # A body has many rows and few schemas, so the facts about a schema are kept by its `id`.
+        # A body has many values and few schemas, so the results for a schema are cached by its `id`.
         self._unions: dict[tuple[int, type], tuple[Any, list[Schema]]] = {}
         self._tags: dict[int, list[tuple[str, Schema]]] = {}
 
@@ -176,7 +188,7 @@ class _Walk:
         members = self._members(value, schema)
         if not members or (type(value) is dict and not value):
             return value
-        if len(members) > 1:  # the receiver judges an object as the member that its tags name
+        if len(members) > 1:  # the receiver selects a union's member by the object's tag fields
             members = [it for it in members if self._has_tags(value, it)] or members
         chosen = members[0] if len(members) == 1 else max(members, key=lambda it: self._score(value, it))
         if type(value) is dict:
@@ -214,7 +226,7 @@ class _Walk:
             yield schema
 
     def _has_tags(self, value: Any, schema: Schema) -> bool:
-        """Return whether an object has only listed values in this member's `Literal` fields."""
+        """Return whether an object has only allowed values in the `Literal` fields of the union member `schema`."""
         if (tags := self._tags.get(id(schema))) is None:
             fields = schema.get("properties", {}).items()
             tags = [(name, it) for name, it in fields if isinstance(it, dict) and ("const" in it or "enum" in it)]
@@ -222,12 +234,12 @@ class _Walk:
         return type(value) is not dict or all(_is_listed(value[name], it) for name, it in tags if name in value)
 
     def _score(self, value: Any, schema: Schema) -> float:
-        """Return the number of declared fields that a value has, at all depths, or minus infinity for a misfit."""
+        """Return the number of declared fields that a value has, at all depths, or minus infinity for a mismatch."""
         if not _is_listed(value, schema):
             return -math.inf
         if type(value) not in (dict, list):
             return -0.5 if schema.get("type") == "integer" and type(value) is not int else 0.0
-        if (key := (id(value), id(schema))) in self._scores:  # nested unions would take exponential time
+        if (key := (id(value), id(schema))) in self._scores:  # memoized: nested unions would take exponential time
             return self._scores[key]
         score = 0.0
         if type(value) is list:
@@ -246,6 +258,8 @@ class _Walk:
 
 
 class _Reader(_Walk):
+    """Converts a request's JSON to the form that the receiver decodes."""
+
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         super().__init__(definitions)
         self._is_plain: dict[int, bool] = {}
@@ -254,9 +268,9 @@ class _Reader(_Walk):
         members = self._members(value, schema)
         if type(value) in (dict, list):
             if len(members) > 1 and self._converts_nothing(schema) and _has_plain_numbers(value):
-                return value  # whichever member it is
+                return value  # no member of the union would change the value
         elif members and "anyOf" in schema and _TYPE_NAMES.get(type(value)) is _NUMBERS:
-            # The receiver would take a number that breaks its bounds for another member, such as a day of 1970.
+            # The receiver would read an out-of-bounds number as another member of the union, such as a date in 1970.
             is_outside = not any(_is_within(value, it) for it in members)
             if is_outside and any(map(_takes_numbers, self._flattened(schema))):
                 message = f"the body does not fit: a number breaks its constraint - at `{path:.200}`"
@@ -269,6 +283,7 @@ class _Reader(_Walk):
         return self._is_plain[id(schema)]
 
     def _converts(self, part: Any) -> bool:
+        """Return whether a subschema can convert or reject a value, so that the walk cannot skip it."""
         members = [*self._flattened(part)] if isinstance(part.get("anyOf"), list) else []
         is_ambiguous = any(map(_takes_numbers, members)) and any(_admits(it, 0) for it in members)
         return is_ambiguous or _is_decimal(part) or any(it in part for it in _CONVERTED)
@@ -290,12 +305,13 @@ class _Reader(_Walk):
         return super()._list(value, schema, path)
 
     def _key(self, text: str, schema: Schema, path: str) -> Any:
+        """Convert the text of a JSON key to a key of the type that `schema` describes."""
         key: Any = text
         if not any(self._members(text, schema)):
             try:
                 key = int(text) if schema.get("type") == "integer" else _decode(text)
             except ValueError:
-                return text  # the receiver names the type that it expects
+                return text  # the receiver's error will name the expected type
         return _hashable(self.convert(key, schema, path), text)
 
     def _scalar(self, value: Any, schema: Schema) -> Any:
@@ -322,22 +338,28 @@ class _Reader(_Walk):
 
 
 class _Shower(_Walk):
+    """Turns a result's bytes into text where a model has already encoded them as base64."""
+
     def _scalar(self, value: Any, schema: Schema) -> Any:
         return value.decode() if type(value) is bytes and schema.get("format") in ("base64", "base64url") else value
 
 
 class _Decimals(_Walk):
+    """Turns each number for a `Decimal` into text."""
+
     def _scalar(self, value: Any, schema: Schema) -> Any:
         return str(value) if isinstance(value, float) and _is_decimal(schema) else value
 
 
 def _admits(schema: Schema, value: Any) -> bool:
-    is_decimal = schema.get("format") == "decimal"  # for which an earlier release lists only text
+    """Return whether `schema` allows the JSON type of `value`."""
+    is_decimal = schema.get("format") == "decimal"  # an earlier release lists only "string" for a decimal
     listed = ("string", "number") if is_decimal else schema.get("type")
     return listed is None or any(it in listed for it in _TYPE_NAMES.get(type(value), ("string",)))
 
 
 def _is_listed(value: Any, schema: Any) -> bool:
+    """Return whether `value` satisfies the schema's `enum` or `const`, if it has one."""
     return not isinstance(schema, dict) or value in schema.get("enum", [schema.get("const", value)])
 
 
@@ -359,6 +381,7 @@ def _has_plain_numbers(value: Any) -> bool:
 
 
 def _is_sendable(value: Any) -> bool:
+    """Return whether all integers in `value` fit into the 64 bits of MessagePack."""
     if type(value) in (dict, list):
         return all(map(_is_sendable, value.values() if type(value) is dict else value))
     return type(value) is not int or -(2**63) <= value < 2**64

@@ -1,4 +1,7 @@
-"""The gateway's OpenAPI document: each route in general, and once more with types for each known name. Pure."""
+"""Builds the gateway's OpenAPI document. Pure.
+
+Each route appears once with untyped bodies, and once more with types for each known service, task, actor or event.
+"""
 
 import re
 from collections.abc import Callable, Iterator
@@ -45,6 +48,7 @@ def _or_null(schema: Schema) -> Schema:
 
 
 def _own(name: str) -> Schema:
+    """Return a reference to one of the gateway's own schemas."""
     return {"$ref": f"#/$defs/Fdn{name}"}
 
 
@@ -87,7 +91,7 @@ _INPUTS: Final[dict[str, Schema]] = {
 
 
 def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], *, has_tokens: bool) -> Schema:
-    """Return the document with the signatures for which `may(section, name)` holds."""
+    """Return the OpenAPI document for the cluster's signatures, limited to those that `may(section, name)` allows."""
     shown = {
         section: {name: it for name, it in document[section].items() if may(section, name)} for section in SECTIONS
     }
@@ -157,6 +161,7 @@ def _operation(route: GatewayRoute, path: str, operation_id: str, signature: Sch
 
 
 def _answer(route: GatewayRoute, operation_id: str, signature: Schema) -> Schema:
+    """Return the schema of an operation's successful response."""
     if route.name in _ANSWERS:
         return _own(_ANSWERS[route.name])
     if route.name != "get":

@@ -1,4 +1,8 @@
-"""The operations that the routes run in the cluster, with the permissions of the requester's key."""
+"""The handlers of the gateway's routes: each runs one operation in the cluster for an HTTP requester.
+
+The operations run through the gateway's node, which has more permissions than the requester. Every handler therefore
+first checks the permissions of the requester's key, and checks again after a long wait.
+"""
 
 import asyncio
 import dataclasses
@@ -50,7 +54,7 @@ Events = AsyncGenerator[tuple[str, Any], None]  # the type and the data of each 
 _log = logging.getLogger(__name__)
 _R = TypeVar("_R", bound=Request[Any])
 _B = TypeVar("_B")
-_SLOTS: Final = 1024  # of a worker that names none; its polls limit its runs
+_SLOTS: Final = 1024  # the default for a worker's `slots`; its polls limit its runs anyway
 _TEXT_MAX: Final = 8192  # characters of a reported error
 _PROGRESS_S: Final = 0.5
 _SCHEMA_RETRY_S: Final = 10.0
@@ -58,12 +62,12 @@ _SCHEMA_RETRY_S: Final = 10.0
 
 @dataclasses.dataclass
 class GatewayRequest:
-    """One parsed request.
+    """One parsed HTTP request.
 
     Attributes:
         requester: The name of the token's key, or empty without tokens.
-        identify: Returns `requester` as the file of tokens has it now, or raises.
-        rules: The acts and subjects that the request has needed. A stream ends when one is no longer allowed.
+        identify: Looks the token up again in the current tokens file. It returns the key's name, or raises.
+        rules: The permissions, as action and subject, that the request has needed. A stream ends when one is revoked.
     """
 
     requester: str
@@ -76,12 +80,15 @@ class GatewayRequest:
 
     @property
     def peer(self) -> str:
-        """The requester as the rules and the audit log name a client."""
+        """The requester's name in the permission rules and the audit log."""
         return f"{self.requester}-http"
 
 
 class GatewayOperations:
-    """Has one method for each route. A method returns a value, or yields server-sent events."""
+    """The route handlers, which the server finds by `GatewayRoute.name`.
+
+    A handler returns a value, or yields server-sent events.
+    """
 
     def __init__(self, kernel: "Kernel", *, has_tokens: bool) -> None:
         self._kernel = kernel
@@ -89,14 +96,15 @@ class GatewayOperations:
         self._has_tokens = has_tokens
         self.workers = PollingWorkers(kernel)
         self._document = merge(())
-        self._has_base64 = False  # whether a model writes base64 itself, so that results need a walk
+        self._has_base64 = False  # whether any model encodes base64 itself; only then do results need converting
         self._secrets: set[tuple[str, str]] = set()  # the section and name of each result with a secret
-        self._described: set[tuple[str, int]] = set()  # the members whose signatures were asked for
+        # the node and generation of each member whose signatures were requested
+        self._described: set[tuple[str, int]] = set()
         self._retry_at: float | None = None
         self._describing = asyncio.Lock()
 
     def check(self, asked: GatewayRequest, *rules: tuple[str, str]) -> None:
-        """Add rules to a request, and raise `Denied` unless its key has all of them."""
+        """Add `rules` to the request's rules, and raise `Denied` unless its key has all of those permissions."""
         asked.rules += [it for it in rules if it not in asked.rules]
         if (access := self._kernel.access) is not None:
             if why := access.keyring.objection(None, asked.peer, Role.CLIENT):  # the key is revoked, or has expired
@@ -151,6 +159,7 @@ class GatewayOperations:
         return await self._task(asked, asked.query.wait_s)
 
     async def _task(self, asked: GatewayRequest, wait_s: float) -> TaskInfo:
+        """Read a task after waiting up to `wait_s` for its end, and return it in a form that JSON can hold."""
         request = self._allowed(asked, GetTask(asked.path["id"], asked.path["name"], wait_s))
         info = await whole_task(await self._kernel.load("tasks"), request)
         self.check(asked)  # the rules may have changed during the wait
@@ -225,6 +234,7 @@ class GatewayOperations:
         return await self._fetch(asked, DURABLE_PREFIX + asked.path["group"], options)
 
     async def _fetch(self, asked: GatewayRequest, name: str, options: dict[str, Any]) -> dict[str, Any] | None:
+        """Long-poll for a run of `name`, and return the leased run's body, or None if no run came in time."""
         worker = self.workers.worker(name, asked.peer, options)
         if (leased := await worker.poll(asked.query.wait_s, asked.query.lease_s)) is None:
             return None
@@ -260,16 +270,21 @@ class GatewayOperations:
         return {"cancelled": leased.is_cancelled}
 
     def _leased(self, asked: GatewayRequest) -> LeasedRun:
+        """Return the requester's leased run that the path names, if the key is still allowed to work on it."""
         leased = self.workers.find(asked.path["run"], asked.peer)
         self.check(asked, *filter(None, [leased.worker.rule]))
         return leased
 
     def _target(self, asked: GatewayRequest) -> str:
-        """Return the service that a path names. The system's own services would run with the node's permissions."""
+        """Return the call target that the path names, after checking the permission to call it.
+
+        fdn's internal service names are rejected, because they would run with the node's permissions.
+        """
         self.check(asked, ("call", valid_name(asked.path["name"].partition("@")[0])))
         return asked.path["name"]
 
     def _allowed(self, asked: GatewayRequest, request: _R) -> _R:
+        """Check the permission that a task request needs, audit the request if required, and return it."""
         act, subject = request.PERMISSION
         self.check(asked, (act, subject.format(name=valid_task_name(asked.path["name"]))))
         if self._kernel.audit is not None and is_audited(request.NAME):
@@ -279,10 +294,12 @@ class GatewayOperations:
         return request
 
     async def _typed(self, section: str, name: str, body: Any) -> Any:
+        """Convert a request's body to message form, by the signature of `name`."""
         document = await self._schema()
         return typed(body, input_of(document[section].get(name, {}), body), document["$defs"])
 
     def _shown(self, section: str, name: str, result: Any) -> Any:
+        """Prepare a result for JSON, and warn if its signature contains a secret."""
         if (section, name) in self._secrets:
             self._kernel.warnings.warn(SECRET_IN_ANSWER, f"the result of {name}", "the gateway shows a secret's value")
         if not self._has_base64:
@@ -290,7 +307,10 @@ class GatewayOperations:
         return shown(result, self._document[section].get(name, {}).get("result"), self._document["$defs"])
 
     async def _schema(self) -> Schema:
-        """Return the cluster's signatures. They change only when a member starts. A repeated try delays one request."""
+        """Return the cluster's signatures, and fetch them first if a member has started since the last fetch.
+
+        If some signatures are missing, the fetch is retried periodically. A retry delays only the request that runs it.
+        """
         if self._is_stale() and not (self._retry_at is not None and self._describing.locked()):
             async with self._describing:
                 if self._is_stale():

@@ -19,12 +19,12 @@ _log = logging.getLogger(__name__)
 
 @dataclasses.dataclass(frozen=True)
 class GatewayStats:
-    """The gateway of one node.
+    """The statistics of one node's gateway.
 
     Attributes:
         address: Where it listens, as http://HOST:PORT.
-        open: The requests and streams under way.
-        answered: The answers since the start, by status.
+        open: The number of requests and streams in flight.
+        answered: The number of responses since the start, by status.
     """
 
     address: str
@@ -33,16 +33,16 @@ class GatewayStats:
 
 
 class GatewayPart(Part):
-    """Starts with the node if `gateway.listen` is set."""
+    """Runs the gateway's server. It starts with the node if `gateway.listen` is set."""
 
     _server: GatewayServer | None = None
     _tokens: GatewayTokens | None = None
 
     async def start(self) -> None:
-        """Listen.
+        """Load the tokens, and start listening.
 
         Raises:
-            ConfigError: Tokens are required, or cannot be read.
+            ConfigError: Tokens are required but not configured, or cannot be read.
             Conflict: The port is taken.
         """
         kernel = self.kernel

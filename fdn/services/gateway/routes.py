@@ -39,7 +39,7 @@ _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 
 
 class _Submitting(msgspec.Struct):
-    """Fields of `NewTask`."""
+    """The query parameters of a task submission, which are fields of `NewTask`."""
 
     after_s: _Seconds = 0.0
     at: Annotated[datetime.datetime, msgspec.Meta(tz=True)] | None = None
@@ -64,15 +64,15 @@ class RunFailure(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class GatewayRoute(NamedTuple):
-    """One operation. `name` is also the name of the method of `Operations` that answers it.
+    """One operation of the gateway. `name` is also the name of its handler in `GatewayOperations`.
 
     Attributes:
         section: The section of the schema that has the signatures for this route's `{name}`.
         query: The Struct whose fields are the query parameters.
         is_idempotent: Whether the route takes `Idempotency-Key`.
-        streams: Whether the answer is a stream of server-sent events.
-        polls: Whether the request waits for a run, and gets the status 204 without one.
-        reports: Whether the request concerns a run under way, and so is taken while the node drains.
+        streams: Whether the response is a stream of server-sent events.
+        polls: Whether the request is a long poll for a run, and gets the status 204 without one.
+        reports: Whether the request reports on a run in progress, and so is accepted while the node drains.
     """
 
     name: str
@@ -118,7 +118,7 @@ def find_route(method: str, raw_path: str) -> tuple[GatewayRoute, dict[str, str]
     """Return the route of a request, and the decoded values in its path.
 
     Raises:
-        NotFound: No route has the path. The fact `allow` lists the methods, if only the method is wrong.
+        NotFound: No route matches. If only the method is wrong, the error's `facts["allow"]` lists the right ones.
         BadRequest: The path is not UTF-8.
     """
     found = {route.method: (route, match) for pattern, route in _PATTERNS if (match := pattern.fullmatch(raw_path))}

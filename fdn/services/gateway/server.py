@@ -1,4 +1,4 @@
-"""The gateway's HTTP side: admission, limits, status codes and server-sent events."""
+"""The gateway's HTTP server: authentication, origin checks, limits, status codes and server-sent events."""
 
 import asyncio
 import collections
@@ -49,7 +49,7 @@ _PREFLIGHT: Final = {
 
 
 class _Refused(Exception):
-    """An error with a status that its code does not give."""
+    """An error with an explicit HTTP status, which does not follow from its error code."""
 
     def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
         self.status = status
@@ -58,11 +58,11 @@ class _Refused(Exception):
 
 
 class GatewayServer:
-    """Answers HTTP on the user's loop.
+    """Serves the gateway's HTTP requests on the user's event loop.
 
     Attributes:
-        answered: The number of answers, by status.
-        open: The requests under way, each with its route.
+        answered: The number of responses, by status.
+        open: The task of each request in flight, with its route.
     """
 
     def __init__(self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None) -> None:
@@ -82,10 +82,11 @@ class GatewayServer:
         self._settings = settings
         self._tokens = tokens
         self._operations = GatewayOperations(kernel, has_tokens=tokens is not None)
-        self._held: collections.Counter[tuple[bool, str]] = collections.Counter()  # by `is_long` and requester
+        # open requests by `is_long` and requester
+        self._held: collections.Counter[tuple[bool, str]] = collections.Counter()
 
     async def drain(self) -> None:
-        """End the reads, which a client repeats elsewhere, and wait for the other requests."""
+        """Cancel the reads and polls, which clients can retry elsewhere, and wait for the other requests."""
         for task, route in self.open.items():
             if route.method == "GET" or route.polls:
                 task.cancel()
@@ -121,7 +122,10 @@ class GatewayServer:
         return response
 
     async def _send(self, request: web.BaseRequest, response: web.StreamResponse, piece: bytes = b"") -> None:
-        """Write a piece of a response, or all the rest. Drop the connection of a client that does not read in time."""
+        """Write `piece` to a response, or finish the response if it is empty.
+
+        Drop a client that does not read in time.
+        """
         try:
             async with asyncio.timeout(self._settings.io_timeout_s):
                 await response.prepare(request)
@@ -133,7 +137,7 @@ class GatewayServer:
             raise ConnectionResetError("the client does not read") from None
 
     def _check_origin(self, request: web.BaseRequest, headers: dict[str, str]) -> None:
-        """Refuse what a browser sends for another site's page, also through a name that resolves to loopback."""
+        """Refuse a browser's request from a foreign origin (CSRF), or through a foreign host name (DNS rebinding)."""
         origin = request.headers.get("Origin")
         if origin in self._settings.origins:
             headers |= {
@@ -186,14 +190,17 @@ class GatewayServer:
                 if is_empty
                 else _json(route.status, self._written(asked, result), headers)
             )
-            await self._send(request, response)  # a large answer counts as a request until it is sent
+            await self._send(request, response)  # a large response counts as an open request until it is sent
             return response
         finally:
             del self.open[task]
             self._held -= collections.Counter([(is_long, requester)])
 
     def _check_room(self, route: GatewayRoute, is_long: bool, requester: str) -> None:
-        """One token may fill the gateway. Each other token then still gets its share, beyond the limit."""
+        """Refuse a request if the node is not ready, or the limit on open requests or streams is reached.
+
+        One token may use the whole limit. Every other token then still gets its equal share, beyond the limit.
+        """
         if not self._kernel.is_ready() and not route.reports:
             raise Unreachable("this node starts or drains", hint="ask another node")
         limit = self._settings.streams_max if is_long else self._settings.requests_max
@@ -229,13 +236,17 @@ class GatewayServer:
         return read_json(bytes(body), self._settings.nesting_max)
 
     def _written(self, asked: GatewayRequest, value: Any) -> msgspec.Raw:
+        """Encode a result as JSON, with a warning if a number is lost."""
         name = asked.path.get("name", "a request")
         return msgspec.Raw(write_answer(value, self._kernel.warnings.warn, f"the gateway's answer for {name}"))
 
     async def _send_events(
         self, request: web.BaseRequest, asked: GatewayRequest, events: Events, headers: dict[str, str]
     ) -> web.StreamResponse:
-        """Stream the events. An error before the first one gets its status, and a later one is the event `error`."""
+        """Send `events` as server-sent events, with heartbeats, and recheck the token and permissions before each.
+
+        An error before the first write becomes the HTTP status. A later error is sent as the event `error`.
+        """
         response = web.StreamResponse(
             headers=headers | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         )

@@ -17,10 +17,10 @@ _HINT: Final = "write lines `NAME TOKEN`, with the name of a key; `openssl rand 
 
 
 def parse_tokens(text: str) -> dict[bytes, str]:
-    """Return the names by the digest of their token, so that the time of a look-up tells nothing of a token.
+    """Return each token's key name, by the token's digest. A look-up by digest leaks no token through its timing.
 
     Raises:
-        ValueError: A line is invalid. The message does not quote it.
+        ValueError: A line is invalid. The message does not quote the line.
     """
     names: dict[bytes, str] = {}
     for number, line in enumerate(text.splitlines(), 1):

@@ -1,7 +1,8 @@
-"""Workers that fetch their runs by long polling, and keep each run by renewing its lease.
+"""HTTP workers, which fetch their runs by long polling, and keep each run by renewing its lease.
 
-All polls with one token, one name and equal options are one worker of the part `client_workers`. That part applies the
-limits, the retries and the cancellation, as it does for a connected client.
+A *run* is one attempt at a task, or one delivery of a durable event. All polls with the same token, name and options
+form one worker of the part `client_workers`. That part applies the limits, retries and cancellation, as it does for a
+connected client.
 """
 
 import asyncio
@@ -26,8 +27,8 @@ if TYPE_CHECKING:
 
 __all__ = ("LeasedRun", "PollingWorker", "PollingWorkers")
 
-_POLL_S: Final = 1.0  # that a run waits for a poll, before it goes back
-_IDLE_S: Final = 30.0  # without a poll or a run, after which a worker leaves
+_POLL_S: Final = 1.0  # how long a run waits for a poll before it is given back
+_IDLE_S: Final = 30.0  # a worker leaves after this long without a poll or a run
 
 
 @dataclasses.dataclass(eq=False)
@@ -35,10 +36,10 @@ class LeasedRun:
     """One run of a polling worker.
 
     Attributes:
-        shown: The answer to the poll that takes the run.
-        outcome: The MessagePack of the result, or the error to raise.
+        shown: The response body for the poll that takes the run.
+        outcome: The result as MessagePack, or the error to raise.
         lease_s: The time within which the worker must renew the lease.
-        is_cancelled: Whether the outcome no longer counts.
+        is_cancelled: Whether the run was cancelled, so that its outcome is ignored.
     """
 
     id: str
@@ -51,24 +52,27 @@ class LeasedRun:
     _timer: asyncio.TimerHandle | None = None
 
     def renew(self) -> None:
-        """Begin the lease anew."""
+        """Restart the lease's timer."""
         expired = WorkerGone(f"{self.worker.title} has not renewed its lease", is_crash=True)
         self.end_in(self.lease_s, expired)
 
     def end_in(self, seconds: float, outcome: Exception) -> None:
-        """End the run later, unless something else ends or renews it before."""
+        """End the run with `outcome` after `seconds`, unless it is ended or renewed before."""
         cancel(self._timer)
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end, outcome)
 
     def end(self, outcome: bytes | Exception) -> None:
-        """Give the run its outcome, unless it has one."""
+        """Set the run's outcome, unless it already has one."""
         cancel(self._timer)
         if not self.outcome.done():
             self.outcome.set_result(outcome)
 
 
 class PollingWorker(RemoteWorker):
-    """Has room for one run for each waiting poll. A run that no poll takes blocks it until the next poll."""
+    """A remote worker that has capacity for one new run per waiting poll.
+
+    If no poll takes a run in time, the run is given back, and the worker is blocked until its next poll.
+    """
 
     def __init__(self, workers: "PollingWorkers", name: str, peer: str, options: dict[str, Any]) -> None:
         super().__init__(name, peer, workers.start)
@@ -115,6 +119,7 @@ class PollingWorker(RemoteWorker):
             self._leave_when_idle()
 
     async def run(self, run: WorkerRun) -> bytes:
+        """Offer a run to the polls, and wait for the outcome that the HTTP worker reports."""
         try:
             leased = LeasedRun(id=secrets.token_hex(16), worker=self, run=run, shown=self._shown(run))
         except Error as error:
@@ -157,6 +162,7 @@ class PollingWorker(RemoteWorker):
         self.on_change()
 
     def _shown(self, run: WorkerRun) -> dict[str, Any]:
+        """Return the response body that describes a run to the HTTP worker."""
         body: dict[str, Any] = PLAIN.decode(encode_inline(run.body))
         names, args = self._options.get("parameters", ()), body.get("args", ())
         if 0 < len(args) <= len(names) and not body["kwargs"].keys() & names[: len(args)]:
@@ -175,6 +181,7 @@ class PollingWorker(RemoteWorker):
             self._finish(leased)
 
     def _finish(self, leased: LeasedRun) -> None:
+        """Remove an ended run, and free its slot."""
         leased.end(b"")
         leased.run.settle(is_begun=False)
         del self._workers.leased[leased.id]
@@ -182,7 +189,7 @@ class PollingWorker(RemoteWorker):
         if leased in self._offered:
             self._offered.remove(leased)
             self.is_blocked = not self._polls
-        # After a result the pull stays as it is, so the next run is ready when the next poll comes.
+        # After a normal result the worker's demand is not withdrawn, so the next run is ready for the next poll.
         if self.is_blocked or self.is_leaving or isinstance(leased.outcome.result(), WorkerGone):
             self.on_change()
         self._leave_when_idle()
@@ -198,10 +205,10 @@ class PollingWorker(RemoteWorker):
 
 
 class PollingWorkers:
-    """The workers of one gateway.
+    """The polling workers of one gateway.
 
     Attributes:
-        leased: The runs under way, by their ids.
+        leased: The runs in progress, by their ids.
     """
 
     def __init__(self, kernel: "Kernel") -> None:
@@ -212,7 +219,9 @@ class PollingWorkers:
         self._tasks = TaskSet("fdn-gateway-workers")
 
     def worker(self, name: str, peer: str, options: dict[str, Any]) -> PollingWorker:
-        """Return the worker that a poll belongs to. A refusal of a new worker reaches its polls.
+        """Return the worker that a poll belongs to, and create it if it is new.
+
+        A new worker is admitted in the background. If it is refused, its polls raise the error.
 
         Raises:
             Overloaded: The gateway has too many workers.

@@ -1,7 +1,7 @@
 """The service catalog for programs outside fdn: the services that declare their own endpoint. Pure.
 
-Only these are of use to a proxy, Prometheus or `dig`. Each answer that a client can wait for has an index, which grows
-when that answer changes. Hidden fields, such as load, change no index.
+Only such services are of use to a proxy, Prometheus or `dig`. For Consul's blocking queries, each query result has an
+index, which grows when the result changes. Hidden fields, such as load, change no index.
 """
 
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ __all__ = ("Catalog", "CatalogEntry", "RegistryReader", "entry_of")
 
 
 class RegistryReader(Protocol):
-    """What is needed of `node.registry`."""
+    """The members of `node.registry` that the catalog reads."""
 
     @property
     def revision(self) -> int: ...
@@ -26,13 +26,13 @@ class RegistryReader(Protocol):
 
 
 class CatalogEntry(msgspec.Struct, frozen=True):
-    """One instance, as outsiders see it.
+    """One service instance, as programs outside fdn see it.
 
     Attributes:
-        instance: What the registry says, but for what is not told.
-        host: An address or a name.
-        port: Where it listens there.
-        tags: Capabilities, then labels as `key=value`.
+        instance: The registry's instance, with its load and revision cleared.
+        host: The address or host name of the instance's endpoint.
+        port: The port of the instance's endpoint.
+        tags: The capabilities, then the labels as `key=value`.
     """
 
     instance: Instance
@@ -42,12 +42,15 @@ class CatalogEntry(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        """Unique in the cluster."""
+        """The entry's id, which is unique in the cluster."""
         return f"{self.instance.service}@{self.instance.node}"
 
     @property
     def health(self) -> Health:
-        """As its owner says; one that takes no new work is critical, and one whose node is suspected gives warning."""
+        """The health that the instance reports, adjusted for its readiness and its node's status.
+
+        An instance that takes no new work is critical. A passing instance on a suspected node has a warning.
+        """
         if not self.instance.ready:
             return Health.CRITICAL
         if self.instance.health is Health.PASSING and self.instance.status != "alive":
@@ -56,7 +59,7 @@ class CatalogEntry(msgspec.Struct, frozen=True):
 
 
 def entry_of(instance: Instance) -> CatalogEntry | None:
-    """What outsiders see of an instance; None if it is not for them, or says an address that is none."""
+    """Return the catalog entry of an instance, or None if it has no endpoint that can be dialled."""
     if not instance.endpoint:
         return None
     try:
@@ -70,11 +73,12 @@ def entry_of(instance: Instance) -> CatalogEntry | None:
 
 
 class Catalog:
-    """All entries by service, and the indexes of what can be asked about them.
+    """The catalog entries by service, and the indexes for blocking queries.
 
     Args:
-        registry: Where they come from; read when something is asked after a change.
-        first: The first index. One that is higher than all before a restart tells clients that much is new.
+        registry: The source of the entries. `refresh` reads it again after it has changed.
+        first: The first index. If it exceeds all indexes from before a restart, clients know that their results are
+            stale.
     """
 
     def __init__(self, registry: RegistryReader, first: int) -> None:
@@ -83,15 +87,15 @@ class Catalog:
         self._seen: dict[str, tuple[Instance, ...]] = {}
         self._made: dict[
             str, dict[str, tuple[Instance, CatalogEntry | None]]
-        ] = {}  # service -> node -> from what, and what
+        ] = {}  # service -> node -> (instance, its entry)
         self._entries: dict[str, tuple[CatalogEntry, ...]] = {}
-        self._spellings: dict[str, set[str]] = {}  # by name in lower case
-        self._indexes: dict[str, int] = {}  # by name in lower case
+        self._spellings: dict[str, set[str]] = {}  # the service names, by their lower-case form
+        self._indexes: dict[str, int] = {}  # each service's index, by its lower-case name
         self._index = first
         self._names_index = self._gone_index = first
 
     def refresh(self) -> None:
-        """Take over what has changed. Costs a comparison a service, and more only for those that changed."""
+        """Apply the registry's changes. An unchanged service costs only one identity comparison."""
         if self._registry.revision == self._revision:
             return
         self._revision = self._registry.revision
@@ -112,25 +116,25 @@ class Catalog:
                 self._put(service, tuple(entry for _, entry in made.values() if entry is not None))
 
     def services(self) -> Mapping[str, tuple[CatalogEntry, ...]]:
-        """Those that have an entry."""
+        """Return the entries of every service that has any."""
         return self._entries
 
     def entries(self, service: str) -> tuple[CatalogEntry, ...]:
-        """The entries of one service, by node id. DNS and Consul ignore the letter case of its name."""
+        """Return the entries of one service, ordered by node id. The name's case is ignored, as in DNS and Consul."""
         return sum((self._entries[name] for name in sorted(self._spellings.get(service.lower(), ()))), ())
 
     @property
     def index(self) -> int:
-        """Of everything."""
+        """The index that grows with every change of the catalog."""
         return self._index
 
     @property
     def names_index(self) -> int:
-        """Of which services there are, with which tags."""
+        """The index that grows when the set of services, or a service's tags, change."""
         return self._names_index
 
     def index_of(self, service: str) -> int:
-        """Of one service, there or not."""
+        """Return the index of one service. All unknown services share the index of the latest removal."""
         return self._indexes.get(service.lower(), self._gone_index)
 
     def _put(self, service: str, entries: tuple[CatalogEntry, ...]) -> None:

@@ -1,8 +1,8 @@
-"""The catalog of services as Consul's HTTP API tells it, for programs that find their services there.
+"""The service catalog in the format of Consul's HTTP API, for programs that discover services through Consul. Pure.
 
-Read only, and as much of it as such programs ask: Traefik, vmagent, Prometheus, py-consul. The cluster is the
-datacenter. What is known of a node is the check `serfHealth`, what an owner says of a service the check `service:ID`; a
-service that takes no new work is in maintenance. Pure.
+It is read-only, and covers the endpoints that Traefik, vmagent, Prometheus and py-consul use. The cluster is the
+datacenter. A node's membership status is the check `serfHealth`, and the health that an instance reports is the check
+`service:ID`. An instance that takes no new work is in maintenance.
 """
 
 import re
@@ -18,16 +18,16 @@ from fdn.services.http.catalog import Catalog, CatalogEntry
 
 __all__ = ("ConsulApi", "ConsulQuery", "ConsulRefusal")
 
-_VERSION: Final = "1.20.0"  # whose API this is; some clients ask, and expect a number
+_VERSION: Final = "1.20.0"  # the emulated Consul version; some clients request it, and expect a number
 _NO_FILTERS: Final = ("filter", "node-meta")
 _IDS: Final = uuid.UUID("6ba7b810-9dad-11d1-80b4-00c04fd430c8")
 
 
 class ConsulRefusal(Exception):
-    """This cannot be answered.
+    """A Consul request that fdn cannot serve.
 
     Attributes:
-        status: The HTTP status to say so with.
+        status: The HTTP status of the response.
     """
 
     def __init__(self, status: int, text: str) -> None:
@@ -37,11 +37,11 @@ class ConsulRefusal(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ConsulQuery:
-    """What was asked; both may be called again and again, and tell what is so by then.
+    """A parsed Consul request. Both callables may be called repeatedly, and reflect the current catalog.
 
     Attributes:
-        index: Of the answer: as long as it is the same, so is the answer. 0 if there is nothing to wait for.
-        read: The answer, for JSON.
+        index: Returns the result's index. The result is unchanged while its index is. It is 0 for a constant result.
+        read: Returns the result, ready to be encoded as JSON.
     """
 
     index: Callable[[], int]
@@ -49,27 +49,27 @@ class ConsulQuery:
 
 
 class ConsulApi:
-    """Answers the read-only requests of Consul's HTTP API.
+    """Serves the read-only requests of Consul's HTTP API.
 
     Args:
-        catalog: What there is.
+        catalog: The service catalog.
         datacenter: The name of the cluster.
         node: This node's name.
-        node_id: Its id.
-        address: Its host.
+        node_id: This node's id.
+        address: This node's host.
     """
 
     def __init__(self, catalog: Catalog, datacenter: str, node: str, node_id: str, address: str) -> None:
         self._catalog = catalog
         self._datacenter = datacenter
         self._agent = self._node(node, node_id, address)
-        self._checks: dict[str, tuple[int, list[msgspec.Raw]]] = {}  # of each service, as JSON, with its index
+        self._checks: dict[str, tuple[int, list[msgspec.Raw]]] = {}  # each service's index and encoded checks
 
     def understand(self, path: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery | None:
-        """What is asked by a path and its query; None if there is no such path.
+        """Parse a request's path and query parameters. Return None if the path is unknown.
 
         Raises:
-            ConsulRefusal: It names another datacenter, or a way to filter that there is not.
+            ConsulRefusal: The request names another datacenter, or uses an unsupported filter.
         """
         for pattern, make in self._PATHS:
             match = re.fullmatch(pattern, path)
@@ -86,7 +86,7 @@ class ConsulApi:
             if datacenter.lower() not in ("", self._datacenter.lower()):
                 raise ConsulRefusal(500, f"No path to datacenter: this is {self._datacenter}")
 
-    # -- what can be asked
+    # -- the endpoints
 
     def _self(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         config = {
@@ -160,7 +160,10 @@ class ConsulApi:
         return ConsulQuery(lambda: self._catalog.index, read)
 
     def _all_checks(self) -> list[msgspec.Raw]:
-        """Traefik waits for any change of any check: of thousands, few are other ones than the last time."""
+        """Return the encoded checks of all services, and re-encode only the services that have changed.
+
+        Traefik requests all checks after every change, and only a few of thousands differ from the last time.
+        """
         now: dict[str, tuple[int, list[msgspec.Raw]]] = {}
         for service, entries in self._catalog.services().items():
             index, held = self._catalog.index_of(service), self._checks.get(service)
@@ -183,15 +186,16 @@ class ConsulApi:
         ("/v1/status/leader", _leader),
     )
 
-    # -- in Consul's words
+    # -- conversion to Consul's format
 
     def _every(self) -> Iterator[CatalogEntry]:
         for entries in self._catalog.services().values():
             yield from entries
 
     def _chosen(self, service: str, query: Mapping[str, Sequence[str]]) -> Iterator[CatalogEntry]:
+        """Yield the entries of `service` that match the query's `tag` and `passing` filters."""
         tags = {tag.lower() for tag in query.get("tag", ())}
-        # `?passing`, `?passing=1` and `?passing=true` are all written.
+        # Clients write `?passing`, `?passing=1` or `?passing=true`.
         only_passing = any(value.lower() not in ("0", "f", "false") for value in query.get("passing", ()))
         for entry in self._catalog.entries(service):
             if tags <= {*map(str.lower, entry.tags)} and not (only_passing and entry.health is not Health.PASSING):
@@ -224,6 +228,7 @@ class ConsulApi:
         }
 
     def _flat(self, entry: CatalogEntry) -> dict[str, Any]:
+        """Return an entry in the flat format of `/v1/catalog/service`."""
         node, service = self._node_of(entry), self._service(entry)
         return {
             "ID": node["ID"],

@@ -19,14 +19,20 @@ __all__ = ("HttpListener", "is_this_machine", "status_of")
 _silence = logging.getLogger("fdn.services.http.service.protocol")  # aiohttp logs each malformed request
 _silence.setLevel(logging.CRITICAL)
 _CONNECTIONS_MAX: Final = 2048
-_SILENT_S: Final = 10.0  # that a connection may take for its first request
+_SILENT_S: Final = 10.0  # a connection must send its first request within this time
 _STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
 
 
 class HttpListener:
-    """Passes each request to `answer`. `setting` names the address in errors, and `options` go to `web.Server`.
+    """An aiohttp server that passes each request to `answer`.
 
-    With `evicts_idle`, `answer` sends each response itself, and a new connection above the limit replaces an idle one.
+    Args:
+        answer: Returns the response to a request.
+        setting: The name of the setting that holds the address, for error messages.
+        connections_max: The limit on open connections. None takes the default.
+        evicts_idle: Whether a new connection above the limit replaces the oldest idle one. `answer` must then send each
+            response itself.
+        **options: Passed to `web.Server`.
 
     Attributes:
         address: Where it listens, as http://HOST:PORT.
@@ -57,10 +63,10 @@ class HttpListener:
         self.is_loopback = False
 
     async def open(self, at: Endpoint) -> None:
-        """Listen.
+        """Start listening.
 
         Raises:
-            Conflict: The port is taken, or the address is none of this machine.
+            Conflict: The port is taken, or the address does not belong to this machine.
         """
         if self._runner.server is None:
             await self._runner.setup()
@@ -86,10 +92,12 @@ class HttpListener:
 
 
 class _Server(web.Server):
-    """Keeps no more connections than some, and none over which nothing is asked: aiohttp would wait for ever.
+    """An aiohttp server that limits its connections, and closes those that never send a request.
+
+    aiohttp itself would wait for the first request for ever.
 
     Attributes:
-        silent: Connections over which no question has come yet.
+        silent: Connections that have not sent a request yet.
         idle: Connections between two requests, the oldest first.
     """
 
@@ -101,12 +109,12 @@ class _Server(web.Server):
         self.idle: dict[web.RequestHandler, None] = {}
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
-        """See `web.Server`."""
+        """Forget a closed connection."""
         super().connection_lost(handler, exc)
         self.idle.pop(handler, None)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
-        """See `web.Server`."""
+        """Evict an idle connection or close the new one if over the limit, and time the first request."""
         super().connection_made(handler, transport)
         self.silent.add(handler)
         full = len(self.connections) > self.connections_max
@@ -123,7 +131,7 @@ class _Server(web.Server):
 
 
 def is_this_machine(host: str) -> bool:
-    """Whether a `Host` header names localhost or a loopback address."""
+    """Return whether a `Host` header names localhost or a loopback address."""
     try:
         name = urllib.parse.urlsplit(f"//{host}").hostname or ""
         return name == "localhost" or ipaddress.ip_address(name).is_loopback

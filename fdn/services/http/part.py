@@ -38,12 +38,12 @@ class HttpDns(Part):
 
     @property
     def http(self) -> str:
-        """Where HTTP is answered."""
+        """The address of the HTTP listener, or empty."""
         return "" if self._http is None else self._http.address
 
     @property
     def dns(self) -> str:
-        """Where DNS is answered."""
+        """The address of the DNS listener, or empty."""
         return "" if self._dns is None else self._dns.address
 
     async def start(self) -> None:
@@ -83,12 +83,13 @@ class HttpDns(Part):
             ) from error
 
     async def close(self) -> None:
-        """Answer no more. Idempotent."""
+        """Close both listeners. Idempotent."""
         for service in (self._http, self._dns):
             if service is not None:
                 await service.close()
 
     async def answer_http(self, route: str, request: Any) -> Any:
+        """Serve one of this part's routes. `/readyz` fails while any problem marks the node as not ready."""
         assert self._http is not None
         if route == "/readyz":
             problems = (*await self.kernel.problems("data"), *await self.kernel.problems("control"))
@@ -104,7 +105,7 @@ class HttpDns(Part):
             self._http.on_change()
 
     def stats(self) -> OutsideStats:
-        """Counters of both."""
+        """Return the counters of both listeners."""
         http, dns = self._http, self._dns
         return OutsideStats(
             http_requests=0 if http is None else http.requests,

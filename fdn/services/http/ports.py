@@ -14,7 +14,7 @@ _PORTS_TRIED_MAX: Final = 64
 
 
 async def open_first_free(listen: Callable[[Endpoint], Awaitable[None]], where: str) -> None:
-    """Listen at an address of the settings, or at the next port that is free."""
+    """Call `listen` with the address `where`. With a trailing `+`, try the following ports while they are taken."""
     bind = parse_listen(where)
     last = min(bind.port + _PORTS_TRIED_MAX, 65_535) if bind.search else bind.port
     for port in range(bind.port, last + 1):

@@ -12,7 +12,7 @@ _NOT_IN_LABELS: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 
 def target_groups(entries: Iterable[CatalogEntry]) -> list[dict[str, Any]]:
-    """One group an instance, because its labels are its own."""
+    """Return one target group per instance, because each instance has its own labels."""
     return [{"targets": [_target(entry)], "labels": _labels(entry)} for entry in entries]
 
 

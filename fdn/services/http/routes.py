@@ -17,7 +17,7 @@ __all__ = ("HttpRoute", "HttpRoutes")
 
 
 class HttpRoute(NamedTuple):
-    """A declared path, the part that answers it, and the role that it needs."""
+    """A declared path, the part that serves it, and the role that it needs."""
 
     path: str
     part: str

@@ -1,13 +1,14 @@
-"""Answers HTTP on one address: the catalog of services for programs that know Consul or Prometheus, and two probes.
+"""The node's HTTP server: the service catalog for Consul and Prometheus clients, and two health probes.
 
-| GET | |
+| GET | response |
 |---|---|
-| `/v1/...` | see `fdn.services.http.consul`; with `index` and `wait` an answer comes when there is a new one |
-| `/sd` | see `fdn.services.http.prometheus`; `?service=NAME` and `?match=EXPRESSION` choose |
-| `/livez`, `/readyz` | 200 if this node's loop turns; if it also takes new work |
+| `/v1/...` | Consul's API (`fdn.services.http.consul`). `index` and `wait` make it a blocking query. |
+| `/sd` | Prometheus targets (`fdn.services.http.prometheus`), filtered by `?service=NAME` and `?match=EXPRESSION` |
+| `/livez` | 200 if the node's event loop runs |
+| `/readyz` | 200 if the node also takes new work |
 
-It runs on the loop of the user's code: a node whose loop stands still must not look well.
-Other parts add routes in `fdn.parts`.
+The server runs on the user's event loop, so that a node whose loop is blocked fails its probes. Other parts declare
+further routes in `fdn.parts`.
 """
 
 import asyncio
@@ -38,32 +39,33 @@ __all__ = ("HttpService",)
 
 _log = logging.getLogger(__name__)
 _WAIT_S: Final = 300.0
-_NO_WAIT_S: Final = 0.25  # for wait=0: a poller gets its answer, and a client that means the default does not spin
+# for wait=0: a poller gets a prompt response, and a client that means the default does not spin
+_NO_WAIT_S: Final = 0.25
 _WAIT_MAX_S: Final = 600.0
 _WAITING_MAX: Final = 1024
-_GATHER_S: Final = 0.05  # changes that come together are told together,
-_SHARE: Final = 20  # and so seldom that telling them takes a twentieth of the loop's time at most
-_ANSWERS_KEPT: Final = 32  # for several clients with the same query
+_GATHER_S: Final = 0.05  # the minimum delay before blocking queries are woken, so that a burst of changes is batched
+_SHARE: Final = 20  # the delay is at least this multiple of the last encoding time, which caps its share of the loop
+_ANSWERS_KEPT: Final = 32  # cached response bodies, for clients that send the same query
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_SECONDS)})")
-_DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query arrives as a blank
+_DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query string arrives as a space
 
 
 class HttpService(HttpListener):
     """The HTTP server of one node: the catalog, the probes, and the routes of other parts.
 
     Args:
-        registry: Every instance.
-        catalog: What of it is for those outside.
-        consul: Answers as Consul does.
-        is_ready: Whether this node takes new work.
-        loop: Where it runs.
-        load: Returns the part that answers a route, by its name.
+        registry: The registry of all instances.
+        catalog: The instances that programs outside fdn can reach.
+        consul: Parses and serves Consul's requests.
+        is_ready: Returns whether this node takes new work.
+        loop: The event loop to run on.
+        load: Returns the part that serves a route, by the part's name.
 
     Attributes:
-        requests: Those that came so far.
-        refused: Those of them that were not understood, or were one too many.
-        waiting: Those that will be answered when there is something new.
+        requests: The number of requests so far.
+        refused: The number of requests that were invalid, or exceeded a limit.
+        waiting: The number of blocking queries that are waiting for a change.
     """
 
     def __init__(
@@ -85,27 +87,27 @@ class HttpService(HttpListener):
         self._loop = loop
         self._news = asyncio.Event()
         self._telling: asyncio.TimerHandle | None = None
-        self._cost_s = 0.0  # of what was told last
-        self._kept: dict[tuple[object, ...], tuple[int, bytes]] = {}  # path and query -> index, answer
+        self._cost_s = 0.0  # the time spent encoding responses since the last wake-up
+        self._kept: dict[tuple[object, ...], tuple[int, bytes]] = {}  # LRU cache: path and query -> index, body
         self.requests = self.refused = self.waiting = 0
 
     async def close(self) -> None:
-        """Answer no more. Idempotent."""
+        """Stop listening, and close all connections. Idempotent."""
         cancel(self._telling)
         await super().close()
 
     def on_change(self) -> None:
-        """The registry has changed."""
+        """Schedule a wake-up of the blocking queries, because the registry may have changed."""
         if self.waiting and self._telling is None:
             self._telling = self._loop.call_later(max(_GATHER_S, _SHARE * self._cost_s), self._tell)
 
-    # -- answering
+    # -- request handling
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
         self.requests += 1
         try:
             if self.is_loopback and not is_this_machine(request.host):
-                # A web page can have its own name lead to this machine, and a browser here then reads for it.
+                # DNS rebinding: a web page can point its own name at loopback, and read through a local browser.
                 raise ConsulRefusal(421, "only this machine may ask, by its address or as localhost")
             route = self._routes.admit(request.method, request.path, request.headers, on_loopback=self.is_loopback)
             answer = await (await self._load(route.part)).answer_http(route.path, request)
@@ -116,12 +118,12 @@ class HttpService(HttpListener):
         except Error as error:
             self.refused += 1
             return web.Response(status=status_of(error), text=f"{error}\n")
-        except Exception:  # a bug of ours, which aiohttp would not report
+        except Exception:  # a bug in fdn, which aiohttp would not report
             _log.exception("%s cannot be answered", request.path[:100])
             return web.Response(status=500, text="see the log of this node\n")
 
     async def answer_http(self, route: str, request: web.BaseRequest) -> Any:
-        """Answer the probes and the catalog."""
+        """Serve the probes and the catalog."""
         match route:
             case "/livez":
                 return web.Response(text="ok\n")
@@ -149,6 +151,7 @@ class HttpService(HttpListener):
         return filter(None, map(entry_of, found))
 
     async def _answer_consul(self, question: ConsulQuery, path: str, query: "MultiMapping[str]") -> web.Response:
+        """Serve a Consul query. If the client's `index` is current, first block until it changes or `wait` ends."""
         self._catalog.refresh()
         known = _whole(query.get("index") or "0")
         if known and question.index():
@@ -160,7 +163,7 @@ class HttpService(HttpListener):
             began = time.perf_counter()
             kept = index, msgspec.json.encode(question.read())
             self._cost_s += time.perf_counter() - began
-        self._kept[asked] = kept  # as the last, because it was asked for last
+        self._kept[asked] = kept  # reinserted as the most recently used
         if len(self._kept) > _ANSWERS_KEPT:
             del self._kept[next(iter(self._kept))]
         headers = {"X-Consul-KnownLeader": "true", "X-Consul-LastContact": "0"}
@@ -169,7 +172,7 @@ class HttpService(HttpListener):
         return _json(kept[1], headers)
 
     async def _wait(self, is_new: Callable[[], bool], seconds: float) -> None:
-        """Return when that is so, or after this time."""
+        """Wait until `is_new` returns true, or `seconds` have passed."""
         if self.waiting >= _WAITING_MAX:
             raise ConsulRefusal(429, f"{_WAITING_MAX} questions wait already")
         self.waiting += 1
@@ -182,6 +185,7 @@ class HttpService(HttpListener):
             self.waiting -= 1
 
     def _tell(self) -> None:
+        """Refresh the catalog, and wake all blocking queries."""
         self._telling, self._cost_s = None, 0.0
         self._catalog.refresh()
         self._news.set()
@@ -199,7 +203,7 @@ def _whole(written: str) -> int:
 
 
 def _seconds(written: str) -> float:
-    """Read `wait` as a Go duration, as Consul does. A bare number is in seconds, and zero or less ends soon."""
+    """Parse `wait` as a Go duration, as Consul does. A bare number is in seconds; zero or less means a short wait."""
     if not written:
         return _WAIT_S
     if not written.strip("0123456789.+- "):

@@ -31,7 +31,7 @@ _KINDS: Final = {
 
 
 class OtelObserver(Observer):
-    """Exports one span for each handler run, and one for each call that fails without an answer."""
+    """Exports one span for each handler run, and one for each call that fails without a reply."""
 
     def __init__(self) -> None:
         join_contexts()

@@ -11,7 +11,7 @@ _FIELDS: Final = ("caller", "transit_ms", "queued_ms", "waiting_ms", "working_ms
 
 
 def to_otlp(traces: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """Convert answers of `fdn.trace.get`. Each service on each node is one resource."""
+    """Convert replies of `fdn.trace.get` to OTLP/JSON. Each service on each node is one resource."""
     resources: dict[tuple[str, str], list[dict[str, Any]]] = {}
     for trace in traces:
         for row in trace["spans"]:

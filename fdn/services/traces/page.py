@@ -8,11 +8,11 @@ from fdn.services.traces.requests import GetTrace, ListErrors, ListTraces
 __all__ = ("ACTIONS", "FEEDS")
 
 _ROWS_MAX: Final = 100
-_SEARCHED_MAX: Final = 1000  # newest rows in which a selected range is looked for
+_SEARCHED_MAX: Final = 1000  # a selected time range is searched among this many of the newest traces
 
 
 async def traces(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The newest kept traces of the selected range, filtered by `only`, `target` and `prefix`."""
+    """Return the newest kept traces of the selected time range, filtered by `only`, `target` and `prefix`."""
     start, end = selection(parameters)
     query: dict[str, Any] = {
         "limit": _SEARCHED_MAX if start else _ROWS_MAX,
@@ -25,12 +25,12 @@ async def traces(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def trace(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The trace `id`."""
+    """Return the trace that the parameter `id` names."""
     return {**await ask_typed(ask, GetTrace(parameters["id"])), "answered": None}
 
 
 async def errors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The failures of `target`, grouped by their line. A range selects groups, and leaves their counts whole."""
+    """Return the error groups of `target`. A time range selects groups, but does not reduce their counts."""
     start, end = selection(parameters)
     answer = await ask_typed(ask, ListErrors(**given(parameters, "target")))
     groups = [row | {"nodes": None} for row in answer["groups"] if start <= row["last_at"] and row["first_at"] <= end]

@@ -1,4 +1,9 @@
-"""Fetches and keeps the traces of this node's symptoms, and answers requests about traces and errors."""
+"""The traces part: it fetches and keeps the traces of this node's symptoms, and serves the `fdn.trace.*` requests.
+
+A *symptom* is a reason to keep a trace, such as a slow or failed call. The trace's spans are scattered over the nodes'
+rings, which soon overwrite them. A background task therefore fetches them promptly, following each span's peer from
+node to node. It fetches again later, because spans that are still running are not in a ring yet.
+"""
 
 import asyncio
 import collections
@@ -30,13 +35,13 @@ from fdn.transports.offload import offload
 __all__ = ("TraceStats", "TracesPart")
 
 _log = logging.getLogger(__name__)
-_ASK_ALL_MAX: Final = 16  # in a larger cluster, a symptom asks only the nodes that the spans lead to
+_ASK_ALL_MAX: Final = 16  # in a larger cluster, a fetch queries only the nodes that the spans point to
 _BATCH_MAX: Final = 128  # symptoms in one fetch
 _REPEATS_MAX: Final = 4096
-_REPEATS_S: Final = (1.0, 8.0, 60.0)  # spans that were still running at one fetch are found by a later one
+_REPEATS_S: Final = (1.0, 8.0, 60.0)  # the delays of later fetches, which find the spans that were still running
 _PAUSE_S: Final = 0.25  # between fetches, so that a burst of symptoms shares its requests
-_STEPS_MAX: Final = 32  # from node to node
-_RECORDS_MAX: Final = 4000  # in one answer, unless one trace may have more
+_STEPS_MAX: Final = 32  # rounds in which one fetch follows spans to further nodes
+_RECORDS_MAX: Final = 4000  # in one reply, unless the settings allow one trace more
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +55,15 @@ class TraceStats:
 
 
 class _SpansAnswer(NamedTuple):
+    """One member's reply to `ReadSpans`."""
+
     records: list[SpanRecord]
     receivers: list[str]  # members that may have received the node's casts and events
 
 
 class _GroupRow(msgspec.Struct):
+    """One error group, as members exchange it and `fdn errors` lists it."""
+
     type: str
     message: str
     file: str
@@ -68,19 +77,19 @@ class _GroupRow(msgspec.Struct):
     trace_id: str
     nodes: list[str]
     module: str = ""
-    digest: str = ""  # of the module on the node with the last failure
-    deployment: CodeDeployment | None = None  # the earliest among the failing nodes
+    digest: str = ""  # the module's digest on the node with the last failure
+    deployment: CodeDeployment | None = None  # the earliest deployment among the failing nodes
 
 
 class TracesPart(Part):
-    """Loaded by the node's first symptom, or by the first request."""
+    """The traces part, which is loaded by the node's first symptom or the first request."""
 
     async def start(self) -> None:
         self._settings = settings = self.kernel.settings.section("traces")
         self._ring = self.kernel.recorder.spans
         self._search = RingSearch(self.kernel, settings.trace_spans_max)
         self._store = TraceStore(settings.kept_per_method, settings.kept_bytes_max)
-        self._repeats: list[tuple[float, int, Symptom]] = []  # due time, fetches so far
+        self._repeats: list[tuple[float, int, Symptom]] = []  # due time, fetches so far, symptom
         self._caught_up = asyncio.Event()
         self._wakeup = asyncio.Event()
         self._task = start_task(self._keep_forever(), name="fdn-traces")
@@ -96,13 +105,14 @@ class TracesPart(Part):
         ring_s = self.kernel.loop.time() - sum(entries[0][1:3]) if entries else 0.0
         return TraceStats(ring_s, sum(1 for _ in self._store), self._store.bytes, self._ring.skipped)
 
-    # -- keeping
+    # -- fetching and keeping traces
 
     def _wake(self) -> None:
         if not self._wakeup.is_set():
             self.kernel.host.post(self._wakeup.set)
 
     async def _keep_forever(self) -> None:
+        """Fetch the traces of new symptoms and of due refetches, in batches, until cancelled."""
         loop, symptoms = asyncio.get_running_loop(), self._ring.symptoms
         while True:
             self._wakeup.clear()
@@ -125,6 +135,10 @@ class TracesPart(Part):
             await asyncio.sleep(_PAUSE_S)
 
     async def _keep(self, batch: list[tuple[int, Symptom]]) -> None:
+        """Fetch and store the traces of a batch of symptoms, each given with its number of earlier fetches.
+
+        A symptom's trace is fetched a second time, and further times while it is incomplete.
+        """
         view = self.kernel.control.last_view
         is_small = len(view.offers) <= _ASK_ALL_MAX and not view.few_links
         own = [await self._search.records([it.entry] if it.entry else []) for _, it in batch]
@@ -134,7 +148,8 @@ class TracesPart(Part):
         traces, _ = await self._fetch(keys, nodes, ClusterQuery(timeout_s=1.0), kept=False)
         begun = {record.call_id: trace_id for trace_id, records in traces.items() for record in _roots(records)}
         for (fetches, symptom), mine in zip(batch, own, strict=True):
-            # A call that begins a trace learns the id from its handler's record. Without one, the call id names it.
+            # A call that begins a trace gets the trace id from its handler's record. Without that record, the id is
+            # derived from the call id.
             call_id = mine[0].call_id if mine else 0
             unnamed = f"{call_id:016x}"[::-1] * 2 if call_id else new_trace().hex()
             trace_id = symptom.trace_id.hex() or begun.get(call_id) or unnamed
@@ -142,7 +157,7 @@ class TracesPart(Part):
                 symptom.trace_id = bytes.fromhex(trace_id)
             held = self._store.of_kind(symptom.kind)
             if fetches and mine and trace_id not in held and unnamed not in held:
-                continue  # newer traces have replaced it
+                continue  # newer traces have evicted it
             before = held[trace_id].records if trace_id in held else ()
             records = self._bounded({*mine, *traces.get(trace_id, ()), *before})
             if records:
@@ -154,7 +169,17 @@ class TracesPart(Part):
     async def _fetch(
         self, keys: set[bytes | int], nodes: set[str], query: ClusterQuery, *, kept: bool
     ) -> tuple[dict[str, set[SpanRecord]], dict[str, Any]]:
-        """Ask `nodes`, and then the nodes that their records name. Returns records by trace id, and who answered."""
+        """Fetch the spans of `keys` from `nodes`, and then from the nodes that those spans point to.
+
+        Args:
+            keys: Trace ids and call ids.
+            nodes: The names of the members to query first.
+            query: Gives the timeout. If it names nodes, no possible receivers of casts and events are added.
+            kept: Whether members search their kept traces as well as their rings.
+
+        Returns:
+            The records by trace id, and a dict of the members that have `answered` or are `missing`.
+        """
         view = self.kernel.control.last_view
         members = {member.name for member in view.members.values()}
         is_partial = any(member.reachable and member.name not in nodes for member in view.members.values())
@@ -189,7 +214,7 @@ class TracesPart(Part):
         return traces, {"answered": sorted(asked.keys() - missing.keys()), "missing": missing}
 
     async def _ask_for_spans(self, query: ReadSpans, nodes: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Ask each member directly, or through the relay of its route. Returns the answers and the missing members."""
+        """Request spans from each member, directly or through its relay. Return the replies and the missing members."""
         members = self.kernel.control.last_view.members.values()
         relays = {it.name: it.via[0] for it in members if len(it.via) == 1 and it.name in nodes}
         steps = [msgspec.structs.replace(query, nodes=[node for node in nodes if node not in relays])]
@@ -202,7 +227,10 @@ class TracesPart(Part):
         return answers, missing
 
     def _bounded(self, records: Iterable[SpanRecord]) -> list[SpanRecord]:
-        """The longest spans stay: they include their own ancestors."""
+        """Deduplicate records, and limit them to `trace_spans_max`.
+
+        Failures are kept first, and then the longest spans, because a long span's ancestors are long too.
+        """
         distinct = {(it.node, it.activity, it.span_id, it.call_id, it.target, it.seconds): it for it in records}
         ordered = sorted(distinct.values(), key=lambda it: (it.failure is None, -it.seconds, it.call_id))
         return ordered[: self._settings.trace_spans_max]
@@ -211,6 +239,7 @@ class TracesPart(Part):
 
     @answers(ReadSpans)
     async def _spans(self, query: ReadSpans) -> _SpansAnswer:
+        """Return this node's records for some keys, or as a relay those of the member `query.behind`."""
         if query.behind:
             onward = msgspec.structs.replace(query, nodes=[query.behind], behind="", timeout_s=query.timeout_s * 0.8)
             answers, coverage = await gather(self, ReadSpans.NAME, onward, _SpansAnswer)
@@ -229,6 +258,7 @@ class TracesPart(Part):
 
     @answers(GetTrace)
     async def _get(self, query: GetTrace) -> dict[str, Any]:
+        """Fetch and assemble one trace, by its id, a prefix of its id, or a traceparent header."""
         given = re.fullmatch(r"(?:00-)?([0-9a-f]{4,32})(?:-[0-9a-f]{16}-[0-9a-f]{2})?", query.trace_id.strip().lower())
         if given is None:
             raise BadRequest(f"{query.trace_id[:80]!r} is not a trace id", hint="pass 4 to 32 hex digits")
@@ -255,6 +285,7 @@ class TracesPart(Part):
 
     @answers(TraceStory)
     async def _story(self, query: TraceStory) -> Any:
+        """Return the spans that mention a key, and all other spans of their traces, as a flat list."""
         if query.local:
             return await self._search.find([query.key])
         answers, coverage = await gather(self, query.NAME, query, list[SpanRecord])
@@ -270,13 +301,14 @@ class TracesPart(Part):
         return {"spans": spans, "truncated": truncated, "missing": coverage["missing"] | later["missing"]}
 
     async def _catch_up(self, query: TraceListing) -> None:
-        """Let a list include the call that has just failed."""
+        """Wait briefly until pending symptoms are stored, so that a listing includes the latest failure."""
         if self._ring.symptoms:
             self._caught_up.clear()
         await done_within(query.timeout_s / 2, self._caught_up.wait())
 
     @answers(ListTraces)
     async def _list(self, query: ListTraces) -> Any:
+        """List the kept traces of this node, or merge the lists of all members."""
         if query.local:
             await self._catch_up(query)
             return _listed((kept.summary for kept in self._store), query), self._ring.skipped
@@ -287,6 +319,7 @@ class TracesPart(Part):
 
     @answers(ListErrors)
     async def _errors(self, query: ListErrors) -> Any:
+        """List the error groups of this node, or merge the groups of all members."""
         if query.local:
             await self._catch_up(query)
             own = {kind: group for kind, group in self._ring.groups.copy().items() if query.covers(group.target)}
@@ -331,11 +364,12 @@ def _unanswered(coverage: dict[str, Any]) -> str:
 
 
 def _roots(records: Iterable[SpanRecord]) -> list[SpanRecord]:
-    """Return the handlers that have begun their trace. Their callers' records have no trace id."""
+    """Return the handler records that began their trace. Their callers' records have no trace id."""
     return [record for record in records if record.activity == "call.in" and record.call_id and not record.parent_id]
 
 
 def _is_whole(records: Collection[SpanRecord]) -> bool:
+    """Return whether a trace looks complete: every parent is present, and callers and handlers are equal in number."""
     sides = collections.Counter(record.activity for record in records)
     spans = {record.span_id for record in records if record.is_handler}
     has_parents = all(record.parent_id in spans for record in records if record.parent_id)
@@ -343,7 +377,7 @@ def _is_whole(records: Collection[SpanRecord]) -> bool:
 
 
 def _listed(rows: Iterable[TraceSummary], query: ListTraces) -> list[TraceSummary]:
-    """Filter and order summaries. Of the copies of one trace, the longest describes it."""
+    """Filter and order summaries. If several nodes have kept one trace, the longest summary represents it."""
     causes = {"slow": {"slow", "deadline"}, "errors": {"error", "deadline"}}.get(query.only)
     merged: dict[str, TraceSummary] = {}
     for row in sorted(rows, key=lambda row: (-row.duration_ms, -len(row.nodes))):

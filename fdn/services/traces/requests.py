@@ -1,4 +1,7 @@
-"""The `fdn.trace.*` requests, which `docs/spec/0001-wire.md` lists. With `local`, an answer has the members' form."""
+"""The `fdn.trace.*` requests, which `docs/spec/0001-wire.md` lists.
+
+With `local`, a node replies for itself alone, in the form that members exchange.
+"""
 
 from typing import Annotated, Any, Literal
 
@@ -15,17 +18,22 @@ _Report = dict[str, Any]
 
 @request("fdn.trace.spans", ADMIN, "read")
 class ReadSpans(ClusterQuery, Request[Any]):
-    """Asks a member for the records of some traces."""
+    """Requests a member's span records for some traces.
+
+    Attributes:
+        kept: Whether to search the member's kept traces as well as its ring.
+        receivers: Whether the reply also names the members that may have received this member's casts and events.
+    """
 
     keys: list[bytes | int]  # trace ids and call ids
     kept: bool = False
     receivers: bool = False
-    behind: str = ""  # the member whose records are wanted, when the asked node is its relay
+    behind: str = ""  # the member whose records are wanted, if the receiving node is its relay
 
 
 @request("fdn.trace.get", ADMIN, "read")
 class GetTrace(ClusterQuery, Request[_Report]):
-    """Asks for the tree of one trace, by its id or by the start of its id."""
+    """Requests the tree of one trace, by its id or a prefix of its id. With `records`, the raw records come too."""
 
     trace_id: str
     records: bool = False
@@ -33,7 +41,10 @@ class GetTrace(ClusterQuery, Request[_Report]):
 
 @request("fdn.trace.story", ADMIN, "read")
 class TraceStory(ClusterQuery, Request[_Report]):
-    """Asks for the spans that mention `key`, and for the whole traces of these spans and of `trace_ids`."""
+    """Requests the spans that mention `key`, and the whole traces of these spans and of `trace_ids`.
+
+    A span mentions `key` if that is one of its header values, or a token of its event's subject.
+    """
 
     key: Annotated[str, msgspec.Meta(min_length=1)]
     trace_ids: tuple[str, ...] = ()
@@ -54,9 +65,9 @@ class TraceListing(ClusterQuery, Request[_Report]):
 
 @request("fdn.trace.ls", ADMIN, "read")
 class ListTraces(TraceListing):
-    """Asks for the kept traces."""
+    """Requests the list of kept traces."""
 
 
 @request("fdn.trace.errors", ADMIN, "read")
 class ListErrors(TraceListing):
-    """Asks for the errors, grouped by exception and place."""
+    """Requests the errors, grouped by exception and place."""

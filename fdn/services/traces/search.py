@@ -1,7 +1,8 @@
-"""Searches this node's ring. Concurrent searches share one pass, so the cost does not grow with the cluster.
+"""Searches this node's ring of recent spans.
 
-A pass notes the keys of the new entries by block, and reads only the blocks that have a wanted key. So a node reads an
-entry about once, however many searches there are.
+Concurrent searches share one pass over the ring, so the cost does not grow with the size of the cluster. A pass indexes
+new entries in blocks, each with the set of its keys, and reads only the blocks that have a wanted key. A node therefore
+reads each entry about once, however many searches there are.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = ("RingSearch",)
 
-_PAUSE_PER_ENTRY_S: Final = 1e-5  # between passes: about 50 times the cost of reading the whole ring
+_PAUSE_PER_ENTRY_S: Final = 1e-5  # the wait between passes: about 50 times the cost of reading the whole ring
 _BLOCK: Final = 64  # entries
 _NO_SCOPE: Final = Scope()
 _DESCRIBED_BY_RECEIVERS: Final = ("cast.out", "event.out")
@@ -46,18 +47,22 @@ class RingSearch:
         self._found: dict[_Key, list[RingEntry]] = {}
         self._next_at = 0.0
         self._blocks: list[frozenset[_Key]] = []  # the keys of each block, the oldest first
-        self._last: RingEntry | None = None  # the end of the newest block
+        self._last: RingEntry | None = None  # the last entry of the newest block
         self._code: dict[tuple[str, int], str] = {}
 
     def wall(self, loop_time: float) -> float:
-        """Convert a loop time. The offset follows only steps of the clock, so an entry always gives equal records."""
+        """Convert a loop time to wall time.
+
+        The offset changes only when the wall clock steps by over a second, so that one entry always gives equal
+        records.
+        """
         offset_s = self._kernel.wall() - self._kernel.loop.time()
         if abs(offset_s - self._offset_s) > 1.0:
             self._offset_s = offset_s
         return loop_time + self._offset_s
 
     async def find(self, keys: Collection[_Key]) -> list[SpanRecord]:
-        """Return the records of these traces. A call id finds both sides of a call that has begun a trace."""
+        """Return the records that match any of `keys`. A call id finds both sides of a call that began a trace."""
         found, loop = self._found, asyncio.get_running_loop()
         self._wanted.update(keys)
         await asyncio.sleep(self._next_at - loop.time())
@@ -66,11 +71,14 @@ class RingSearch:
             found.update(_matching(self._candidates(entries), self._wanted))
             self._wanted, self._found = set(), {}
             self._next_at = loop.time() + min(0.5, len(entries) * _PAUSE_PER_ENTRY_S)
-        # Parents end last, so the end of a long trace holds its root.
+        # A parent span ends after its children, so the last entries of a long trace include its root.
         return await self.records(entry for key in keys for entry in found.get(key, [])[-self._spans_max :])
 
     def _candidates(self, entries: list[RingEntry]) -> list[RingEntry]:
-        """Return the entries that may have a wanted key, in their order."""
+        """Index the new entries, and return the entries that may have a wanted key, in ring order.
+
+        Text keys are not indexed, so with any of them all entries are candidates.
+        """
         if any(isinstance(key, str) for key in self._wanted):
             return entries
         is_new = functools.partial(operator.is_not, self._last)
@@ -88,7 +96,7 @@ class RingSearch:
         return found + entries[end:]
 
     async def records(self, entries: Iterable[RingEntry]) -> list[SpanRecord]:
-        """Describe entries for other nodes."""
+        """Convert ring entries to the records that nodes exchange."""
         members, name, records = self._kernel.control.last_view.members, self._kernel.identity.name, []
         for meter, began, seconds, given, peer, call_id, failure in entries:
             scope, queued_s = given or _NO_SCOPE, 0.0
@@ -124,6 +132,7 @@ def _keys_of(entries: list[RingEntry]) -> frozenset[_Key]:
 
 
 def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[RingEntry]]:
+    """Return the entries that match each wanted key. A successful cast or event counts only at its receiver."""
     found: dict[_Key, list[RingEntry]] = collections.defaultdict(list)
     for entry in entries:
         if entry[6] is None and entry[0].activity in _DESCRIBED_BY_RECEIVERS:

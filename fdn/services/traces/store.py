@@ -1,4 +1,7 @@
-"""The traces that one node keeps, bounded for each kind of symptom and in bytes. Pure."""
+"""The traces that one node keeps, bounded in number for each kind of symptom, and in total bytes. Pure.
+
+A symptom's *kind* is the method or error group whose quota the trace uses.
+"""
 
 from collections.abc import Collection, Iterator
 from typing import Final
@@ -9,7 +12,7 @@ from fdn.services.traces.tree import SpanRecord
 
 __all__ = ("KeptTrace", "TraceStore", "TraceSummary")
 
-_OVERHEAD_BYTES: Final = 600  # of the objects around one trace
+_OVERHEAD_BYTES: Final = 600  # the estimated size of the Python objects around one trace
 
 
 class TraceSummary(msgspec.Struct):
@@ -38,7 +41,10 @@ class KeptTrace(msgspec.Struct):
 
 
 class TraceStore:
-    """Each kind keeps its newest traces and its slowest one. When memory is short, the largest kind gives way."""
+    """Keeps the newest traces and the slowest one of each kind.
+
+    Above the byte limit, it evicts from the kind that has the most traces.
+    """
 
     def __init__(self, per_kind: int, bytes_max: int) -> None:
         self._per_kind = per_kind
@@ -54,7 +60,7 @@ class TraceStore:
         return self._kinds.get(kind, {})
 
     def put(self, kind: str, cause: str, trace_id: str, records: Collection[SpanRecord]) -> None:
-        """Add or replace a trace. Requested traces have the empty kind, which only the byte limit bounds."""
+        """Add or replace a trace. A trace kept by `keep_trace` has the empty kind, which only the byte limit bounds."""
         traces = self._kinds.setdefault(kind, {})
         self.bytes -= _size(traces[trace_id]) if trace_id in traces else 0
         traces[trace_id] = KeptTrace(_summary(trace_id, cause, records), msgspec.msgpack.encode(list(records)))
@@ -65,6 +71,7 @@ class TraceStore:
             self._evict(max(self._kinds, key=lambda each: len(self._kinds[each])))
 
     def _evict(self, kind: str) -> None:
+        """Evict the oldest trace of a kind, or the second oldest if the oldest is the slowest of three or more."""
         traces = self._kinds[kind]
         oldest, *others = traces
         is_spared = len(others) > 1 and oldest == max(reversed(traces), key=lambda it: traces[it].summary.duration_ms)

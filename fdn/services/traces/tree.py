@@ -15,14 +15,14 @@ __all__ = ("SpanRecord", "assemble", "flatten")
 
 
 class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
-    """One side of one message, as members exchange it. A caller's record has the ids of the span that calls."""
+    """One side of one message, as members exchange it. A caller's record has the ids of the calling span."""
 
     trace_id: str
     span_id: str
     parent_id: str
     activity: str
     target: str
-    node: str  # a name
+    node: str  # the name of the recording node
     peer: str
     at: float  # seconds since 1970
     seconds: float
@@ -37,6 +37,11 @@ class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Hop:
+    """One message of a trace: the caller's record, the handler's record, or both.
+
+    Its `seconds` divide into time in transit, in the receiver's queue, and in the handler.
+    """
+
     def __init__(self, sent: SpanRecord | None, handled: SpanRecord | None) -> None:
         outer = sent or handled
         assert outer is not None
@@ -54,6 +59,7 @@ class _Hop:
 
     @property
     def runs_at(self) -> float:
+        """The estimated start of the handler, assuming that both directions take half of the transit time."""
         return self.at + self.transit_s / 2 + self.queued_s
 
     @property
@@ -94,6 +100,7 @@ def flatten(records: Sequence[SpanRecord]) -> list[dict[str, Any]]:
 
 
 def _paired(records: Sequence[SpanRecord]) -> list[_Hop]:
+    """Pair each handler's record with its caller's record, and return the hops in the order of their starts."""
     sent = {(each.node, each.call_id or each): each for each in records if not each.is_handler}
     hops = [_Hop(sent.pop((each.peer, each.call_id), None), each) for each in records if each.is_handler]
     hops += [_Hop(each, None) for each in sent.values()]
@@ -101,7 +108,7 @@ def _paired(records: Sequence[SpanRecord]) -> list[_Hop]:
 
 
 def _linked(hops: Sequence[_Hop]) -> list[_Hop]:
-    """Give each hop to its parent, and return the hops that have none."""
+    """Attach each hop to its parent, and return the hops that have none."""
     by_id, roots = {hop.id: hop for hop in hops}, []
     unanswered = [hop for hop in hops if hop.handled is None]
     for hop in hops:
@@ -121,7 +128,7 @@ def _linked(hops: Sequence[_Hop]) -> list[_Hop]:
 
 
 def _placed(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
-    """Order the hops depth first, and move them to their root's clock. A cycle of parents is cut."""
+    """Order the hops depth first, and shift their times to their root's clock. A cycle of parents is cut."""
     ordered, seen = [], set()
     for root in (*roots, *hops):
         stack = [] if root in seen else [root]
@@ -142,7 +149,10 @@ def _placed(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
 
 
 def _critical(roots: list[_Hop], end: float) -> dict[_Hop, float]:
-    """Walk back from the end, always into the call that ended last. Returns each hop's own seconds on that path."""
+    """Return each hop's own seconds on the critical path.
+
+    The walk goes back from the trace's end, always into the call that ended last.
+    """
     own: dict[_Hop, float] = {}
     stack: list[tuple[_Hop | None, list[_Hop], float]] = [(None, roots, end)]
     while stack:
@@ -150,7 +160,7 @@ def _critical(roots: list[_Hop], end: float) -> dict[_Hop, float]:
         for child in sorted(children, key=lambda hop: -hop.at - hop.seconds):
             ends_at = min(child.at + child.seconds, cursor)
             if ends_at - child.at < child.seconds / 2:
-                continue  # it mostly ran beside a later call, or after its parent had ended
+                continue  # it mostly ran concurrently with a later call, or after its parent had ended
             own[child], cursor = ends_at - child.at, child.at
             if parent is not None:
                 own[parent] -= own[child]
@@ -159,6 +169,7 @@ def _critical(roots: list[_Hop], end: float) -> dict[_Hop, float]:
 
 
 def _row(hop: _Hop, begin: float, critical_s: float) -> dict[str, Any]:
+    """Return a hop's row of the waterfall, with times relative to `begin`."""
     waiting_s, cursor = 0.0, hop.runs_at
     for child in sorted(hop.calls, key=lambda child: child.at):
         ends_at = min(child.at + child.seconds, hop.runs_at + hop.running_s)

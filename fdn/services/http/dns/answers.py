@@ -1,17 +1,16 @@
-"""Builds the answer to one DNS query about services. Pure.
+"""The DNS zone `fdn.`: it builds the response to one query from the service catalog. Pure.
 
-| name | type | |
+| name | type | records |
 |---|---|---|
-| `SERVICE.service.fdn.` | A, AAAA | the hosts of its instances |
-| `SERVICE.service.fdn.`, `_SERVICE._tcp.service.fdn.` | SRV | their hosts and ports, RFC 2782; weights are theirs |
-| `HEX.addr.fdn.` | A, AAAA | the address that HEX writes down, because an SRV record names no address |
+| `SERVICE.service.fdn.` | A, AAAA | the hosts of the service's instances |
+| `SERVICE.service.fdn.`, `_SERVICE._tcp.service.fdn.` | SRV | the instances' hosts, ports and weights (RFC 2782) |
+| `HEX.addr.fdn.` | A, AAAA | the address that HEX encodes, because an SRV target must be a name |
 
-Instances that take no work, or that their checks call critical, are left out. Those that are well come in any order;
-the others only when there is no better one, or in SRV with a worse priority. A name that does not exist is denied with
-the zone's SOA (RFC 2308), for as short a time as everything else is true.
+Instances that take no work, or whose health is critical, are left out. Passing instances come in random order.
+Instances with a warning appear in SRV with a lower priority, and in A or AAAA only if none is passing. A negative
+response carries the zone's SOA (RFC 2308), with the same short TTL as every record.
 
-By UDP as many records come as fit; if there are more, the answer is marked as cut, and a client that wants all asks by
-TCP.
+A UDP response has as many records as fit. If there are more, it has the TC flag, and the client can retry over TCP.
 """
 
 import ipaddress
@@ -38,11 +37,11 @@ from fdn.services.http.catalog import Catalog, CatalogEntry
 
 __all__ = ("UDP_BYTES_MAX", "DnsZone", "Unintelligible", "UnresolvedHosts")
 
-UDP_BYTES_MAX: Final = 1232  # fits every path without fragments, as resolvers have agreed on
+UDP_BYTES_MAX: Final = 1232  # the size that resolvers have agreed on, because it avoids fragmentation
 _UDP_BYTES_LEAST: Final = 512
 _TCP_BYTES_MAX: Final = 65_535
-_RECORDS_MAX: Final = 256  # of one kind in an answer; a random choice of more
-_HEAD_BYTES: Final = 64  # the header, the type and class that were asked, and EDNS with room for an option
+_RECORDS_MAX: Final = 256  # per response; a larger set is sampled at random
+_HEAD_BYTES: Final = 64  # the header, the question's type and class, and EDNS with space for one option
 _TTL_S: Final = 1
 _ZONE: Final = dns.name.from_text("fdn.")
 _ADDRESSES: Final = {4: dns.rdatatype.A, 6: dns.rdatatype.AAAA}
@@ -52,11 +51,11 @@ _Records = tuple[dns.rdatatype.RdataType, Iterable[dns.rdata.Rdata]]
 
 
 class Unintelligible(Exception):
-    """This is no question."""
+    """The bytes are not a DNS query."""
 
 
 class UnresolvedHosts(Exception):
-    """The answer is a CNAME and needs the addresses of one of `hosts`: a forwarder does not follow it."""
+    """The response is a CNAME, and must include the addresses of one of `hosts`: a forwarder does not follow it."""
 
     def __init__(self, hosts: Sequence[str]) -> None:
         super().__init__(hosts)
@@ -67,18 +66,18 @@ class DnsZone:
     """The DNS zone `fdn.`, answered from the catalog.
 
     Args:
-        catalog: What there is.
-        rng: For the order of records.
+        catalog: The service catalog.
+        rng: Shuffles the records.
     """
 
     def __init__(self, catalog: Catalog, rng: random.Random) -> None:
         self._catalog = catalog
         self._rng = rng
-        self._parts: frozenset[str] = frozenset()  # of which at least one name is the end
+        self._parts: frozenset[str] = frozenset()  # every service name in lower case, and each of its dotted suffixes
         self._known_at = -1
 
     def answer(self, question: bytes, *, udp: bool, resolved: _Resolved = None) -> bytes:
-        """The answer to what came by UDP, where a large one is cut and marked, or by TCP.
+        """Return the response to a query, in wire format. A large UDP response is truncated, and has the TC flag.
 
         Args:
             question: The query in wire format.
@@ -86,8 +85,8 @@ class DnsZone:
             resolved: IP addresses by host name, or None before any lookup.
 
         Raises:
-            Unintelligible: It is no question, so it gets no answer.
-            UnresolvedHosts: Call again with `resolved`.
+            Unintelligible: The bytes are not a query, and get no response.
+            UnresolvedHosts: The caller must resolve one of the hosts, and call again with `resolved`.
         """
         try:
             query = dns.message.from_wire(question)
@@ -101,6 +100,7 @@ class DnsZone:
         return response.to_wire(max_size=size, prefer_truncation=True)
 
     def _fill(self, response: dns.message.Message, size: int, resolved: _Resolved) -> dns.rcode.Rcode:
+        """Add the records for the question to `response`, within `size` bytes, and return the response code."""
         if response.opcode() != dns.opcode.QUERY:
             return dns.rcode.NOTIMP
         if len(response.question) != 1:
@@ -127,7 +127,7 @@ class DnsZone:
         return dns.rcode.NOERROR
 
     def _records(self, labels: Sequence[str], kind: dns.rdatatype.RdataType, resolved: _Resolved) -> _Records | None:
-        """The records that a name has of one kind, if any, the best first; each is made when it is its turn."""
+        """Return the type and the records of a name, best first, or None if it has none. Records are built lazily."""
         match [*labels]:
             case [] if kind == dns.rdatatype.SOA:
                 return kind, [self._soa()]
@@ -145,14 +145,17 @@ class DnsZone:
         return None
 
     def _entries(self, name: Sequence[str]) -> list[CatalogEntry]:
-        """Those of a service that take work, the best first, and equals in any order."""
+        """Return a service's entries that are not critical: passing ones first, and otherwise in random order."""
         service = _service(name)
         known = [entry for entry in self._catalog.entries(service) if entry.health is not Health.CRITICAL]
         chosen = self._rng.sample(known, min(len(known), _RECORDS_MAX))
         return sorted(chosen, key=lambda entry: entry.health is not Health.PASSING)
 
     def _learn_names(self) -> None:
-        """Names may come in other letters than they have (RFC 4343), and a denial must not look at all of them."""
+        """Rebuild the set of service names and their suffixes, if the catalog's names have changed.
+
+        Names are case-insensitive (RFC 4343). The set saves a negative response from scanning all services.
+        """
         if self._catalog.names_index == self._known_at:
             return
         self._known_at = self._catalog.names_index
@@ -164,7 +167,7 @@ class DnsZone:
         self._parts = frozenset(parts)
 
     def _exists(self, labels: Sequence[str]) -> bool:
-        """Whether there is this name, or one below it: to deny it would deny those, too (RFC 8020)."""
+        """Return whether this name, or a name below it, exists. NXDOMAIN would deny the names below too (RFC 8020)."""
         match [*labels]:
             case [] | ["service" | "addr"]:
                 return True
@@ -181,17 +184,18 @@ class DnsZone:
 
 
 def _service(name: Sequence[str]) -> str:
-    """The service that is meant, also as `_SERVICE._tcp`."""
+    """Return the service name that the labels spell, either plainly or as `_SERVICE._tcp`."""
     if name and name[-1] == "_tcp":
         return ".".join(name[:-1]).removeprefix("_")
     return ".".join(name)
 
 
 def _fitting(records: Iterable[dns.rdata.Rdata], room: int) -> tuple[list[dns.rdata.Rdata], bool]:
-    """As many of them as there is room for, the first in any case; and whether there are more."""
+    """Return the records that fit into `room` bytes, at least one, and whether any were left out."""
     fitting: list[dns.rdata.Rdata] = []
     for record in records:
-        room -= 12 + len(record.to_wire() or b"")  # a pointer to the name, type, class, time, length
+        # 12 bytes: a name pointer, the type, the class, the TTL and the length
+        room -= 12 + len(record.to_wire() or b"")
         if fitting and room < 0:
             return fitting, True
         fitting.append(record)
@@ -199,7 +203,7 @@ def _fitting(records: Iterable[dns.rdata.Rdata], room: int) -> tuple[list[dns.rd
 
 
 def _hosts(entries: Sequence[CatalogEntry], kind: dns.rdatatype.RdataType, resolved: _Resolved) -> _Records | None:
-    """The addresses of the best; a name instead if none of them has an address at all."""
+    """Return the address records of the healthiest entries, or a CNAME if all of those have only host names."""
     best = [entry for entry in entries if entry.health is entries[0].health]
     addresses = [address for address in (_parsed(entry.host) for entry in best) if address is not None]
     if best and not addresses:
@@ -215,7 +219,7 @@ def _hosts(entries: Sequence[CatalogEntry], kind: dns.rdatatype.RdataType, resol
 def _followed(
     target: str, kind: dns.rdatatype.RdataType, resolved: Mapping[str, Sequence[str]]
 ) -> list[dns.rrset.RRset]:
-    """The address records of a CNAME's target."""
+    """Return the address records of a CNAME's target."""
     found = (
         _parsed(text.partition("%")[0]) for host in resolved if _absolute(host) == target for text in resolved[host]
     )
@@ -240,7 +244,7 @@ def _srv(entry: CatalogEntry) -> dns.rdata.Rdata:
 
 
 def _record(kind: Any, code: dns.rdatatype.RdataType, *fields: object) -> dns.rdata.Rdata:
-    """Made by its own class, because to have a text read for each takes most of the time of an answer."""
+    """Build a record through its class. Parsing each record from text would take most of a response's time."""
     made: dns.rdata.Rdata = kind(dns.rdataclass.IN, code, *fields)
     return made
 
@@ -261,7 +265,7 @@ def _parsed(host: str) -> _Address | None:
 
 
 def _address_of(written: str) -> _Address | None:
-    """The address behind 8 or 32 hexadecimal digits."""
+    """Return the address that 8 or 32 hexadecimal digits encode, or None."""
     try:
         packed = bytes.fromhex(written) if len(written) in (8, 32) else b""
         return ipaddress.ip_address(packed) if packed else None

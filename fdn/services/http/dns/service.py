@@ -1,4 +1,4 @@
-"""Answers DNS on one address, by UDP and TCP. What cannot be understood is counted and dropped."""
+"""The DNS server on one address, by UDP and TCP. Malformed queries are counted and dropped."""
 
 import asyncio
 import contextlib
@@ -19,11 +19,11 @@ __all__ = ("DnsService",)
 
 _log = logging.getLogger("fdn.services.dns.service")
 _CONNECTIONS_MAX: Final = 128
-_LOOKUPS_MAX: Final = 1024  # UDP questions that wait for the system resolver
+_LOOKUPS_MAX: Final = 1024  # UDP queries that wait for the system resolver
 _LOOKUP_S: Final = 3.0  # below the 5 s that a stub resolver waits
 _HOSTS_TRIED_MAX: Final = 4
 _IDLE_S: Final = 10.0
-_ATTEMPTS: Final = 16  # to find a port that is free for both, where any will do
+_ATTEMPTS: Final = 16  # with port 0: attempts to find a port that is free for both TCP and UDP
 _LENGTH: Final = struct.Struct("!H")
 
 
@@ -31,14 +31,14 @@ class DnsService(asyncio.DatagramProtocol):
     """The DNS server of one node, on UDP and TCP.
 
     Args:
-        catalog: What there is.
-        answers: What is said of it.
-        loop: Where it runs.
+        catalog: The service catalog, which is refreshed before each query.
+        answers: The zone that builds the responses.
+        loop: The event loop to run on.
 
     Attributes:
         address: Where it listens, as HOST:PORT.
-        answered: Questions that got an answer, if only that there is none.
-        dropped: What was no question, and connections or lookups past their limits.
+        answered: The number of queries that got a response, negative ones included.
+        dropped: The number of malformed queries, and of connections and lookups beyond their limits.
     """
 
     def __init__(self, catalog: Catalog, answers: DnsZone, loop: asyncio.AbstractEventLoop) -> None:
@@ -53,10 +53,10 @@ class DnsService(asyncio.DatagramProtocol):
         self.answered = self.dropped = 0
 
     async def open(self, at: Endpoint) -> None:
-        """Listen, on the same port for UDP and TCP.
+        """Listen on the same port for UDP and TCP.
 
         Raises:
-            Conflict: The port is taken, or the address is none of this machine.
+            Conflict: The port is taken, or the address does not belong to this machine.
         """
         for attempt in range(_ATTEMPTS):
             try:
@@ -78,7 +78,7 @@ class DnsService(asyncio.DatagramProtocol):
                 return
 
     async def close(self) -> None:
-        """Answer no more. Idempotent."""
+        """Stop listening, and close all connections. Idempotent."""
         if self._datagrams is not None:
             self._datagrams.close()
             self._datagrams = None
@@ -88,10 +88,10 @@ class DnsService(asyncio.DatagramProtocol):
             await self._server.wait_closed()
             self._server = None
 
-    # -- what comes in
+    # -- incoming queries
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        """One question."""
+        """Answer one UDP query, in the background if it needs a host name resolved."""
         try:
             self._send(self._answer(data, udp=True), addr)
         except UnresolvedHosts as needed:
@@ -121,7 +121,7 @@ class DnsService(asyncio.DatagramProtocol):
         self._connections.add(task)
         try:
             with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
-                while True:  # several questions may come over one connection, RFC 7766
+                while True:  # one connection may carry several queries (RFC 7766)
                     async with asyncio.timeout(_IDLE_S):
                         (size,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
                         question = await reader.readexactly(size)
@@ -138,6 +138,7 @@ class DnsService(asyncio.DatagramProtocol):
             writer.close()
 
     def _answer(self, question: bytes, *, udp: bool, resolved: Mapping[str, Sequence[str]] | None = None) -> bytes:
+        """Return the response to a query, or empty bytes if the query is malformed."""
         self._catalog.refresh()
         try:
             answer = self._answers.answer(question, udp=udp, resolved=resolved)
@@ -150,7 +151,7 @@ class DnsService(asyncio.DatagramProtocol):
 
 
 async def _resolve_one(hosts: Sequence[str]) -> dict[str, Sequence[str]]:
-    """The first host that resolves in time, with its addresses."""
+    """Return the first of `hosts` that resolves in time with its addresses, or an empty dict."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_LOOKUP_S):
             for host in hosts[:_HOSTS_TRIED_MAX]:

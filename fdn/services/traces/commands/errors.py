@@ -84,6 +84,7 @@ def _source(client: "Client", group: dict[str, Any]) -> list[tuple[int, str]]:
 
 
 def _deployed(deployment: dict[str, Any] | None) -> str:
+    """Describe a deployment in one line."""
     if deployment is None:
         return "unknown"
     replaced = f", replacing {deployment['replaced']}" if deployment["replaced"] else ""

@@ -17,7 +17,7 @@ from fdn.services.traces.requests import GetTrace, ListTraces
 
 __all__ = ("command",)
 
-_BAR: Final = 24  # characters
+_BAR: Final = 24  # the width of the timeline, in characters
 _LIST: Final = (
     Column("trace_id", "TRACE"),
     Column("at", show=clock),
@@ -46,6 +46,7 @@ def command() -> None:
 
 
 def _add_list(name: str, only: Literal["", "slow", "errors"], line: str) -> None:
+    """Add a subcommand that lists kept traces, with `line` as its summary."""
     @examples(f"fdn trace {name}", f"fdn trace {name} orders --limit 5 --json")
     @command.command(name, help=f"{line}\n\nTARGET selects the traces that pass through a service or method.")
     @cluster_options
@@ -128,7 +129,7 @@ def export(invocation: Invocation, /, trace_ids: tuple[str, ...]) -> None:
 
 
 def _add_clusters(invocation: Invocation, trace: dict[str, Any], contexts: tuple[str, ...]) -> None:
-    """Assemble the trace again, with the records of other clusters. Each is asked with the key of its own context."""
+    """Assemble the trace again with the records of other clusters, each queried with its own context's key."""
     import msgspec
 
     from fdn.services.traces.tree import SpanRecord, assemble
