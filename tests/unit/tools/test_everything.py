@@ -1,5 +1,6 @@
 """The verdicts of `soak everything` can fail."""
 
+import asyncio
 import gc
 import itertools
 import sys
@@ -7,12 +8,15 @@ import types
 
 import pytest
 
+from fdn.testing import virtual
 from tools.soaks.everything import census, growth
+from tools.soaks.everything.app import LEDGER
 from tools.soaks.everything.command import busy_verdict
 from tools.soaks.everything.growth import LEAK_BYTES_MAX, Weighing, judge_growth
 from tools.soaks.everything.recovery import RateRecord
 from tools.soaks.everything.slopes import slope_of
 from tools.soaks.everything.tables import TableLimit
+from tools.soaks.everything.traffic import ClientTraffic
 
 
 def test_only_a_steady_rise_has_an_interval_above_zero():
@@ -94,3 +98,29 @@ def test_a_rate_that_returns_late_fails(slow_s, recovery_s):
     summary = record.summary()
     assert summary["after"][0]["recovery_s"] == pytest.approx(recovery_s, abs=1)
     assert ("rate.after.0.recovery_s" in busy_verdict({"rate": summary})) == (slow_s not in (0, 20))
+
+
+@virtual
+async def test_releases_that_are_due_faster_than_they_finish_form_no_backlog(tmp_path, monkeypatch):
+    class SlowClient:
+        step = 0
+
+        def config(self, section):
+            return self
+
+        async def set(self, step, why):
+            await asyncio.sleep(3)
+            self.step = step
+
+        async def call(self, service, retry):
+            return self.step
+
+    monkeypatch.chdir(tmp_path)
+    client, stop = SlowClient(), asyncio.Event()
+    traffic = ClientTraffic(client, SlowClient, scale=20, window=256)
+    traffic._rates = {"config": 0.05}
+    asyncio.get_running_loop().call_later(600, stop.set)
+    await traffic.run(stop)
+    assert client.step > 590
+    assert not traffic.figures.failed
+    assert not LEDGER.judge()["unfinished"]

@@ -42,6 +42,7 @@ class ClientTraffic(SoakTraffic):
         self._free_actors = asyncio.Queue[int]()
         self._releasing = asyncio.Lock()
         self._rewriting = asyncio.Lock()
+        self._serial_kinds = {"config": self._releasing, "large_value": self._rewriting} if window < math.inf else {}
         for key in range(round(_ACTORS * max(1.0, scale))):
             self._free_actors.put_nowait(key)
 
@@ -49,6 +50,9 @@ class ClientTraffic(SoakTraffic):
         """Count nothing: the window makes the rate follow the machine."""
 
     async def _operate(self, kind: str, number: int) -> None:
+        # These kinds run one at a time, and wait outside the window. A saturated cluster would let their queue grow.
+        if kind in self._serial_kinds and self._serial_kinds[kind].locked():
+            return
         with contextlib.suppress(TimeoutError):  # the ledger has the operation as unfinished
             async with asyncio.timeout(_GIVE_UP_S):
                 await super()._operate(kind, number)
