@@ -37,7 +37,7 @@ __all__ = (
 )
 
 
-class OverlayMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class OverlayMessage(msgspec.Struct, frozen=True, array_like=True):
     """The base of all overlay messages. An overlay ignores and counts a message that it does not know."""
 
 

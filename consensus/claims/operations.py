@@ -50,7 +50,7 @@ class ClaimKind(enum.StrEnum):
     QUEUE = "queue"  # one claim for each item
 
 
-class Enter(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Enter(msgspec.Struct, frozen=True, array_like=True, tag="Enter/1"):
     """Add a claim to a wait queue. The result is the `Claim`, which may be admitted at once.
 
     The result is None if the claim would have to wait and `waits` is false.
@@ -87,7 +87,7 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     again: bool = False
 
 
-class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Leave(msgspec.Struct, frozen=True, array_like=True, tag="Leave/1"):
     """Release a held claim, or withdraw a waiting one. The result is the removed claim; None if it was gone.
 
     A claim is named by its number, so a former holder cannot release its successor's claim.
@@ -106,7 +106,7 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     unseen: bool = False
 
 
-class Tell(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Tell(msgspec.Struct, frozen=True, array_like=True, tag="Tell/1"):
     """Change the value of a claim. The result is the updated claim; None if the claim has ended."""
 
     kind: ClaimKind
@@ -115,14 +115,14 @@ class Tell(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     value: bytes
 
 
-class Push(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Push(msgspec.Struct, frozen=True, array_like=True, tag="Push/1"):
     """Append an item to a job queue. The result is the item's number."""
 
     name: str
     value: bytes
 
 
-class Resize(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Resize(msgspec.Struct, frozen=True, array_like=True, tag="Resize/1"):
     """Set a semaphore's number of permits for all later claims. With 0, the size that the claims state applies again.
 
     No holder loses its permits. If more are held than the new size allows, none is granted until enough have returned.
@@ -149,7 +149,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     attempt: int = 0
 
 
-class Claim(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Claim(msgspec.Struct, frozen=True, array_like=True, tag="Claim/1"):
     """A holder or waiter of a lock, semaphore, election, barrier or queue.
 
     Attributes:

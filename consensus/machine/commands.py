@@ -84,7 +84,7 @@ class Operator(enum.IntEnum):
 ABSENT: Final = 0  # the revisions and the version of a missing key
 
 
-class Put(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Put(msgspec.Struct, frozen=True, array_like=True, tag="Put/1"):
     """A transaction operation that sets a key.
 
     Attributes:
@@ -102,7 +102,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=_name):
         def __init__(self, key: str, value: bytes | str, ephemeral: bool = False) -> None: ...
 
 
-class Delete(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Delete(msgspec.Struct, frozen=True, array_like=True, tag="Delete/1"):
     """A transaction operation that deletes a key or prefix.
 
     Attributes:
@@ -114,7 +114,7 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     prefix: bool = False
 
 
-class Get(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Get(msgspec.Struct, frozen=True, array_like=True, tag="Get/1"):
     """A transaction operation that reads a key or prefix, in code point order.
 
     Attributes:
@@ -130,7 +130,7 @@ class Get(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     limit: int = 0
 
 
-class Add(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add/1"):
     """A transaction operation that adds to a decimal number. A missing key counts as 0.
 
     Attributes:
@@ -180,7 +180,7 @@ class Guard(msgspec.Struct, frozen=True, array_like=True):
     token: int
 
 
-class Txn(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Txn(msgspec.Struct, frozen=True, array_like=True, tag="Txn/1"):
     """An atomic, isolated transaction: apply `then` in order if all of `when` hold, and `otherwise` if not.
 
     Attributes:
@@ -194,13 +194,13 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     guards: tuple[Guard, ...] = ()
 
 
-class SkipRevisions(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class SkipRevisions(msgspec.Struct, frozen=True, array_like=True, tag="SkipRevisions/1"):
     """Make every later revision, and so every later fencing token, exceed `floor`. Only a restore sends this."""
 
     floor: int
 
 
-class RefillQueue(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class RefillQueue(msgspec.Struct, frozen=True, array_like=True, tag="RefillQueue/1"):
     """Replace a queue's waiting items above the number `after` with `items`. Only a restore sends this."""
 
     name: str
@@ -211,7 +211,7 @@ class RefillQueue(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 Operation: TypeAlias = Txn | LineOperation | SkipRevisions | RefillQueue
 
 
-class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag="OpenSession/1"):
     """Open a client session.
 
     The session's number is the index of this command, and is public. Any caller that knows the session's handle can act
@@ -233,7 +233,7 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     handle: int = 0
 
 
-class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag="CloseSession/1"):
     """Close a session, and remove its ephemeral keys and claims. Closing an unknown session does nothing.
 
     Attributes:
@@ -243,7 +243,7 @@ class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     session: int
 
 
-class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag="ExpireSessions/1"):
     """End the sessions whose leases have expired on the leader. Time affects the state in no other way.
 
     Attributes:
@@ -253,7 +253,7 @@ class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     sessions: tuple[LogIndex, ...]
 
 
-class Do(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Do(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
     """An operation in a session, which is applied once however often it is retried. Dissertation section 6.3.
 
     Attributes:
@@ -282,7 +282,7 @@ class FailureCode(enum.Enum):
     CONFLICT = "conflict"  # the command contradicts the state that earlier commands have left
 
 
-class Failure(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class Failure(msgspec.Struct, frozen=True, array_like=True, tag="Failure/1"):
     """The result of a refused command. Every node refuses it alike, and nothing is changed."""
 
     code: FailureCode
@@ -344,7 +344,7 @@ class CutRows(tuple[KeyValue, ...]):
         return cut
 
 
-class TxnResult(Subscriptable, frozen=True, array_like=True, tag=_name):
+class TxnResult(Subscriptable, frozen=True, array_like=True, tag="TxnResult/1"):
     """The result of a transaction.
 
     Attributes:

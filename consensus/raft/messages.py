@@ -85,13 +85,13 @@ def _name(name: str) -> str:
     return f"{name}/1"
 
 
-class _RaftMessage(msgspec.Struct, frozen=True, array_like=True, tag=_name, kw_only=True):
+class _RaftMessage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The field that follows each message's own fields. To come after it, a new field must be keyword-only too."""
 
     history: int = 0  # `Log.identity` of the sender, which the driver sets and checks; 0 from an older release
 
 
-class RequestVote(_RaftMessage, frozen=True):
+class RequestVote(_RaftMessage, frozen=True, tag="RequestVote/1"):
     """A candidate's request for a vote. Dissertation section 3.4."""
 
     term: Term
@@ -100,14 +100,14 @@ class RequestVote(_RaftMessage, frozen=True):
     transfer: bool = False  # part of a leadership transfer: vote even if the leader was just heard. Section 4.2.3.
 
 
-class RequestVoteReply(_RaftMessage, frozen=True):
+class RequestVoteReply(_RaftMessage, frozen=True, tag="RequestVoteReply/1"):
     """Whether the voter has voted for the candidate. The vote is final for that term."""
 
     term: Term
     granted: bool
 
 
-class PreVote(_RaftMessage, frozen=True):
+class PreVote(_RaftMessage, frozen=True, tag="PreVote/1"):
     """Asks whether the receiver would vote for the sender. It changes no term. Dissertation section 9.6."""
 
     term: Term  # the proposed term: one above the sender's
@@ -115,14 +115,14 @@ class PreVote(_RaftMessage, frozen=True):
     last_term: Term
 
 
-class PreVoteReply(_RaftMessage, frozen=True):
+class PreVoteReply(_RaftMessage, frozen=True, tag="PreVoteReply/1"):
     """Whether the voter would vote for the candidate. A majority of grants starts a campaign."""
 
     term: Term  # if granted, the proposed term; if refused, the voter's own term
     granted: bool
 
 
-class AppendEntries(_RaftMessage, frozen=True):
+class AppendEntries(_RaftMessage, frozen=True, tag="AppendEntries/1"):
     """Entries that follow `prev_index`. Dissertation section 3.5."""
 
     term: Term
@@ -132,7 +132,7 @@ class AppendEntries(_RaftMessage, frozen=True):
     entries: tuple[Entry, ...] = ()
 
 
-class AppendEntriesReply(_RaftMessage, frozen=True):
+class AppendEntriesReply(_RaftMessage, frozen=True, tag="AppendEntriesReply/1"):
     """The index up to which the follower's log on disk matches the leader's, or a rejection with a hint."""
 
     term: Term
@@ -144,7 +144,7 @@ class AppendEntriesReply(_RaftMessage, frozen=True):
     priority: int = 0
 
 
-class Heartbeat(_RaftMessage, frozen=True):
+class Heartbeat(_RaftMessage, frozen=True, tag="Heartbeat/1"):
     """A leader's heartbeat. The replies confirm reads and extend the lease. Dissertation section 6.4."""
 
     term: Term
@@ -154,7 +154,7 @@ class Heartbeat(_RaftMessage, frozen=True):
     lease_s: float = 0.0  # elect no other leader for this long after hearing this
 
 
-class HeartbeatReply(_RaftMessage, frozen=True):
+class HeartbeatReply(_RaftMessage, frozen=True, tag="HeartbeatReply/1"):
     """A follower's reply to a heartbeat: it is alive, and knows no later leader."""
 
     term: Term
@@ -162,7 +162,7 @@ class HeartbeatReply(_RaftMessage, frozen=True):
     priority: int = 0
 
 
-class InstallSnapshot(_RaftMessage, frozen=True):
+class InstallSnapshot(_RaftMessage, frozen=True, tag="InstallSnapshot/1"):
     """A chunk of a snapshot. Without data it is an offer, which asks where to begin. Dissertation section 5.3."""
 
     term: Term
@@ -178,7 +178,7 @@ class SnapshotState(enum.IntEnum):
     REFUSED = 1  # the bytes do not match their digest, or the snapshot does not fit this member
 
 
-class InstallSnapshotReply(_RaftMessage, frozen=True):
+class InstallSnapshotReply(_RaftMessage, frozen=True, tag="InstallSnapshotReply/1"):
     """The offset at which to continue. An installed snapshot is acknowledged with an `AppendEntriesReply`."""
 
     term: Term
@@ -187,13 +187,13 @@ class InstallSnapshotReply(_RaftMessage, frozen=True):
     state: SnapshotState = SnapshotState.WANTED
 
 
-class TimeoutNow(_RaftMessage, frozen=True):
+class TimeoutNow(_RaftMessage, frozen=True, tag="TimeoutNow/1"):
     """Tells the target of a leadership transfer to campaign at once. Dissertation section 3.10."""
 
     term: Term
 
 
-class ReadIndex(_RaftMessage, frozen=True):
+class ReadIndex(_RaftMessage, frozen=True, tag="ReadIndex/1"):
     """A follower's request for the index from which it may read. Dissertation section 6.4.1."""
 
     term: Term
@@ -201,7 +201,7 @@ class ReadIndex(_RaftMessage, frozen=True):
     lease: bool = False  # the leader may use its lease instead of a heartbeat round
 
 
-class ReadIndexReply(_RaftMessage, frozen=True):
+class ReadIndexReply(_RaftMessage, frozen=True, tag="ReadIndexReply/1"):
     """The read index. Once it is applied, the state has every write that was acknowledged before the request."""
 
     term: Term

@@ -47,25 +47,25 @@ class EntrySummary(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes  # of the value
 
 
-class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Compare(msgspec.Struct, frozen=True, array_like=True, tag="Compare"):
     """The sender's digests of some subtrees. The receiver descends into the subtrees that differ."""
 
     parts: tuple[tuple[str, bytes], ...]
 
 
-class Listing(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Listing(msgspec.Struct, frozen=True, array_like=True, tag="Listing"):
     """A summary of every entry that the sender holds in some subtrees."""
 
     parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]
 
 
-class Want(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Want(msgspec.Struct, frozen=True, array_like=True, tag="Want"):
     """A request for the entries of these keys."""
 
     keys: tuple[bytes, ...]
 
 
-class Entries(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Entries(msgspec.Struct, frozen=True, array_like=True, tag="Entries"):
     """Whole entries, in reply to `Listing` and `Want`."""
 
     entries: tuple[VersionedEntry, ...]

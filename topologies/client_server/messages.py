@@ -16,32 +16,32 @@ _ENDPOINTS_MAX: Final = 16
 _ENDPOINT_CHARS_MAX: Final = 2048
 
 
-class Attach(OverlayMessage, frozen=True):
+class Attach(OverlayMessage, frozen=True, tag="Attach"):
     """A client's request to attach. The client repeats it to renew its attachment."""
 
     place: int
     endpoints: Mapping[str, str]  # of the sender, channel name to endpoint
 
 
-class Attached(OverlayMessage, frozen=True):
+class Attached(OverlayMessage, frozen=True, tag="Attached"):
     """A server's reply that admits the client, or renews its attachment."""
 
     place: int
 
 
-class Refused(OverlayMessage, frozen=True):
+class Refused(OverlayMessage, frozen=True, tag="Refused"):
     """The reply of a node that is full, or is not a server."""
 
     place: int
 
 
-class Detach(OverlayMessage, frozen=True):
+class Detach(OverlayMessage, frozen=True, tag="Detach"):
     """A client's last message to a server that it leaves."""
 
     place: int
 
 
-class Detached(OverlayMessage, frozen=True):
+class Detached(OverlayMessage, frozen=True, tag="Detached"):
     """Notifies a client that it is detached: all its messages have arrived, or the server has dropped it."""
 
     place: int

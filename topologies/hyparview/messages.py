@@ -56,14 +56,14 @@ class Priority(enum.IntEnum):
     TRADE = 2  # not in the paper: accepted like HIGH, and each side gives up a neighbour
 
 
-class Join(OverlayMessage, frozen=True):
+class Join(OverlayMessage, frozen=True, tag="Join"):
     """A new node's request to join, which the receiver announces to others. Section 4.2."""
 
     link: int
     peer: Peer  # the sender
 
 
-class ForwardJoin(OverlayMessage, frozen=True):
+class ForwardJoin(OverlayMessage, frozen=True, tag="ForwardJoin"):
     """Announces a new node along a random walk. Section 4.2."""
 
     link: int  # the link id of this hop's sender
@@ -71,7 +71,7 @@ class ForwardJoin(OverlayMessage, frozen=True):
     ttl: int
 
 
-class Neighbor(OverlayMessage, frozen=True):
+class Neighbor(OverlayMessage, frozen=True, tag="Neighbor"):
     """A request to become neighbours. Section 4.3."""
 
     link: int
@@ -79,7 +79,7 @@ class Neighbor(OverlayMessage, frozen=True):
     priority: Priority
 
 
-class Accept(OverlayMessage, frozen=True):
+class Accept(OverlayMessage, frozen=True, tag="Accept"):
     """Confirms a neighbour relation, in reply to `Join` or `Neighbor`."""
 
     link: int
@@ -87,27 +87,27 @@ class Accept(OverlayMessage, frozen=True):
     evicted: Peer | None = None  # the node demoted for the receiver, which has no replacement yet
 
 
-class Reject(OverlayMessage, frozen=True):
+class Reject(OverlayMessage, frozen=True, tag="Reject"):
     """Refuses a `Neighbor` because the active view is full. Also refuses a `Join` while too many links are draining."""
 
     your_link: int
     instead: Peer | None = None  # a peer to try instead
 
 
-class Disconnect(OverlayMessage, frozen=True):
+class Disconnect(OverlayMessage, frozen=True, tag="Disconnect"):
     """Ends a neighbour relation. It is the sender's last message as a neighbour. Section 4.2."""
 
     your_link: int
     instead: Peer | None = None  # a node with a free slot: it took the receiver's slot, or lost a neighbour too
 
 
-class Drained(OverlayMessage, frozen=True):
+class Drained(OverlayMessage, frozen=True, tag="Drained"):
     """The reply to `Disconnect`: it confirms that all earlier messages have arrived."""
 
     your_link: int
 
 
-class Shuffle(OverlayMessage, frozen=True):
+class Shuffle(OverlayMessage, frozen=True, tag="Shuffle"):
     """A request to exchange samples of the views. It travels on a random walk. Section 4.4."""
 
     link: int  # the link id of this hop's sender
@@ -117,7 +117,7 @@ class Shuffle(OverlayMessage, frozen=True):
     peers: tuple[Peer, ...]
 
 
-class ShuffleReply(OverlayMessage, frozen=True):
+class ShuffleReply(OverlayMessage, frozen=True, tag="ShuffleReply"):
     """A sample of the sender's passive view, as large as the sample in the `Shuffle`."""
 
     number: int

@@ -54,7 +54,7 @@ class HeldBroadcast(NamedTuple):
     tree: NodeId
 
 
-class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Gossip(msgspec.Struct, frozen=True, array_like=True, tag="Gossip"):
     """Eager push: a broadcast with its payload. Plumtree section 3.3."""
 
     id: BroadcastId
@@ -63,20 +63,20 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
     tree: NodeId = SHARED
 
 
-class IHave(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class IHave(msgspec.Struct, frozen=True, array_like=True, tag="IHave"):
     """Lazy push: announces messages, which the receiver requests if it lacks them. Section 3.3."""
 
     announcements: tuple[HeldBroadcast, ...]
 
 
-class Graft(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Graft(msgspec.Struct, frozen=True, array_like=True, tag="Graft"):
     """Requests eager push on `tree` from now on, and the broadcast `id` if one is given. Section 3.5."""
 
     tree: NodeId
     id: BroadcastId | None = None
 
 
-class Prune(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Prune(msgspec.Struct, frozen=True, array_like=True, tag="Prune"):
     """Requests lazy push on `tree` from now on, because the sender gets its broadcasts from another peer.
 
     Section 3.4.

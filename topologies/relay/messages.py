@@ -19,19 +19,19 @@ _Node = Annotated[NodeId, msgspec.Meta(min_length=1, max_length=256)]
 _Relays = Annotated[tuple[_Node, ...], msgspec.Meta(max_length=RELAYS_MAX)]
 
 
-class Probe(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Probe(msgspec.Struct, frozen=True, array_like=True, tag="Probe"):
     """A probe that measures the round trip."""
 
     seq: _Seq  # chosen by the sender, echoed
 
 
-class Echo(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Echo(msgspec.Struct, frozen=True, array_like=True, tag="Echo"):
     """The reply to a `Probe`."""
 
     seq: _Seq
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Ask(msgspec.Struct, frozen=True, array_like=True, tag="Ask"):
     """A request for a neighbour's path to `target`."""
 
     seq: _Seq
@@ -40,7 +40,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag=True):
     avoid: _Relays = ()  # earlier requesters in the chain, which must not be on the path
 
 
-class Path(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Path(msgspec.Struct, frozen=True, array_like=True, tag="Path"):
     """The reply to `Ask`. `reached` is False if the sender has no usable path to `target`."""
 
     seq: _Seq

@@ -84,14 +84,14 @@ class MemberClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     age_s: float = 0.0
 
 
-class Ping(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Ping(msgspec.Struct, frozen=True, array_like=True, tag="Ping"):
     """A direct probe. SWIM section 3.1."""
 
     seq: int  # chosen by the sender, echoed in the Ack
     claims: tuple[MemberClaim, ...] = ()  # piggybacked, section 4.1
 
 
-class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class PingReq(msgspec.Struct, frozen=True, array_like=True, tag="PingReq"):
     """Asks a helper to probe `target` for the sender. SWIM section 3.1."""
 
     seq: int  # the requester's, echoed in the Ack that the helper forwards
@@ -99,7 +99,7 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=True):
     claims: tuple[MemberClaim, ...] = ()
 
 
-class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Ack(msgspec.Struct, frozen=True, array_like=True, tag="Ack"):
     """The reply to a probe, from its target or through a helper."""
 
     seq: int
@@ -107,14 +107,14 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
     neighbours: tuple[NodeId, ...] = ()  # the sender's neighbours in a partial overlay, which can probe it for others
 
 
-class Nack(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Nack(msgspec.Struct, frozen=True, array_like=True, tag="Nack"):
     """A helper's report that the probe's target has not replied to it either. Lifeguard section IV-A."""
 
     seq: int  # from the `PingReq`
     claims: tuple[MemberClaim, ...] = ()
 
 
-class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True, omit_defaults=True):
+class Gossip(msgspec.Struct, frozen=True, array_like=True, tag="Gossip", omit_defaults=True):
     """Claims that are sent on their own, without waiting for a Ping."""
 
     claims: tuple[MemberClaim, ...]
@@ -122,14 +122,14 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True, omit_defaul
     is_busy: bool = False  # announces a join storm: joiners wait at the sender, which will reply late
 
 
-class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class PushPull(msgspec.Struct, frozen=True, array_like=True, tag="PushPull"):
     """The sender's whole member list, or one chunk of it."""
 
     claims: tuple[MemberClaim, ...]
     reply: bool = False  # whether the sender requests the receiver's list
 
 
-class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Compare(msgspec.Struct, frozen=True, array_like=True, tag="Compare"):
     """A digest of the sender's member list. If the receiver's digest differs, both exchange their whole lists."""
 
     summary: bytes  # see `Membership.summary`

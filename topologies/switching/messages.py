@@ -61,14 +61,14 @@ class TopologyDecision(msgspec.Struct, frozen=True, array_like=True, order=True)
     layer: Layer
 
 
-class Said(OverlayMessage, frozen=True):
+class Said(OverlayMessage, frozen=True, tag="Said"):
     """The envelope of a message from one overlay to the same overlay at the receiver."""
 
     layer: Layer
     message: OverlayMessage
 
 
-class Prepare(OverlayMessage, frozen=True):
+class Prepare(OverlayMessage, frozen=True, tag="Prepare"):
     """The leader's request to build an overlay beside the current one, and to send `Ready`. It is flooded."""
 
     layer: Layer
@@ -77,7 +77,7 @@ class Prepare(OverlayMessage, frozen=True):
     passes_on: bool  # whether to forward it, because the leader's neighbours may not be all members
 
 
-class Ready(OverlayMessage, frozen=True):
+class Ready(OverlayMessage, frozen=True, tag="Ready"):
     """Reports to the leader that the new overlay is ready, with the sender's neighbours; or why it cannot be built."""
 
     layer: Layer
@@ -85,7 +85,7 @@ class Ready(OverlayMessage, frozen=True):
     why_not: str = ""
 
 
-class Settle(OverlayMessage, frozen=True):
+class Settle(OverlayMessage, frozen=True, tag="Settle"):
     """Announces a decision, and is flooded. In round 0 it only states the sender's latest decision, for comparison."""
 
     settled: TopologyDecision
@@ -93,7 +93,7 @@ class Settle(OverlayMessage, frozen=True):
     passes_on: bool = False
 
 
-class Agreed(OverlayMessage, frozen=True):
+class Agreed(OverlayMessage, frozen=True, tag="Agreed"):
     """Confirms to the leader that the sender has applied a decision."""
 
     settled: TopologyDecision

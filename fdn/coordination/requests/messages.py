@@ -81,7 +81,7 @@ class WatchFor(msgspec.Struct, frozen=True, array_like=True):
     skip: int | None = None
 
 
-class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Changes(msgspec.Struct, frozen=True, array_like=True, tag="Changes"):
     """The reply to a watch request.
 
     Attributes:
@@ -117,7 +117,7 @@ class CopyFor(msgspec.Struct, frozen=True, array_like=True):
     start: str = ""
 
 
-class Copied(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Copied(msgspec.Struct, frozen=True, array_like=True, tag="Copied"):
     """The reply to `CopyFor`: the changes since the replica's revision, or a page of entries for a full load.
 
     Attributes:
@@ -191,7 +191,7 @@ class LineShown(msgspec.Struct, frozen=True, array_like=True):
     changed: int
 
 
-class LineIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class LineIs(msgspec.Struct, frozen=True, array_like=True, tag="LineIs"):
     """The reply to `LineFor`: a linearizable snapshot of a claim, or of holders and waiters.
 
     Attributes:
@@ -236,20 +236,20 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self.result, rows=tuple(map(CutRows.of, self.result.rows, self.totals)))
 
 
-class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Questions(msgspec.Struct, frozen=True, array_like=True, tag="Questions"):
     """A batch of the requests from one pass of the loop."""
 
     questions: tuple[Question, ...]
     is_direct: bool = False  # whether the batch came over the requester's direct link, on which the replies return
 
 
-class Answers(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Answers(msgspec.Struct, frozen=True, array_like=True, tag="Answers"):
     """A batch of replies. An empty batch signals that earlier replies may be lost, so the receiver retries."""
 
     answers: tuple[Answer, ...]
 
 
-class News(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class News(msgspec.Struct, frozen=True, array_like=True, tag="News"):
     """A batch of recently committed changes, broadcast to all nodes that keep a local replica of the keys.
 
     Attributes:

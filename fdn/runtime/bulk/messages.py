@@ -23,7 +23,7 @@ class RefuseCode(enum.StrEnum):
     CORRUPT = "corrupt"  # the reassembled message does not match its digest
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Piece(msgspec.Struct, frozen=True, array_like=True, tag="Piece"):
     """One chunk of a message. Every chunk carries the header that the receiver needs to begin the transfer."""
 
     transfer: _Transfer  # chosen by the sender, which begins at a random number at every start
@@ -36,14 +36,14 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, tag=True):
     digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)] = b""
 
 
-class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Ack(msgspec.Struct, frozen=True, array_like=True, tag="Ack"):
     """A cumulative acknowledgement of the first `received` bytes. The full size means that the message arrived."""
 
     transfer: _Transfer
     received: _Count
 
 
-class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Refuse(msgspec.Struct, frozen=True, array_like=True, tag="Refuse"):
     """A refusal: the receiver keeps nothing of this transfer. A newer peer may send an unknown `code`."""
 
     transfer: _Transfer

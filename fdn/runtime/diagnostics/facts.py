@@ -52,7 +52,7 @@ class Fact(msgspec.Struct, frozen=True):
     at: float
 
 
-class MemberAlive(Fact, frozen=True, tag=True):
+class MemberAlive(Fact, frozen=True, tag="MemberAlive"):
     """A member joined, came back, or refuted a suspicion (`before` tells which)."""
 
     node: str
@@ -61,7 +61,7 @@ class MemberAlive(Fact, frozen=True, tag=True):
     before: str  # "", "alive", "suspect", "dead" or "left"
 
 
-class MemberSuspect(Fact, frozen=True, tag=True):
+class MemberSuspect(Fact, frozen=True, tag="MemberSuspect"):
     """A member is suspected."""
 
     node: str
@@ -70,7 +70,7 @@ class MemberSuspect(Fact, frozen=True, tag=True):
     reason: str
 
 
-class MemberDead(Fact, frozen=True, tag=True):
+class MemberDead(Fact, frozen=True, tag="MemberDead"):
     """A member was declared dead."""
 
     node: str
@@ -79,7 +79,7 @@ class MemberDead(Fact, frozen=True, tag=True):
     reason: str
 
 
-class MemberLeft(Fact, frozen=True, tag=True):
+class MemberLeft(Fact, frozen=True, tag="MemberLeft"):
     """A member left on purpose."""
 
     node: str
@@ -87,7 +87,7 @@ class MemberLeft(Fact, frozen=True, tag=True):
     reason: str
 
 
-class LinkUp(Fact, frozen=True, tag=True):
+class LinkUp(Fact, frozen=True, tag="LinkUp"):
     """This node's connection to a peer opened on one channel."""
 
     node: str
@@ -95,7 +95,7 @@ class LinkUp(Fact, frozen=True, tag=True):
     endpoint: str
 
 
-class LinkDown(Fact, frozen=True, tag=True):
+class LinkDown(Fact, frozen=True, tag="LinkDown"):
     """This node's connection to a peer closed on one channel. Its queued messages are dropped."""
 
     node: str
@@ -105,7 +105,7 @@ class LinkDown(Fact, frozen=True, tag=True):
     dropped: int
 
 
-class LinkCongested(Fact, frozen=True, tag=True):
+class LinkCongested(Fact, frozen=True, tag="LinkCongested"):
     """A link is congested, so this node uses only part of the peer's credit. `reason` gives the cause."""
 
     node: str
@@ -114,7 +114,7 @@ class LinkCongested(Fact, frozen=True, tag=True):
     reason: str
 
 
-class LinkRelieved(Fact, frozen=True, tag=True):
+class LinkRelieved(Fact, frozen=True, tag="LinkRelieved"):
     """A congested link may use all of its credit again."""
 
     node: str
@@ -122,7 +122,7 @@ class LinkRelieved(Fact, frozen=True, tag=True):
     lane: int
 
 
-class PeerOverdrew(Fact, frozen=True, tag=True):
+class PeerOverdrew(Fact, frozen=True, tag="PeerOverdrew"):
     """A peer exceeded its credit. The count covers the messages since the previous such fact; no queue grows."""
 
     node: str
@@ -130,7 +130,7 @@ class PeerOverdrew(Fact, frozen=True, tag=True):
     messages: int
 
 
-class HandshakeRefused(Fact, frozen=True, tag=True):
+class HandshakeRefused(Fact, frozen=True, tag="HandshakeRefused"):
     """A peer refused this node's handshake (`inbound` is false), or this node refused a peer's."""
 
     endpoint: str
@@ -139,7 +139,7 @@ class HandshakeRefused(Fact, frozen=True, tag=True):
     inbound: bool
 
 
-class SettingsDiffer(Fact, frozen=True, tag=True):
+class SettingsDiffer(Fact, frozen=True, tag="SettingsDiffer"):
     """A peer differs from this node in settings that all members should share."""
 
     node: str
@@ -147,14 +147,14 @@ class SettingsDiffer(Fact, frozen=True, tag=True):
     ours: str
 
 
-class NameClash(Fact, frozen=True, tag=True):
+class NameClash(Fact, frozen=True, tag="NameClash"):
     """Two live nodes have the same name. Both keep working."""
 
     name: str
     nodes: tuple[str, str]
 
 
-class LeaderChanged(Fact, frozen=True, tag=True):
+class LeaderChanged(Fact, frozen=True, tag="LeaderChanged"):
     """The consensus leader changed. Only voters and learners report this fact.
 
     `leader` is the leader's node id, and `name` is its name. Both are empty while there is no leader.
@@ -166,7 +166,7 @@ class LeaderChanged(Fact, frozen=True, tag=True):
     cause: str
 
 
-class RouteChanged(Fact, frozen=True, tag=True):
+class RouteChanged(Fact, frozen=True, tag="RouteChanged"):
     """The route to a member changed. Relays are listed by name, in order; a direct route has none."""
 
     node: str
@@ -175,7 +175,7 @@ class RouteChanged(Fact, frozen=True, tag=True):
     reason: str
 
 
-class TopologyChanged(Fact, frozen=True, tag=True):
+class TopologyChanged(Fact, frozen=True, tag="TopologyChanged"):
     """This node switched to another topology."""
 
     before: str
@@ -184,14 +184,14 @@ class TopologyChanged(Fact, frozen=True, tag=True):
     why: str
 
 
-class TopologyRecommended(Fact, frozen=True, tag=True):
+class TopologyRecommended(Fact, frozen=True, tag="TopologyRecommended"):
     """The advisor recommends another overlay for the cluster; `fdn topology plan` shows the costs."""
 
     topology: str
     why: str
 
 
-class TopologySwitchEnded(Fact, frozen=True, tag=True):
+class TopologySwitchEnded(Fact, frozen=True, tag="TopologySwitchEnded"):
     """A topology switch that this node led has ended, and `topology` is active. `why_not` explains a rollback."""
 
     topology: str
@@ -201,7 +201,7 @@ class TopologySwitchEnded(Fact, frozen=True, tag=True):
     took_s: float
 
 
-class DataPlaneLagging(Fact, frozen=True, tag=True):
+class DataPlaneLagging(Fact, frozen=True, tag="DataPlaneLagging"):
     """The application's event loop has been blocked for `lag_s`. `where` is the blocking code, if known."""
 
     lag_s: float
@@ -209,13 +209,13 @@ class DataPlaneLagging(Fact, frozen=True, tag=True):
     where: str
 
 
-class DataPlaneRecovered(Fact, frozen=True, tag=True):
+class DataPlaneRecovered(Fact, frozen=True, tag="DataPlaneRecovered"):
     """The application's event loop runs again."""
 
     lag_s: float
 
 
-class NodesFound(Fact, frozen=True, tag=True):
+class NodesFound(Fact, frozen=True, tag="NodesFound"):
     """The base addresses that a source in `discovery.sources` returns have changed."""
 
     source: str
@@ -223,21 +223,21 @@ class NodesFound(Fact, frozen=True, tag=True):
     gone: tuple[str, ...]
 
 
-class DialFailed(Fact, frozen=True, tag=True):
+class DialFailed(Fact, frozen=True, tag="DialFailed"):
     """No node answers at a discovered or configured address. The fact repeats when the reason changes."""
 
     endpoint: str
     reason: str
 
 
-class DiscoveryFailed(Fact, frozen=True, tag=True):
+class DiscoveryFailed(Fact, frozen=True, tag="DiscoveryFailed"):
     """A discovery source failed, and its last result stays in use. The fact repeats when the reason changes."""
 
     source: str
     reason: str
 
 
-class DeliveryGivenUp(Fact, frozen=True, tag=True):
+class DeliveryGivenUp(Fact, frozen=True, tag="DeliveryGivenUp"):
     """This node gave up delivering `count` messages to `node`. `to` is the target of the last message."""
 
     node: str
@@ -246,7 +246,7 @@ class DeliveryGivenUp(Fact, frozen=True, tag=True):
     reason: str
 
 
-class InstanceEjected(Fact, frozen=True, tag=True):
+class InstanceEjected(Fact, frozen=True, tag="InstanceEjected"):
     """This node ejected a service instance from load balancing for `for_s`, after consecutive failures."""
 
     service: str
@@ -256,7 +256,7 @@ class InstanceEjected(Fact, frozen=True, tag=True):
     for_s: float
 
 
-class InstanceReturned(Fact, frozen=True, tag=True):
+class InstanceReturned(Fact, frozen=True, tag="InstanceReturned"):
     """An ejected instance answers again, and is back in load balancing."""
 
     service: str
@@ -264,7 +264,7 @@ class InstanceReturned(Fact, frozen=True, tag=True):
     name: str
 
 
-class BreakerChanged(Fact, frozen=True, tag=True):
+class BreakerChanged(Fact, frozen=True, tag="BreakerChanged"):
     """This node's circuit breaker for a service is `open` (calls are refused at once), or `closed` again."""
 
     service: str
@@ -273,13 +273,13 @@ class BreakerChanged(Fact, frozen=True, tag=True):
     tries: int
 
 
-class FactsMissed(Fact, frozen=True, tag=True):
+class FactsMissed(Fact, frozen=True, tag="FactsMissed"):
     """A reader of the stream was too slow: `count` facts were dropped, oldest first."""
 
     count: int
 
 
-class DrainStageEnded(Fact, frozen=True, tag=True):
+class DrainStageEnded(Fact, frozen=True, tag="DrainStageEnded"):
     """One stage of this node's drain ended, with `left` of `before` items unfinished."""
 
     stage: str
@@ -288,7 +288,7 @@ class DrainStageEnded(Fact, frozen=True, tag=True):
     seconds: float
 
 
-class ClusterLinkUp(Fact, frozen=True, tag=True):
+class ClusterLinkUp(Fact, frozen=True, tag="ClusterLinkUp"):
     """This gateway reaches another cluster."""
 
     link: str
@@ -296,7 +296,7 @@ class ClusterLinkUp(Fact, frozen=True, tag=True):
     gateway: str  # the remote gateway
 
 
-class ClusterLinkDown(Fact, frozen=True, tag=True):
+class ClusterLinkDown(Fact, frozen=True, tag="ClusterLinkDown"):
     """This gateway lost its link to another cluster, and keeps redialling."""
 
     link: str

@@ -31,7 +31,7 @@ class RunEnd(msgspec.Struct, frozen=True):
     reason: str
 
 
-class HostReport(msgspec.Struct, tag=True):
+class HostReport(msgspec.Struct, tag="HostReport"):
     """A node's report of all its runs, by run number. It is a long poll.
 
     The reply holds the runs that the node should have, and comes as soon as they differ from `running`.
@@ -51,7 +51,7 @@ class HostReport(msgspec.Struct, tag=True):
     wait_s: float
 
 
-class TreeRequest(msgspec.Struct, tag=True):
+class TreeRequest(msgspec.Struct, tag="TreeRequest"):
     """An `fdn.child.*` request, as a member forwards it to the leader.
 
     Attributes:

@@ -75,7 +75,7 @@ def test_of_two_decisions_the_later_counts_then_the_higher_leader():
 
 
 def test_an_overlay_message_knows_nothing_of_versions():
-    class Later(OverlayMessage, frozen=True):
+    class Later(OverlayMessage, frozen=True, tag="Later"):
         pass
 
     with pytest.raises(RemoteProtocolError):

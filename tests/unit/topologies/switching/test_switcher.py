@@ -375,7 +375,7 @@ def test_what_is_absurd_or_over_is_counted():
     past = Layer(0, NodeId("n7"), HYPARVIEW)
     later = TopologyDecision(9, other, Layer(9, other, "of-a-later-version"))
 
-    class Foreign(OverlayMessage, frozen=True):
+    class Foreign(OverlayMessage, frozen=True, tag="Foreign"):
         pass
 
     for message in (Said(past, Foreign()), Ready(past), Foreign(), Settle(later, 1)):
