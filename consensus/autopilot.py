@@ -30,9 +30,9 @@ from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import RaftRole, RaftStatus
 
-__all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan", "reinforcements")
+__all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan", "choose_extra_voters")
 
-_LOOKS_APART_MAX_S: Final = 3.0
+_CHECK_GAP_MAX_S: Final = 3.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,25 +101,29 @@ class MembershipPlan:
     witnesses: frozenset[NodeId] = frozenset()
 
 
-def reinforcements(voters: frozenset[NodeId], candidates: Mapping[NodeId, Candidate], count: int) -> frozenset[NodeId]:
+def choose_extra_voters(
+    voters: frozenset[NodeId], candidates: Mapping[NodeId, Candidate], count: int
+) -> frozenset[NodeId]:
     """Return the members that bring `voters` up to `count` at once; empty if too few are alive.
 
     A group with a log on disk takes only members with a disk, because a volatile member may be a script that ends
     without notice.
     """
     is_volatile = all(node in candidates and candidates[node].is_volatile for node in voters)
-    able = [node for node, it in candidates.items() if it.alive and not it.is_witness and node not in voters]
-    stored = [node for node in able if not candidates[node].is_volatile]
+    eligible = [node for node, it in candidates.items() if it.alive and not it.is_witness and node not in voters]
+    stored = [node for node in eligible if not candidates[node].is_volatile]
     missing = count - len(voters)
-    added = _spread(able if is_volatile and len(stored) < missing else stored, voters, missing, candidates)
+    added = _spread_over_zones(
+        eligible if is_volatile and len(stored) < missing else stored, voters, missing, candidates
+    )
     return frozenset(added if len(added) == missing else ())
 
 
-def _spread(
-    nodes: Iterable[NodeId], beside: frozenset[NodeId], count: int, candidates: Mapping[NodeId, Candidate]
+def _spread_over_zones(
+    nodes: Iterable[NodeId], existing: frozenset[NodeId], count: int, candidates: Mapping[NodeId, Candidate]
 ) -> list[NodeId]:
-    """Choose up to `count` of `nodes`, each from the zone with the fewest among `beside` and the earlier choices."""
-    zones = collections.Counter(candidates[node].zone for node in beside if node in candidates)
+    """Choose up to `count` of `nodes`, each from the zone with the fewest among `existing` and the earlier choices."""
+    zones = collections.Counter(candidates[node].zone for node in existing if node in candidates)
     left, chosen = sorted(nodes), list[NodeId]()
     while left and len(chosen) < count:
         node = min(left, key=lambda it: (zones[candidates[it].zone], it))
@@ -134,10 +138,10 @@ class Autopilot:
 
     def __init__(self, settings: AutopilotSettings) -> None:
         self._settings = settings
-        self._well_since: dict[NodeId, float] = {}
+        self._healthy_since: dict[NodeId, float] = {}
         self._dead_since: dict[NodeId, float] = {}
         self._term = -1
-        self._asked_at = -math.inf
+        self._checked_at = -math.inf
 
     def decide(self, status: RaftStatus, candidates: Mapping[NodeId, Candidate], now: float) -> MembershipPlan | None:
         """Return the next membership change, or None. Call this about once a second, on every member.
@@ -147,29 +151,29 @@ class Autopilot:
             candidates: Every member of the cluster that may hold the log, except members that have left.
             now: Monotonic seconds.
         """
-        if now - self._asked_at > _LOOKS_APART_MAX_S:  # dead members may have been alive in between
+        if now - self._checked_at > _CHECK_GAP_MAX_S:  # dead members may have been alive in between
             self._dead_since.clear()
-        self._asked_at = now
+        self._checked_at = now
         if (
             status.term != self._term or status.role is not RaftRole.LEADER
         ):  # contact times from an earlier term or another leader are unknown
             self._term = status.term
-            self._well_since.clear()
+            self._healthy_since.clear()
         self._observe(status, candidates, now)
         if status.role is not RaftRole.LEADER:
             return None
         if status.configuration.is_joint:
             return None
-        return _Chooser(self._settings, status, candidates, self, now).choose()
+        return _MembershipPlanner(self._settings, status, candidates, self, now).choose()
 
-    def give_up(self, node: NodeId) -> None:
+    def skip_grace_period(self, node: NodeId) -> None:
         """Skip the wait of `dead_after_s` for a member that is dead now."""
         if node in self._dead_since:
             self._dead_since[node] -= self._settings.dead_after_s
 
-    def well_for(self, node: NodeId, now: float) -> float:
+    def healthy_for(self, node: NodeId, now: float) -> float:
         """Return the seconds for which a member has been in contact and nearly caught up; -1 if it is not."""
-        since = self._well_since.get(node)
+        since = self._healthy_since.get(node)
         return -1.0 if since is None else now - since
 
     def dead_for(self, node: NodeId, now: float) -> float:
@@ -184,15 +188,15 @@ class Autopilot:
                 self._dead_since.pop(node, None)
             else:
                 self._dead_since.setdefault(node, now)
-            if self._is_well(status, candidates, node):
-                self._well_since.setdefault(node, now)
+            if self._is_healthy(status, candidates, node):
+                self._healthy_since.setdefault(node, now)
             else:
-                self._well_since.pop(node, None)
-        for seen in (self._well_since, self._dead_since):
+                self._healthy_since.pop(node, None)
+        for seen in (self._healthy_since, self._dead_since):
             for node in seen.keys() - status.configuration.members:
                 del seen[node]
 
-    def _is_well(self, status: RaftStatus, candidates: Mapping[NodeId, Candidate], node: NodeId) -> bool:
+    def _is_healthy(self, status: RaftStatus, candidates: Mapping[NodeId, Candidate], node: NodeId) -> bool:
         if node == status.leader:
             return True
         peer, candidate = status.peers.get(node), candidates.get(node)
@@ -208,7 +212,7 @@ class Autopilot:
         )
 
 
-class _Chooser:
+class _MembershipPlanner:
     """Plans one membership change from the current configuration and the members' health."""
 
     def __init__(
@@ -230,56 +234,56 @@ class _Chooser:
 
     def choose(self) -> MembershipPlan | None:
         """Return the change of the first rule that applies, or None."""
-        if not self._is_majority(self._voters):
+        if not self._has_healthy_majority(self._voters):
             return None  # nothing could be committed anyway
         return (
-            self._without_dead_learners()
-            or self._without_visitors()
-            or self._replace()
+            self._remove_dead_learners()
+            or self._remove_visitors()
+            or self._replace_dead_voters()
             or self._promote()
-            or self._recruit()
+            or self._add_learners()
             or self._demote()
         )
 
-    def _without_visitors(self) -> MembershipPlan | None:
+    def _remove_visitors(self) -> MembershipPlan | None:
         visitors = frozenset(node for node, it in self._candidates.items() if it.is_visitor) & self._voters
-        if not visitors or self._configuration.witnesses or not self._is_majority(self._voters - visitors):
+        if not visitors or self._configuration.witnesses or not self._has_healthy_majority(self._voters - visitors):
             return None
-        return MembershipPlan(self._voters - visitors, self._learners, f"removing visitors: {_named(visitors)}")
+        return MembershipPlan(self._voters - visitors, self._learners, f"removing visitors: {_format_nodes(visitors)}")
 
-    def _without_dead_learners(self) -> MembershipPlan | None:
-        gone = frozenset(node for node in self._learners if self._is_gone(node))
+    def _remove_dead_learners(self) -> MembershipPlan | None:
+        gone = frozenset(node for node in self._learners if self._is_removable(node))
         return (
-            MembershipPlan(self._voters, self._learners - gone, f"removing dead learners: {_named(gone)}")
+            MembershipPlan(self._voters, self._learners - gone, f"removing dead learners: {_format_nodes(gone)}")
             if gone
             else None
         )
 
-    def _replace(self) -> MembershipPlan | None:
+    def _replace_dead_voters(self) -> MembershipPlan | None:
         """Plan the removal of dead voters, and the promotion of ready learners in their place."""
         dead = sorted(
-            (node for node in self._voters if self._is_gone(node)), key=lambda it: (not self._has_left(it), it)
+            (node for node in self._voters if self._is_removable(node)), key=lambda it: (not self._has_left(it), it)
         )
         if not dead:
             return None
         dead = dead[: (len(self._voters) - 1) // 2]
-        spares = self._spares(self._voters - frozenset(dead), len(dead))
+        replacements = self._ready_learners(self._voters - frozenset(dead), len(dead))
         # Dead voters without a replacement are removed only while enough voters remain.
-        room = len(self._voters) - max(self._settings.voters_min, 1)
-        dead = dead[: len(spares) + max(0, room)]
+        surplus_count = len(self._voters) - max(self._settings.voters_min, 1)
+        dead = dead[: len(replacements) + max(0, surplus_count)]
         # Five voters and four voters both need three to agree. Removal gains nothing, and the dead voter may return.
-        sure = max(len(spares), sum(map(self._has_left, dead)))
-        if len(dead) > sure and (len(self._voters) + len(spares) - len(dead)) % 2 == 0:
+        certain_count = max(len(replacements), sum(map(self._has_left, dead)))
+        if len(dead) > certain_count and (len(self._voters) + len(replacements) - len(dead)) % 2 == 0:
             dead.pop()
-        taken = frozenset(dead)
-        if not taken:
+        removed = frozenset(dead)
+        if not removed:
             return None
-        added = frozenset(spares[: len(taken)])
-        voters = (self._voters - taken) | added
-        if not self._is_majority(voters):
+        added = frozenset(replacements[: len(removed)])
+        voters = (self._voters - removed) | added
+        if not self._has_healthy_majority(voters):
             return None
-        by = f", replaced by {_named(added)}" if added else ", and no learner is ready"
-        return MembershipPlan(voters, self._learners - added, f"removing dead voters: {_named(taken)}{by}")
+        by = f", replaced by {_format_nodes(added)}" if added else ", and no learner is ready"
+        return MembershipPlan(voters, self._learners - added, f"removing dead voters: {_format_nodes(removed)}{by}")
 
     def _promote(self) -> MembershipPlan | None:
         """Plan the promotion of ready learners, and of a witness, towards `voters_target`."""
@@ -289,29 +293,35 @@ class _Chooser:
         if missing <= 0:
             return None
         witness = self._witness()
-        added = frozenset(self._spares(self._voters, missing - len(witness)))
+        added = frozenset(self._ready_learners(self._voters, missing - len(witness)))
         if len(self._voters | added) < self._settings.voters_min:
-            added = reinforcements(self._voters, self._candidates, self._settings.voters_min) or added
+            added = choose_extra_voters(self._voters, self._candidates, self._settings.voters_min) or added
             witness = witness if len(added) < missing else frozenset()
         if not witness:
-            added -= self._surplus(self._voters | added, added)
+            added -= self._surplus_volatile(self._voters | added, added)
         with_data = len(self._voters) + len(added) - len(self._configuration.witnesses)
         if with_data % 2:
             witness = frozenset()  # a witness would not help: three and four voters both survive one failure
         if not added | witness:
             return None
-        reason = f"{len(self._voters)} of {self._settings.voters_target} voters: promoting {_named(added | witness)}"
+        reason = (
+            f"{len(self._voters)} of {self._settings.voters_target} voters: promoting {_format_nodes(added | witness)}"
+        )
         return MembershipPlan(self._voters | added | witness, self._learners - added, reason, witness)
 
     def _demote(self) -> MembershipPlan | None:
         """Plan the demotion of one volatile voter, if volatile members hold exactly half of the votes."""
-        surplus = self._surplus(self._voters, self._voters)
-        if not surplus or not all(map(self._is_alive, self._voters)) or not self._is_majority(self._voters - surplus):
+        surplus = self._surplus_volatile(self._voters, self._voters)
+        if (
+            not surplus
+            or not all(map(self._is_alive, self._voters))
+            or not self._has_healthy_majority(self._voters - surplus)
+        ):
             return None
-        reason = f"{_named(surplus)} stores no log, and becomes a learner"
+        reason = f"{_format_nodes(surplus)} stores no log, and becomes a learner"
         return MembershipPlan(self._voters - surplus, self._learners | surplus, reason)
 
-    def _surplus(self, voters: frozenset[NodeId], among: frozenset[NodeId]) -> frozenset[NodeId]:
+    def _surplus_volatile(self, voters: frozenset[NodeId], among: frozenset[NodeId]) -> frozenset[NodeId]:
         """Return one volatile member of `among` if exactly half of `voters` are volatile. The leader is chosen last."""
         volatile = {node for node in voters if node in self._candidates and self._candidates[node].is_volatile}
         if 2 * len(volatile) != len(voters):
@@ -320,31 +330,31 @@ class _Chooser:
 
     def _witness(self) -> frozenset[NodeId]:
         """Return one live member that may become a witness; empty if the group has a witness already."""
-        able = [node for node, it in self._candidates.items() if it.is_witness and it.alive]
-        able = [node for node in able if node not in self._voters | self._learners]
-        return frozenset(() if self._configuration.witnesses else sorted(able)[:1])
+        eligible = [node for node, it in self._candidates.items() if it.is_witness and it.alive]
+        eligible = [node for node in eligible if node not in self._voters | self._learners]
+        return frozenset(() if self._configuration.witnesses else sorted(eligible)[:1])
 
-    def _recruit(self) -> MembershipPlan | None:
+    def _add_learners(self) -> MembershipPlan | None:
         """Plan the addition of learners, until the group has `voters_target` plus `learners_target` members."""
         members = self._voters | self._learners
         missing = self._settings.voters_target + self._settings.learners_target - len(members)
-        able = [node for node, it in self._candidates.items() if it.alive and not it.is_witness]
-        outside = [node for node in able if node not in members]
-        added = frozenset(_spread(outside, members, missing, self._candidates))
+        eligible = [node for node, it in self._candidates.items() if it.alive and not it.is_witness]
+        outside = [node for node in eligible if node not in members]
+        added = frozenset(_spread_over_zones(outside, members, missing, self._candidates))
         if not added:
             return None
-        return MembershipPlan(self._voters, self._learners | added, f"adding learners: {_named(added)}")
+        return MembershipPlan(self._voters, self._learners | added, f"adding learners: {_format_nodes(added)}")
 
-    def _spares(self, beside: frozenset[NodeId], count: int) -> list[NodeId]:
+    def _ready_learners(self, existing: frozenset[NodeId], count: int) -> list[NodeId]:
         """Return up to `count` learners that have been healthy for `stable_s`, spread over the zones."""
         ready = [
             node
             for node in sorted(self._learners)
-            if self._autopilot.well_for(node, self._now) >= self._settings.stable_s
+            if self._autopilot.healthy_for(node, self._now) >= self._settings.stable_s
         ]
-        return _spread(ready, beside, count, self._candidates)
+        return _spread_over_zones(ready, existing, count, self._candidates)
 
-    def _is_gone(self, node: NodeId) -> bool:
+    def _is_removable(self, node: NodeId) -> bool:
         if node == self._leader:
             return False  # the member that decides this is alive
         if self._has_left(node):
@@ -358,11 +368,11 @@ class _Chooser:
     def _has_left(self, node: NodeId) -> bool:
         return node not in self._candidates
 
-    def _is_majority(self, voters: frozenset[NodeId]) -> bool:
+    def _has_healthy_majority(self, voters: frozenset[NodeId]) -> bool:
         """Return whether a majority of `voters` is healthy now."""
-        well = sum(self._autopilot.well_for(node, self._now) >= 0 for node in voters)
-        return 2 * well > len(voters)
+        healthy = sum(self._autopilot.healthy_for(node, self._now) >= 0 for node in voters)
+        return 2 * healthy > len(voters)
 
 
-def _named(nodes: Iterable[NodeId]) -> str:
+def _format_nodes(nodes: Iterable[NodeId]) -> str:
     return ", ".join(sorted(nodes))

@@ -2,7 +2,7 @@
 
 Raft cannot tell a dead majority from one that is partitioned away and still running; only an operator can. So nothing
 here is automatic. The operator stops every survivor, inspects each log (`survey`), and bootstraps the new group on one
-survivor (`choose`, then `SqliteStorage.refound`). The other survivors join it without their logs.
+survivor (`choose`, then `SqliteStorage.force_new_group`). The other survivors join it without their logs.
 
 Acknowledged writes that no survivor holds are lost. The chosen log counts as committed in full, so a write whose
 outcome its client never learned may take effect. The new group needs a new cluster id, so that a returning member of
@@ -13,7 +13,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from fdn.consensus.errors import RecoveryRefused
-from fdn.consensus.histories import LogSummary, distrusts, fork_of, gives_way, last_resort, newest
+from fdn.consensus.forks import (
+    LogSummary,
+    fork_index,
+    last_resort_candidates,
+    must_discard_log,
+    newest_log,
+    refuses_candidate,
+)
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import Durable
@@ -68,8 +75,8 @@ def choose(survivors: Iterable[Survivor]) -> Survivor:
     if not with_data:
         raise RecoveryRefused("no survivor holds data; expected at least one that is not a witness")
     logs = [it.summary for it in everyone]
-    best = newest([it.summary for it in with_data])
-    leader = newest([it.summary for it in with_data if it.node in best.voters] or [best])
+    best = newest_log([it.summary for it in with_data])
+    leader = newest_log([it.summary for it in with_data if it.node in best.voters] or [best])
     votes = {it.node for it in everyone if it.may_vote and _would_elect(it.summary, leader, logs)}
     if leader.node in votes and leader.is_majority(votes):
         present = ", ".join(sorted(votes & leader.voters))
@@ -78,8 +85,8 @@ def choose(survivors: Iterable[Survivor]) -> Survivor:
 
 
 def _would_elect(voter: LogSummary, candidate: LogSummary, logs: Sequence[LogSummary]) -> bool:
-    if fork_of(voter, candidate):
-        return gives_way(voter, candidate)
-    if voter.last_entry > candidate.last_entry or distrusts(voter, candidate, logs):
+    if fork_index(voter, candidate):
+        return must_discard_log(voter, candidate)
+    if voter.last_entry > candidate.last_entry or refuses_candidate(voter, candidate, logs):
         return False
-    return not voter.is_rolled_back or candidate.node in last_resort(logs)
+    return not voter.is_rolled_back or candidate.node in last_resort_candidates(logs)

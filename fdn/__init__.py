@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from fdn import testing as testing
     from fdn import types as types
     from fdn.app import App
+    from fdn.calls.reply_stream import Stream
     from fdn.calls.retry import Retry
-    from fdn.calls.streams import Stream
     from fdn.client.client import Client
+    from fdn.client.client_lock import ClientClaim
     from fdn.client.handlers import ClientContext
-    from fdn.client.held import ClientClaim
     from fdn.client.inbox import ClientEvent
     from fdn.client.kv import ClientChange, ClientKv, ClientRow, ClientTxnResult
     from fdn.client.streams import ClientService, ClientStream, ClientSubscription
@@ -59,9 +59,9 @@ if TYPE_CHECKING:
         WorkerDied,
         WorkerTimeout,
     )
-    from fdn.events.patterns.live import PatternWatch
     from fdn.events.patterns.matcher import PatternMatch
     from fdn.events.patterns.pattern import Pattern
+    from fdn.events.patterns.watch import PatternWatch
     from fdn.events.queue import Gap
     from fdn.events.subscriptions import Event, Subscription
     from fdn.handlers.draining import DrainReport
@@ -73,7 +73,6 @@ if TYPE_CHECKING:
     from fdn.messages.spans import keep_trace
     from fdn.metrics.api import Metrics
     from fdn.node import Node
-    from fdn.problems import Problem, ProblemList
     from fdn.registry.check import Check
     from fdn.registry.instance import Health, Instance
     from fdn.registry.service import Registry
@@ -90,7 +89,7 @@ if TYPE_CHECKING:
     from fdn.services.alerts.api import ProblemReader
     from fdn.services.code.api import CodeIndex
     from fdn.services.config.api import ClusterConfig, ConfigRelease, LiveConfig
-    from fdn.services.config.declaring import Config, Secret, in_share, option
+    from fdn.services.config.declaration import Config, Secret, in_share, option
     from fdn.services.healing.api import Healing
     from fdn.services.models.api import Models
     from fdn.services.streams.api import StreamAdmin, StreamInfo
@@ -101,9 +100,9 @@ if TYPE_CHECKING:
     from fdn.services.supervision.requests import ChildDeath, ChildInfo
     from fdn.services.tasks.context import RetryAfter, SoftTimeout, TaskContext
     from fdn.services.tasks.face.api import Tasks
+    from fdn.services.tasks.face.celery_api import AsyncResult
     from fdn.services.tasks.face.decorator import shared_task
     from fdn.services.tasks.face.definition import task_stub
-    from fdn.services.tasks.face.delaying import AsyncResult
     from fdn.services.tasks.face.groups import TaskGroup
     from fdn.services.tasks.face.task_run import TaskRun
     from fdn.services.tasks.infos import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskProgress, TaskSchedule
@@ -113,6 +112,7 @@ if TYPE_CHECKING:
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
     from fdn.verbs.members import NodeStats
+    from fdn.warnings.problems import Problem, ProblemList
 
 __all__ = (
     "ActorContext",
@@ -266,12 +266,12 @@ __all__ = (
 # The build reads this too (setup.cfg), so it must stay a plain string.
 __version__ = "0.5.0"
 
-_HOMES: Final = {
+_DEFINING_MODULES: Final = {
     "Add": "fdn.consensus.machine.commands",
     "ActorContext": "fdn.services.actors.context",
     "ActorInfo": "fdn.services.actors.requests",
     "App": "fdn.app",
-    "AsyncResult": "fdn.services.tasks.face.delaying",
+    "AsyncResult": "fdn.services.tasks.face.celery_api",
     "Barrier": "fdn.coordination.locks.barrier",
     "Blob": "fdn.messages.blob",
     "Check": "fdn.registry.check",
@@ -282,7 +282,7 @@ _HOMES: Final = {
     "ChildTree": "fdn.services.supervision.api",
     "Children": "fdn.services.supervision.api",
     "Client": "fdn.client.client",
-    "ClientClaim": "fdn.client.held",
+    "ClientClaim": "fdn.client.client_lock",
     "ClientContext": "fdn.client.handlers",
     "ClientEvent": "fdn.client.inbox",
     "ClientChange": "fdn.client.kv",
@@ -330,20 +330,20 @@ _HOMES: Final = {
     "ClusterConfig": "fdn.services.config.api",
     "ConfigRelease": "fdn.services.config.api",
     "LiveConfig": "fdn.services.config.api",
-    "Config": "fdn.services.config.declaring",
+    "Config": "fdn.services.config.declaration",
     "RetryAfter": "fdn.services.tasks.context",
-    "Secret": "fdn.services.config.declaring",
+    "Secret": "fdn.services.config.declaration",
     "SoftTimeout": "fdn.services.tasks.context",
     "TaskGroup": "fdn.services.tasks.face.groups",
     "TaskSchedule": "fdn.services.tasks.infos",
-    "in_share": "fdn.services.config.declaring",
-    "option": "fdn.services.config.declaring",
+    "in_share": "fdn.services.config.declaration",
+    "option": "fdn.services.config.declaration",
     "Lock": "fdn.coordination.locks.lock",
     "Member": "fdn.runtime.membership.view",
     "Metrics": "fdn.metrics.api",
     "MissingAnswer": "fdn.runtime.control.ask_all",
-    "Problem": "fdn.problems",
-    "ProblemList": "fdn.problems",
+    "Problem": "fdn.warnings.problems",
+    "ProblemList": "fdn.warnings.problems",
     "Node": "fdn.node",
     "NodeStats": "fdn.verbs.members",
     "Observer": "fdn.messages.observers",
@@ -351,7 +351,7 @@ _HOMES: Final = {
     "Outgoing": "fdn.messages.interceptors",
     "Pattern": "fdn.events.patterns.pattern",
     "PatternMatch": "fdn.events.patterns.matcher",
-    "PatternWatch": "fdn.events.patterns.live",
+    "PatternWatch": "fdn.events.patterns.watch",
     "Policy": "fdn.settings.policy",
     "Property": "fdn.consensus.machine.commands",
     "Put": "fdn.consensus.machine.commands",
@@ -365,7 +365,7 @@ _HOMES: Final = {
     "Sequence": "fdn.coordination.key_value.counter",
     "Settings": "fdn.settings.node",
     "Span": "fdn.scopes.tracing",
-    "Stream": "fdn.calls.streams",
+    "Stream": "fdn.calls.reply_stream",
     "StreamAdmin": "fdn.services.streams.api",
     "StreamInfo": "fdn.services.streams.api",
     "StreamSettings": "fdn.settings.streams",
@@ -408,7 +408,7 @@ def __getattr__(name: str) -> object:
         return importlib.import_module(f"fdn.{name}")  # the import also makes it an attribute of `fdn`
     if name not in __all__:
         raise AttributeError(f"module 'fdn' has no attribute {name!r}; its public names: {', '.join(__all__)}")
-    value = getattr(importlib.import_module(_HOMES.get(name, "fdn.errors")), name)
+    value = getattr(importlib.import_module(_DEFINING_MODULES.get(name, "fdn.errors")), name)
     globals()[name] = value  # later look-ups bypass `__getattr__`
     return value
 

@@ -10,22 +10,29 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fdn.declarations import AppContents, Declared, DeclaredSubscription, DeclaredTimer, is_rerun, missing_name
-from fdn.dry_run import check_service, check_subscription, check_timer
+from fdn.assembly.declaration_checks import check_service, check_subscription, check_timer
+from fdn.declarations import (
+    AppContents,
+    DeclaredService,
+    DeclaredSubscription,
+    DeclaredTimer,
+    is_redefinition,
+    missing_name_error,
+)
 from fdn.errors import ConfigError
 from fdn.events.handler_options import limited_handler
-from fdn.events.handlers import OrderedBy
+from fdn.events.handler_subscriptions import OrderedBy
 from fdn.events.subscriptions import policy_of
-from fdn.faces import add_decorators
-from fdn.handlers.pools import handler_pool, mark_service, service_limit, service_pool
+from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s, subscription_pool_limits
 from fdn.handlers.services import valid_name
-from fdn.messages.rerun_pauses import subscription_retries, valid_retries
+from fdn.messages.retries_argument import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
-from fdn.registry.check import Looking, checks_of
-from fdn.registry.description import Description
+from fdn.registry.check import CheckSpec, checks_of
+from fdn.registry.description import ServiceDescription
 from fdn.runner.django_imports import import_web_modules
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.settings.streams import checked_stream
+from fdn.system_requests.api_variants import add_decorators
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -35,7 +42,7 @@ if TYPE_CHECKING:
 else:
     AppDecorators = object
 
-__all__ = ("App", "Declared", "DeclaredSubscription", "DeclaredTimer", "Lifespan")
+__all__ = ("App", "DeclaredService", "DeclaredSubscription", "DeclaredTimer", "Lifespan")
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., Any])
@@ -85,7 +92,7 @@ class App(AppContents, AppDecorators):
         labels: Mapping[str, str] | None = None,
         weight: int = 1,
         endpoint: str = "",
-        checks: Sequence[Looking] = (),
+        checks: Sequence[CheckSpec] = (),
         retries: int = 0,
         processes: int | str = 0,
         memory: int | str | None = None,
@@ -108,7 +115,7 @@ class App(AppContents, AppDecorators):
             threads: The number of threads for plain `def` handlers.
             labels: Labels that callers can select with `match`, such as `{"zone": "eu"}`.
             weight: The load balancing weight, from 1 to 1000.
-            endpoint: The service's own `host:port`, for consumers outside fdn.
+            endpoint: The service's own `host:typed`, for consumers outside fdn.
             checks: Health checks, as `fdn.Check` objects, strings or functions.
             retries: How often the handler of a cast runs again after it has raised. Calls use their caller's `retry`.
             processes: The number of worker processes that run the handlers, or "auto" for one on each core. Each
@@ -123,28 +130,38 @@ class App(AppContents, AppDecorators):
             ConfigError: The name is invalid or reserved, or an option is invalid.
         """
         if not isinstance(name, str):
-            raise missing_name("service", "hello", name)
+            raise missing_name_error("service", "hello", name)
         valid_name(name)
-        description = Description(name, labels or {}, weight, endpoint)
-        looking = checks_of(name, checks)
-        pool = service_pool(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
-        limit_s = service_limit(name, handler_timeout)
+        description = ServiceDescription(name, labels or {}, weight, endpoint)
+        parsed_checks = checks_of(name, checks)
+        pool = service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
+        limit_s = service_timeout_s(name, handler_timeout)
 
         def declare(target: T) -> T:
             valid_retries(retries, target)
-            can = tuple(capabilities)
-            service = Declared(
-                name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries, pool
+            capability_names = tuple(capabilities)
+            service = DeclaredService(
+                name,
+                target,
+                version,
+                capability_names,
+                concurrency,
+                mailbox_max,
+                threads,
+                description,
+                parsed_checks,
+                retries,
+                pool,
             )
             service = dataclasses.replace(service, timeout_s=limit_s)
             self._check_unused(f"the service {name!r}", f"serve it with node.serve({name!r}, ...)")
             check_service(service)
-            kept = [it for it in self.services if it.name != name or not is_rerun(it.target, target)]
-            if any(it.name == name for it in kept):
+            others = [it for it in self.services if it.name != name or not is_redefinition(it.target, target)]
+            if any(it.name == name for it in others):
                 raise ConfigError(
                     f"the app {self.name!r} declares the service {name!r} twice", hint="give each service its own name"
                 )
-            self.services[:] = [*kept, service]
+            self.services[:] = [*others, service]
             mark_service(target, name)
             return target
 
@@ -178,25 +195,29 @@ class App(AppContents, AppDecorators):
             ConfigError: The pattern, the consumer group or the policy is invalid.
         """
         if not isinstance(pattern, str):
-            raise missing_name("subscribe", "orders.*", pattern)
+            raise missing_name_error("subscribe", "orders.*", pattern)
         valid_pattern(pattern)
         valid_queue(queue)
         policy_of(policy)
 
         def declare(handler: H) -> H:
-            count = subscription_retries(retries, handler, durable)
+            retry_count = subscription_retries(retries, handler, durable)
             is_durable = durable or since is not None or backoff is not None
             durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
-            pool = handler_pool(pattern, handler, processes, threads, handler_timeout, memory, recycle_after)
-            at_once = pool.size if pool and concurrency == 1 else concurrency
+            pool = subscription_pool_limits(
+                pattern, handler, processes, threads, handler_timeout, memory, recycle_after
+            )
+            effective_concurrency = pool.size if pool and concurrency == 1 else concurrency
             run = handler if pool else limited_handler(pattern, handler, handler_timeout)
-            wish = DeclaredSubscription(
-                pattern, run, queue, policy, queue_max, at_once, ordered_by, count, durability, pool
+            subscription = DeclaredSubscription(
+                pattern, run, queue, policy, queue_max, effective_concurrency, ordered_by, retry_count, durability, pool
             )
             self._check_unused(f"the handler of {pattern}", f"call node.subscribe({pattern!r}, handler)")
-            check_subscription(wish)
-            kept = [it for it in self.subscriptions if it.pattern != pattern or not is_rerun(it.handler, handler)]
-            self.subscriptions[:] = [*kept, wish]
+            check_subscription(subscription)
+            others = [
+                it for it in self.subscriptions if it.pattern != pattern or not is_redefinition(it.handler, handler)
+            ]
+            self.subscriptions[:] = [*others, subscription]
             return handler
 
         return declare
@@ -291,7 +312,7 @@ class App(AppContents, AppDecorators):
             timer = DeclaredTimer(name, handler, schedule, jitter_s, at_once, singleton, catch_up)
             self._check_unused(f"the timer {name}")
             check_timer(timer)
-            self.timers[:] = [*(it for it in self.timers if not is_rerun(it.handler, handler)), timer]
+            self.timers[:] = [*(it for it in self.timers if not is_redefinition(it.handler, handler)), timer]
             return handler
 
         return declare
@@ -344,7 +365,7 @@ class App(AppContents, AppDecorators):
         Raises:
             SystemExit: The node could not start. The error is printed, and its code is the exit status.
         """
-        from fdn.hosting.running import run  # imported lazily, so that declaring an app does not import the node
+        from fdn.hosting.node_main import run  # imported lazily, so that declaring an app does not import the node
 
         import_web_modules()
         run(self, **settings)

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
-from fdn.events.handlers import OrderedBy
+from fdn.events.handler_subscriptions import OrderedBy
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer
 from fdn.registry.check import Check
-from fdn.registry.description import Description
+from fdn.registry.description import ServiceDescription
 from fdn.runtime.clocks.schedule import Schedule
 from fdn.settings import Settings
 from fdn.settings.streams import StreamSettings
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from fdn.services.tasks.face.definition import TaskDefinition
-    from fdn.workers.limits import PoolLimits
+    from fdn.workers.pool_limits import PoolLimits
 
 __all__ = (
     "AppContents",
-    "Declared",
+    "DeclaredService",
     "DeclaredSubscription",
     "DeclaredTimer",
     "import_declarations",
-    "is_rerun",
-    "missing_name",
+    "is_redefinition",
+    "missing_name_error",
     "shared_tasks",
     "streams_of",
     "with_streams",
@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Declared:
+class DeclaredService:
     """The arguments of one `@app.service`. An option that is None uses the node's setting."""
 
     name: str
@@ -54,7 +54,7 @@ class Declared:
     concurrency: int | None
     mailbox_max: int | None
     threads: int
-    description: Description
+    description: ServiceDescription
     checks: tuple[Check, ...]
     retries: int = 0
     pool: "PoolLimits | None" = None
@@ -99,7 +99,7 @@ class AppContents:
         self, name: str = "app", *, interceptors: Sequence[Interceptor] = (), observers: Sequence[Observer] = ()
     ) -> None:
         self.name = name
-        self.services: list[Declared] = []
+        self.services: list[DeclaredService] = []
         self.subscriptions: list[DeclaredSubscription] = []
         self.streams: dict[str, StreamSettings] = {}
         # by stream: the declaring file, and the given options
@@ -115,7 +115,7 @@ class AppContents:
         self.observers = list(observers)
         self._importers: list[Callable[[], Sequence[AppContents]]] = []  # each returns the apps that it has found
         # nodes that have started with this app: name, pid, loop
-        self._read_by: list[tuple[str, int, AbstractEventLoop]] = []
+        self._used_by: list[tuple[str, int, AbstractEventLoop]] = []
         AppContents._newest = weakref.ref(self)
 
     def __repr__(self) -> str:
@@ -140,17 +140,17 @@ class AppContents:
             self.tasks[name] = task
         return found
 
-    def _in_use(self, node: str, loop: "AbstractEventLoop") -> Callable[[], Awaitable[None]]:
+    def _mark_in_use(self, node: str, loop: "AbstractEventLoop") -> Callable[[], Awaitable[None]]:
         """Record that `node` runs this app, and return the function that removes the record.
 
         Meanwhile, the app refuses further declarations, because the node would never see them.
         """
-        reader = (node, os.getpid(), loop)
+        user = (node, os.getpid(), loop)
 
         async def release() -> None:
-            self._read_by.remove(reader)
+            self._used_by.remove(user)
 
-        self._read_by.append(reader)
+        self._used_by.append(user)
         return release
 
     def _check_unused(self, what: str, instead: str = "") -> None:
@@ -163,7 +163,7 @@ class AppContents:
 
     def _running_nodes(self) -> list[str]:
         """Return the nodes that run with this app. A node does not survive a fork or the end of its loop."""
-        return [node for node, pid, loop in self._read_by if pid == os.getpid() and not loop.is_closed()]
+        return [node for node, pid, loop in self._used_by if pid == os.getpid() and not loop.is_closed()]
 
 
 shared_tasks: Final = AppContents("fdn.shared_task")  # every app includes these tasks
@@ -204,7 +204,9 @@ def streams_of(apps: Sequence[AppContents], settings: Settings) -> dict[str, dic
             if declarer in by_app and StreamSettings(**by_app[declarer]) != stream:
                 hint = "give each app a name of its own, or equal arguments"
                 raise ConfigError(f"two apps declare the stream {name} differently, and share a name", hint=hint)
-            by_app[declarer] = _combined(name, by_app.get(declarer, {}), {key: values[key] for key in stated})
+            by_app[declarer] = _merge_stream_options(
+                name, by_app.get(declarer, {}), {key: values[key] for key in stated}
+            )
     return streams
 
 
@@ -215,11 +217,13 @@ def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:
         ConfigError: Two apps state different values for one option.
     """
     declared = streams_of(apps, settings)
-    streams = {name: StreamSettings(**_combined(name, *by_app.values())) for name, by_app in declared.items()}
+    streams = {
+        name: StreamSettings(**_merge_stream_options(name, *by_app.values())) for name, by_app in declared.items()
+    }
     return dataclasses.replace(settings, streams={**streams, **settings.streams}) if streams else settings
 
 
-def _combined(name: str, *declarations: Mapping[str, Any]) -> dict[str, Any]:
+def _merge_stream_options(name: str, *declarations: Mapping[str, Any]) -> dict[str, Any]:
     """Merge the declarations of one stream. Subjects are combined, and other options must agree."""
     combined: dict[str, Any] = {"subjects": ()}
     for key, value in (item for it in declarations for item in it.items()):
@@ -233,7 +237,7 @@ def _combined(name: str, *declarations: Mapping[str, Any]) -> dict[str, Any]:
     return combined
 
 
-def is_rerun(old: Any, new: Any) -> bool:
+def is_redefinition(old: Any, new: Any) -> bool:
     """Return whether `new` redefines `old` at the top level of a notebook or an interactive session."""
     if old is new or not all(inspect.isclass(it) or inspect.isfunction(it) for it in (old, new)):
         return False
@@ -251,6 +255,6 @@ def is_rerun(old: Any, new: Any) -> bool:
     )
 
 
-def missing_name(decorator: str, example: str, given: object) -> ConfigError:
+def missing_name_error(decorator: str, example: str, given: object) -> ConfigError:
     """Return the error for a decorator without parentheses, which gets the function instead of a name."""
     return ConfigError(f"App.{decorator}({given!r}): expected a string", hint=f'such as @app.{decorator}("{example}")')

@@ -299,7 +299,7 @@ def may_have_run(error: E) -> E:
     """Mark `error` as coming from a request that may have been carried out, wholly or partly, and return it."""
     if not isinstance(error, Error):
         return error
-    _complete(error)
+    _ensure_initialised(error)
     if error.facts.get("maybe_carried_out") is False:  # the reporting node knows only the last attempt
         error.facts["maybe_carried_out"] = True
         error.hint = "an earlier try may have been carried out; repeat it only if that does no harm"
@@ -319,11 +319,11 @@ def raised_by_handler(error: E) -> E:
     says nothing about what the handler did before that request.
     """
     if isinstance(error, NotFound):
-        _complete(error)
+        _ensure_initialised(error)
         error.facts.pop("unoffered", None)  # a client would conclude from this fact that no handler ran
     if not isinstance(error, Error) or not error.retryable:
         return error
-    _complete(error)
+    _ensure_initialised(error)
     import traceback  # imported lazily, because it would add 3 ms to the import of a client
 
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
@@ -372,11 +372,11 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
         error: The exception of a handler, or of the node itself.
         node: The id of this node. An error that came from another node keeps that node's id.
     """
-    from fdn.failures import message_of, traceback_text
+    from fdn.values.exception_reports import message_of, traceback_text
 
     if isinstance(error, Error):
         with contextlib.suppress(Exception):  # a user's subclass may be broken
-            return _own_to_wire(error, node)
+            return _fdn_error_to_wire(error, node)
     kind = type(error)
     return {
         "code": RemoteError.wire_code,
@@ -389,9 +389,9 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
     }
 
 
-def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
+def _fdn_error_to_wire(error: Error, node: str) -> dict[str, Any]:
     """Return the body of the ERROR envelope for an `Error`."""
-    _complete(error)
+    _ensure_initialised(error)
     body: dict[str, Any] = {
         "code": error.wire_code,
         "message": _head(str(error.message), MESSAGE_BYTES_MAX),
@@ -400,7 +400,7 @@ def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
     }
     if error.hint:
         body["hint"] = _head(error.hint, MESSAGE_BYTES_MAX)
-    details = _plain(error.facts)
+    details = _wire_facts(error.facts)
     if isinstance(error, RemoteError):
         details["type"] = error.remote_type
         import traceback
@@ -430,7 +430,7 @@ def from_wire(body: object) -> Error:
     hint = _text(fields, "hint", MESSAGE_BYTES_MAX)
     node = _text(fields, "node", _FACT_CHARACTERS_MAX)
     details = fields.get("details")
-    facts = _plain(details) if isinstance(details, Mapping) else {}
+    facts = _wire_facts(details) if isinstance(details, Mapping) else {}
     known = _BY_WIRE_CODE.get(wire_code)
     if known is not None:
         error = known(message or wire_code, hint=hint)
@@ -468,7 +468,7 @@ def _names_of(kind: type) -> list[str]:
     return [f"{module}:{kind.__qualname__}" for module in modules if module]
 
 
-def _complete(error: Error) -> None:
+def _ensure_initialised(error: Error) -> None:
     """Initialise an error whose own constructor, such as a dataclass's, has not called that of `Error`."""
     if "facts" not in vars(error):
         given = {}
@@ -491,7 +491,7 @@ def _subclass_of(error: Error) -> dict[str, Any] | None:
 def _own_attributes(found: Mapping[Any, Any]) -> dict[str, Any]:
     """Return the public attributes that a subclass has added."""
     base = RemoteError("")
-    return _plain({key: it for key, it in found.items() if str(key)[:1] != "_" and not hasattr(base, str(key))})
+    return _wire_facts({key: it for key, it in found.items() if str(key)[:1] != "_" and not hasattr(base, str(key))})
 
 
 def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
@@ -514,7 +514,7 @@ def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
     return error
 
 
-def _plain(facts: Mapping[Any, Any]) -> dict[str, Any]:
+def _wire_facts(facts: Mapping[Any, Any]) -> dict[str, Any]:
     """Return the facts that can travel: scalars that any MessagePack reader understands, limited in number and size."""
     plain: dict[str, Any] = {}
     for key, value in facts.items():

@@ -27,23 +27,23 @@ from typing import Any, Concatenate, Generic, Literal, Self, TypedDict, Unpack, 
 import numpy
 from typing_extensions import TypeForm
 
-from fdn.assembly import TransportFactory
-from fdn.blobs.blobs import BlobSource
+from fdn.assembly.builder import TransportFactory
+from fdn.blobs.blob_store import BlobSource
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
+from fdn.coordination.key_value.kv_validation import Storable
 from fdn.coordination.key_value.results import Deletion, RowList, RowTuple, ValueDict
-from fdn.coordination.key_value.rows import Storable
 from fdn.coordination.key_value.verbs import Consistency, Guarding
 from fdn.coordination.key_value.verbs import T as T___
 from fdn.coordination.locks.election import Leader
 from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.quorum import QuorumRow
 from fdn.coordination.requests.messages import LineShown
-from fdn.events.delivery.classes import DeliveryClass
+from fdn.events.delivery.guarantees import DeliveryClass
 from fdn.events.handler_options import SubscribeOptions
 from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob
@@ -55,8 +55,7 @@ from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsResult
 from fdn.node import Node
-from fdn.problems import ProblemList
-from fdn.registry.check import Looking
+from fdn.registry.check import CheckSpec
 from fdn.registry.index import Change
 from fdn.registry.instance import Instance
 from fdn.runtime.control.ask_all import ClusterAnswers, MemberSelection, Merge
@@ -90,7 +89,15 @@ from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor,
 from fdn.services.supervision.call_types import ChildSupplied
 from fdn.services.supervision.decorator import H
 from fdn.services.supervision.requests import ChildDeath, ChildInfo
-from fdn.services.tasks.face.api import _P, _R, Tasks, _ShapeOptions, _StartOptions, _SubmitOptions, _TaskFilters
+from fdn.services.tasks.face.api import (
+    _P,
+    _R,
+    Tasks,
+    _MergeAndExpiryOptions,
+    _StartOptions,
+    _SubmitOptions,
+    _TaskFilters,
+)
 from fdn.services.tasks.face.api import _Ts as _Ts_
 from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.face.decorator import H as H_
@@ -107,10 +114,11 @@ from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription, NodeStream
 from fdn.values.durations import Duration
-from fdn.values.moments import Moment as Moment_
+from fdn.values.time_parsing import Moment as Moment_
 from fdn.verbs.members import NodeStats
 from fdn.verbs.options import T as T__
 from fdn.verbs.options import WhenFull
+from fdn.warnings.problems import ProblemList
 
 class SettingOverrides(TypedDict, total=False):
     name: Any
@@ -1755,7 +1763,7 @@ class BlockingRegistry:
         capabilities: Collection[str] = ...,
         labels: Mapping[str, str] | None = ...,
         weight: int = ...,
-        checks: Sequence[Looking] = ...,
+        checks: Sequence[CheckSpec] = ...,
     ) -> None:
         """Register an external service, such as a database. This node runs its health checks."""
     def deregister(self, service: str) -> None:
@@ -1958,7 +1966,7 @@ class BlockingTasks:
         after: Duration | None = ...,
         at: StartTime | None = ...,
         priority: int | None = ...,
-        **options: Unpack[_ShapeOptions],
+        **options: Unpack[_MergeAndExpiryOptions],
     ) -> builtins.list[str]:
         """Submit one task for each tuple of arguments, in batches, and return their ids."""
     def get(self, id: str, name: Callable[..., Any] | str = ...) -> TaskInfo:

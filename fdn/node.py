@@ -1,8 +1,8 @@
 """`Node` and its life cycle: start, drain and stop.
 
 A start picks an identity, binds the four channels, starts the two planes, joins the cluster, and offers the apps'
-services. `fdn.assembly` builds the kernel, `fdn.parts` lists the features, and `fdn.verbs` holds the methods that users
-call.
+services. `fdn.assembly.builder` builds the kernel, `fdn.parts` lists the features, and `fdn.verbs` holds the methods
+that users call.
 
 The states are "new", "starting", "running", "stopping" and "stopped"; a start that is being aborted is "giving up". A
 node starts only once. It is "running" before `start` returns, so that lifespans can already use it.
@@ -21,50 +21,50 @@ from pathlib import Path
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from fdn.assembly import TransportFactory
-from fdn.background import TaskSet, cancel, done_within, start_task
+from fdn.assembly.builder import TransportFactory
+from fdn.assembly.lifespans import Lifespans
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, DeclaredSubscription, import_declarations, streams_of, with_streams
 from fdn.errors import ConfigError, Error, Overloaded
-from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
-from fdn.handlers.injection import NodeGivens, given
-from fdn.handlers.pools import mark_service, service_limit, service_pool
+from fdn.handlers.injection import NodeInjectables, inject
+from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s
 from fdn.handlers.services import Service
-from fdn.lifespans import Lifespans
+from fdn.messages.failure_log import flush_failure_logs
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
-from fdn.messages.reporting import flush_failure_logs
-from fdn.registry.check import Check, Looking, checks_of
-from fdn.registry.description import Description
+from fdn.registry.check import Check, CheckSpec, checks_of
+from fdn.registry.description import ServiceDescription
 from fdn.runner.django_imports import web_imports
 from fdn.runtime.diagnostics.call_site import raise_site
 from fdn.runtime.diagnostics.facts import DrainStageEnded
 from fdn.runtime.links.address_watch import AddressWatch
 from fdn.runtime.links.binding import advertised, bind_all
 from fdn.runtime.loops.fork import detach_loop, drop_inherited
-from fdn.runtime.membership.identity import establish
+from fdn.runtime.membership.identity import establish_identity
+from fdn.scopes.background import TaskSet, cancel, done_within, start_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warning_logs
 from fdn.scopes.tracing import carry_through_executors
 from fdn.settings import Settings
+from fdn.system_requests.api_variants import add_handles
 from fdn.transports.wire.handshake import Identity
 from fdn.values.durations import Duration
-from fdn.verbs.agreement import AgreementVerbs
-from fdn.verbs.config import ConfigVerbs, has_sections
-from fdn.verbs.events import EventVerbs
-from fdn.verbs.members import MemberVerbs, NodeStats
-from fdn.verbs.objects import ObjectVerbs
+from fdn.verbs.calls import NodeCallMethods
+from fdn.verbs.config import NodeConfigMethods, has_sections
+from fdn.verbs.coordination import NodeCoordinationMethods
+from fdn.verbs.events import NodeEventMethods
+from fdn.verbs.large_objects import NodeLargeObjectMethods
+from fdn.verbs.members import NodeMembershipMethods, NodeStats
 from fdn.verbs.options import WhenFull
-from fdn.verbs.requests import RequestVerbs
 from fdn.warnings.work import DJANGO_IMPORT_FAILED
 
 if TYPE_CHECKING:
     from fdn.app import App
-    from fdn.coordination.job_queue.queue_takers import QueueTakers
+    from fdn.coordination.job_queue.queue_consumers import QueueConsumers
     from fdn.face_types import NodeHandles, SettingOverrides
-    from fdn.workers.limits import PoolLimits
+    from fdn.workers.pool_limits import PoolLimits
 else:
     NodeHandles = object
 
@@ -72,14 +72,22 @@ __all__ = ("HANDLES", "Node", "NodeStats", "TransportFactory", "WhenFull")
 
 _log = logging.getLogger(__name__)
 # the longest wait of a start for the members' offers, for their acknowledgements, or for the first health checks
-_SETTLE_S = 1.0
-_TELL_S = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
-_FLUSH_PAUSE_S = 0.005  # between two polls of the send queues during a drain
-_CLOSE_LEAST_S = 0.5  # each component's time to close after another has used up `stop_timeout_s`
+_SETTLE_TIMEOUT_S = 1.0
+_DRAIN_ANNOUNCE_TIMEOUT_S = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
+_FLUSH_POLL_S = 0.005  # between two polls of the send queues during a drain
+_CLOSE_TIMEOUT_S_MIN = 0.5  # each component's time to close after another has used up `stop_timeout_s`
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
-class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, MemberVerbs, NodeHandles):
+class Node(
+    NodeCallMethods,
+    NodeEventMethods,
+    NodeLargeObjectMethods,
+    NodeConfigMethods,
+    NodeCoordinationMethods,
+    NodeMembershipMethods,
+    NodeHandles,
+):
     """A cluster member that runs on the current event loop.
 
     ```python
@@ -139,25 +147,25 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             make_transport=transport,
             rng=rng or random.Random(),
             wall=wall,
-            injected=NodeGivens(self),
+            injected=NodeInjectables(self),
         )
         self._runner.node = self
         for place, failure in web_imports.items():
             if failure:
                 self._warnings.warn(DJANGO_IMPORT_FAILED, place, failure)
-        self._open_config()
+        self._load_stored_config()
         self._apps = apps
         # declarations already added, by their app's index and their `id()`
         self._added: dict[tuple[int, int], object] = {}
         self._lifespans = Lifespans(apps, self, self._begin_stop)
-        self._endings = TaskSet()  # tasks that remove the services that `serve` has refused
+        self._removals = TaskSet()  # tasks that remove the services that `serve` has refused
         self._stopped: asyncio.Event | None = None
         self._starting: asyncio.Task[Any] | None = None
         self._conflict: Error | None = None  # set if another process has this node's identity
         self._stopping: asyncio.Task[None] | None = None
         self._bound: tuple[str, ...] = ()
-        self._guard.on_fork = self._disown
-        self._shut_verbs()
+        self._guard.on_fork = self._detach_after_fork
+        self._disable_sends()
 
     # -- life cycle
 
@@ -188,33 +196,33 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._stopped = asyncio.Event()
         token = scope_var.set(None)  # the node must not inherit a trace or deadline from the code that starts it
         try:
-            self._identity = establish(self._name_to_go_by(), self.settings.data_dir)
+            self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
             self._consensus.note_purpose(has_app=bool(self._apps), is_command=self._loaded is not None)
-            self._closers += [self._close_work, self._lifespans.leave]
+            self._closers += [self._close_pools, self._lifespans.leave]
             if not self._lifespans:
                 await self._add_declared(classes=not has_sections())
             if self.settings.joins or self._identity.cluster_id:
                 self._events.gate.hold()
-            self._open_requests()
-            self._open_events()
+            self._enable_calls()
+            self._enable_publish()
             bound = await bind_all(self.settings, self._host, self._control, self._data)
             self._bound = tuple(bound.values())
             self._endpoints = advertised(bound, self.settings)
             self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
-            await self._open()
+            await self._start_and_join()
             self._changes.on_joined(self.name, self.settings, self._apps)
-            await self._join_config()
-            await self._begin_work()
+            await self._fetch_release()
+            await self._start_apps()
         except BaseException as error:
             if isinstance(error, Error) and (site := raise_site(error)) not in error.message:
                 error.message += site
-            given_up = self._state == "giving up"
+            is_aborted = self._state == "giving up"
             await self._tear_down()
-            if given_up and self._starting is not None and isinstance(error, asyncio.CancelledError):
+            if is_aborted and self._starting is not None and isinstance(error, asyncio.CancelledError):
                 self._starting.uncancel()  # `stop` has cancelled the task; the caller of `start` has not
-                why = self._failure() or Error("this node was stopped while it started", hint="make a new Node")
-                raise why from None
+                cause = self._failure() or Error("this node was stopped while it started", hint="make a new Node")
+                raise cause from None
             raise
         finally:
             self._starting = None
@@ -246,11 +254,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         """
         self._check_running()
         self._draining = True
-        takers = self._begin_draining_queues()
+        consumers = self._begin_draining_queues()
         report = await drain(
-            self._drain_stages(takers), self.settings.drain_timeout_s, self._loop, self._on_stage_ended
+            self._drain_stages(consumers), self.settings.drain_timeout_s, self._loop, self._on_stage_ended
         )
-        await self._courier.hand_over(stopping=self._stopping is not None)
+        await self._acked_delivery.hand_over(stopping=self._stopping is not None)
         return report
 
     async def stop(self) -> None:
@@ -261,7 +269,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         if self._guard.forked or self._state in ("new", "stopped"):
             return
         if self._starting is not None:
-            self._give_up_start()
+            self._abort_start()
             assert self._stopped is not None
             await self._stopped.wait()
             return
@@ -325,7 +333,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         labels: Mapping[str, str] | None = None,
         weight: int = 1,
         endpoint: str = "",
-        checks: Sequence[Looking] = (),
+        checks: Sequence[CheckSpec] = (),
         retries: int = 0,
         processes: int | str = 0,
         memory: int | str | None = None,
@@ -340,12 +348,23 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             Overloaded: The node's offers exceed the size that members accept.
         """
         self._check_running()
-        description, looking = Description(name, labels or {}, weight, endpoint), checks_of(name, checks)
-        can = tuple(capabilities)
-        pool = service_pool(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
-        limit_s = service_limit(name, handler_timeout)
+        description, parsed_checks = ServiceDescription(name, labels or {}, weight, endpoint), checks_of(name, checks)
+        capability_names = tuple(capabilities)
+        pool = service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
+        limit_s = service_timeout_s(name, handler_timeout)
         self._add_service(
-            name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries, pool, limit_s
+            name,
+            target,
+            version,
+            capability_names,
+            concurrency,
+            mailbox_max,
+            threads,
+            description,
+            parsed_checks,
+            retries,
+            pool,
+            limit_s,
         )
         mark_service(target, name)
         try:
@@ -353,7 +372,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         except Overloaded:
             self._own_services.end(name)
             # the service stops at once; the task only waits for its handlers
-            self._endings.keep(start_task(self._dispatcher.remove(name), self._loop))
+            self._removals.keep(start_task(self._dispatcher.remove(name), self._loop))
             raise
         self._compare_version(name, version)
 
@@ -364,41 +383,49 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             NotFound: This node does not serve `name`.
         """
         self._check_running()
-        ending = self._dispatcher.remove(name)
+        removal = self._dispatcher.remove(name)
         self._own_services.end(name)
-        await ending
+        await removal
         self._announcer.service_changed(name)
         if "_pools" in vars(self):
             await self._pools.withdraw(name)
 
     # -- starting
 
-    async def _open(self) -> None:
+    async def _start_and_join(self) -> None:
         """Start both planes and their parts, check for a duplicate of this node, and join the cluster."""
         assert self._identity is not None
-        kept = self._identity
-        identity = Identity(kept.node, kept.name, (kept.generation, 0), self._endpoints, self.settings.tag_map)
-        self._data_greeter.now_known_as(identity)
+        node_identity = self._identity
+        identity = Identity(
+            node_identity.node,
+            node_identity.name,
+            (node_identity.generation, 0),
+            self._endpoints,
+            self.settings.tag_map,
+        )
+        self._data_greeter.set_identity(identity)
         await self._parts.start("data")
         self._data.start()
-        self._sharing.start()
+        self._shared_memory.start()
         offers = self._announcer.encoded
         duplicates = self._control.duplicates
         duplicates.on_conflict = self._on_duplicate
         await self._host.call(lambda: self._start_control(identity, offers))
-        if kept.endpoint not in ("", self.endpoint):
-            await self._host.run(duplicates.check_before_start(kept.endpoint))
-        await self._host.call(lambda: kept.runs_at(self.endpoint))
+        if node_identity.endpoint not in ("", self.endpoint):
+            await self._host.run(duplicates.check_before_start(node_identity.endpoint))
+        await self._host.call(lambda: node_identity.set_endpoint(self.endpoint))
         await self._parts.start("control")
         if self.settings.join:
             await self._host.run(self._control.join(self.settings.join))
         if self.settings.discovery.looks:
-            await self._find_others()
+            await self._start_discovery()
         if self.settings.joins:
-            await self._host.run(self._control.wait_settled(_SETTLE_S))
+            await self._host.run(self._control.wait_settled(_SETTLE_TIMEOUT_S))
         await self._host.run(self._clock.settle())
         await self._refresh_view()
-        self._events.gate.joined(self._view, was_member=bool(kept.cluster_id), is_dialled=self._may_be_dialled())
+        self._events.gate.joined(
+            self._view, was_member=bool(node_identity.cluster_id), is_dialled=self._may_be_dialled()
+        )
 
     async def _refresh_view(self) -> None:
         """Fetch the control plane's latest view of the membership, and apply it on the user's loop."""
@@ -413,7 +440,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             return bool(joiners_of(self.settings.cluster, self.endpoint, [self.id]).keys() - {self.id})
         return self.settings.joins
 
-    async def _begin_work(self) -> None:
+    async def _start_apps(self) -> None:
         """Enter the lifespans, and then offer the apps' services.
 
         The node is already a member, so a lifespan can call other nodes. The services are offered last, because an
@@ -430,12 +457,12 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             await self._parts.on_declared()
             if "_pools" in vars(self):
                 await self._pools.warm()
-            self._closers += [app._in_use(self.name, self._loop) for app in self._apps]
-            await self._own_services.start(_SETTLE_S)
+            self._closers += [app._mark_in_use(self.name, self._loop) for app in self._apps]
+            await self._own_services.start(_SETTLE_TIMEOUT_S)
             self._announcer.is_offering = True
             self._announcer.publish()  # a client may have connected during the start
             if self._apps:
-                await self._host.run(self._record_acks.wait_told(_SETTLE_S, is_start=True))
+                await self._host.run(self._record_acks.wait_confirmed(_SETTLE_TIMEOUT_S, is_start=True))
                 await self._refresh_view()
         except BaseException:
             await self._host.call(lambda: self._control.leave("did not start"))
@@ -455,8 +482,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             lambda app: [it for it in app.services if classes or not isinstance(it.target, type)]
         ):
             self._add_service(**_fields(service))
-        for wish in self._take_new(lambda app: [it for it in app.subscriptions if not it.durability]):
-            self._events.add(**self._subscription_options(wish), decoder=PLAIN)
+        for subscription in self._take_new(lambda app: [it for it in app.subscriptions if not it.durability]):
+            self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
         for name, part in self._parts.declared.items():
             if (classes or not part.declares_classes) and (declarations := self._take_new(part.declared)):
                 for service in await (await self._parts.load(name)).declare(declarations):
@@ -464,15 +491,17 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
 
     def _take_new(self, select: Callable[[AppContents], Iterable[Any]]) -> list[Any]:
         """Return the selected declarations of all apps, without those that an earlier call has returned."""
-        selected = {(place, id(it)): it for place, app in enumerate(self._apps) for it in select(app)}
+        selected = {(index, id(it)): it for index, app in enumerate(self._apps) for it in select(app)}
         new = [it for key, it in selected.items() if key not in self._added]
         self._added |= selected
         return new
 
-    def _subscription_options(self, wish: DeclaredSubscription) -> dict[str, Any]:
+    def _subscription_options(self, subscription: DeclaredSubscription) -> dict[str, Any]:
         """Return the options of a declared subscription, with the handler that runs on the loop."""
-        options = _fields(wish)
-        options["handler"] = self._event_handler(wish.pattern, wish.handler, options.pop("pool"), wish.concurrency)
+        options = _fields(subscription)
+        options["handler"] = self._event_handler(
+            subscription.pattern, subscription.handler, options.pop("pool"), subscription.concurrency
+        )
         durability = options.pop("durability") or {}
         return options | durability
 
@@ -485,7 +514,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         concurrency: int | None,
         mailbox_max: int | None,
         threads: int,
-        description: Description,
+        description: ServiceDescription,
         checks: Sequence[Check],
         retries: int,
         pool: "PoolLimits | None" = None,
@@ -500,8 +529,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         calls = self.settings.calls
         if pool is not None:
             pooled = self._pools.pooled(name, target, pool)
-            target, concurrency = pooled.front(), pool.size if concurrency is None else concurrency
-        bound = given(target, self._injected)
+            target, concurrency = pooled.make_stub(), pool.size if concurrency is None else concurrency
+        bound = inject(target, self._injected)
         self._dispatcher.add(
             Service(
                 name,
@@ -528,21 +557,21 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
 
     # -- draining and stopping
 
-    def _begin_draining_queues(self) -> "QueueTakers | None":
+    def _begin_draining_queues(self) -> "QueueConsumers | None":
         """Begin to drain this node's consumers of job queues. Return them, or None if the node uses no job queue."""
-        takers: QueueTakers | None = getattr(vars(self).get("_claim_service"), "takers", None)
-        if takers is None or not takers.is_used:
+        consumers: QueueConsumers | None = getattr(vars(self).get("_claim_service"), "consumers", None)
+        if consumers is None or not consumers.is_used:
             return None
-        takers.begin_drain(asyncio.current_task(), self._lifespans._task)
-        return takers
+        consumers.begin_drain(asyncio.current_task(), self._lifespans._task)
+        return consumers
 
-    def _drain_stages(self, takers: "QueueTakers | None" = None) -> tuple[Stage, ...]:
+    def _drain_stages(self, consumers: "QueueConsumers | None" = None) -> tuple[Stage, ...]:
         """Return the drain stages in order: those of the kernel, each preceded by the parts that drain before it."""
         unaware = [member.name for member in self.reachable() if not member.me]
 
-        async def tell_members() -> None:
-            unaware[:] = await self._announce(min(_TELL_S, self.settings.drain_timeout_s / 2))
-            self._host.post(self._control.send_clients_away)
+        async def notify_members() -> None:
+            unaware[:] = await self._announce(min(_DRAIN_ANNOUNCE_TIMEOUT_S, self.settings.drain_timeout_s / 2))
+            self._host.post(self._control.notify_clients_of_drain)
 
         async def drain_clients() -> None:
             while clients_left():  # an event may still enter a flow after its stream has stored it
@@ -560,28 +589,28 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 await self._dispatcher.drain()
                 await self._events.drain()
 
-        async def leave() -> None:
+        async def flush_sends() -> None:
             while self._data.links.queued():
-                await self._caller.pause(_FLUSH_PAUSE_S)
+                await self._caller.sleep(_FLUSH_POLL_S)
 
-        of_kernel = (
-            Stage("members", tell_members, lambda: len(unaware)),
+        kernel_stages = (
+            Stage("members", notify_members, lambda: len(unaware)),
             Stage("calls", self._dispatcher.drain, lambda: self._dispatcher.unfinished),
             Stage("clients", drain_clients, clients_left),
             Stage("events", drain_handlers, lambda: self._events.handling),
-            Stage("deliveries", self._courier.drain, lambda: self._courier.unacked),
-            Stage("sends", leave, self._data.links.queued),
+            Stage("deliveries", self._acked_delivery.drain, lambda: self._acked_delivery.unacked),
+            Stage("sends", flush_sends, self._data.links.queued),
         )
         parts, stages = self._parts, []
-        for stage in of_kernel:
+        for stage in kernel_stages:
             stages += [
                 Stage(name, functools.partial(parts.drain, name), functools.partial(parts.unfinished, name))
                 for name, declared in parts.declared.items()
                 # every report lists the timers
                 if declared.drains_before == stage.name and (parts.get(name) or name == "timers")
             ]
-            if stage.name == "calls" and takers is not None:
-                stages.append(Stage("jobs", takers.drain, takers.unfinished))
+            if stage.name == "calls" and consumers is not None:
+                stages.append(Stage("jobs", consumers.drain, consumers.unfinished))
             stages.append(stage)
         return tuple(stages)
 
@@ -618,14 +647,14 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         _running.discard(self)
         cancel(*self._runner.submissions)
         warning_logs.discard(self._warnings)
-        self._shut_verbs()
+        self._disable_sends()
         ends_at = self._loop.time() + self.settings.stop_timeout_s
         while self._closers:
             close = self._closers.pop()
             try:
                 # Each closer gets a minimum time. A handler that ignores its cancellation must not keep the other
                 # components from sending their goodbyes and closing their sockets.
-                async with asyncio.timeout_at(max(ends_at, self._loop.time() + _CLOSE_LEAST_S)):
+                async with asyncio.timeout_at(max(ends_at, self._loop.time() + _CLOSE_TIMEOUT_S_MIN)):
                     await close()
             except TimeoutError:
                 _log.error("node %s did not stop within stop_timeout_s=%g", self.name, self.settings.stop_timeout_s)
@@ -640,12 +669,12 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         assert self._stopped is not None
         self._stopped.set()
 
-    def _shut_verbs(self) -> None:
+    def _disable_sends(self) -> None:
         """Make `call`, `cast` and `publish` raise, until a start enables them."""
-        self._shut_requests()
-        self._shut_events()
+        self._disable_calls()
+        self._disable_publish()
 
-    def _give_up_start(self) -> None:
+    def _abort_start(self) -> None:
         """Cancel a start that is in progress."""
         if self._starting is not None and self._state in ("starting", "running"):
             self._state = "giving up"
@@ -654,7 +683,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
     def _begin_stop(self) -> None:
         """Begin to stop without waiting, or abort the start if it is still in progress."""
         if self._starting is not None:
-            self._give_up_start()
+            self._abort_start()
         elif self._stopping is None and self._state == "running":
             self._stopping = start_task(self._stop(), self._loop)
 
@@ -668,11 +697,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
 
     def _failure(self) -> Error | None:
         """Return the error that has made the node stop by itself, or None."""
-        return self._conflict or self._lifespans.broken
+        return self._conflict or self._lifespans.failure
 
-    def _disown(self) -> None:
+    def _detach_after_fork(self) -> None:
         """Disable the node in a forked child, and close the sockets and file locks that the child has inherited."""
-        self._shut_verbs()
+        self._disable_sends()
         if self._state not in ("new", "stopped"):
             detach_loop(self._loop)
             folder, audit_file = self.settings.data_dir, self.settings.audit_file
@@ -706,7 +735,7 @@ def _override(settings: Settings, overrides: Mapping[str, Any]) -> Settings:
 
 
 @atexit.register
-def _forsake() -> None:
+def _stop_control_loops() -> None:
     """Stop the control plane's loop of each node that the program has not stopped, so that nothing blocks the exit.
 
     The node does not leave the cluster. The members detect its death.

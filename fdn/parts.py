@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 if TYPE_CHECKING:
-    from fdn.port import Request
+    from fdn.system_requests.typed import Request
 
 __all__ = (
     "ADMIN",
@@ -37,7 +37,8 @@ class Permission(NamedTuple):
     Attributes:
         act: The action, one of `fdn.keys.rules.ACTS`. Empty admits every authorised key.
         subject: The resource of the action. `{field}` inserts a field of the payload, and `<name>` selects a function
-            in `fdn.keys.acts` that reads the subject from the payload. Empty means the request's name without `fdn.`.
+            in `fdn.keys.request_permissions` that reads the subject from the payload. Empty means the request's name
+            without `fdn.`.
     """
 
     act: str
@@ -47,8 +48,8 @@ class Permission(NamedTuple):
 class Requests(Mapping[str, Permission]):
     """A part's typed requests, as a lazy map from request name to permission.
 
-    The requests are the subclasses of `fdn.port.Request` in the `__all__` of `module`. The first request whose name
-    begins with `prefix` imports that module.
+    The requests are the subclasses of `fdn.system_requests.typed.Request` in the `__all__` of `module`. The first
+    request whose name begins with `prefix` imports that module.
     """
 
     def __init__(self, prefix: str, module: str) -> None:
@@ -78,7 +79,7 @@ class PartOf(NamedTuple):
         name: The part's key in stats, drain reports and the gossiped record.
         module: The part's subclass of `fdn.runtime.parts.part.Part`, as `module:Class`.
         plane: The loop that the part runs on: "data" is the user's loop, "control" is the control plane's.
-        needed: Gets the `fdn.kernel.Kernel`, and returns whether the part starts with the node.
+        needed: Gets the `fdn.assembly.kernel.Kernel`, and returns whether the part starts with the node.
         settings: Keys of `Settings` that configure the part. A `module:Class` entry adds the section `name`.
         commands: Subcommands of `fdn`: name to module and one line of help.
         subcommands: Modules that add subcommands to another part's command, by that command's name.
@@ -90,8 +91,8 @@ class PartOf(NamedTuple):
         page: The module with the dashboard's `FEEDS` and `ACTIONS`. The browser's modules lie in `static/` beside it.
         readings: A `module:function` that turns the part's `stats()` into metric readings.
         requests: The part's `Requests`, or the names of untyped requests, each with its permission.
-        handle: Attributes and methods to add to nodes and clients, each a `module:name` that takes an `fdn.port.Port`
-            first. A class becomes an attribute, and a function becomes a method.
+        handle: Attributes and methods to add to nodes and clients, each a `module:name` that takes an
+            `fdn.system_requests.typed.Port` first. A class becomes an attribute, and a function becomes a method.
         routes: HTTP paths, each with the role that it requires. A path that ends with `/` is a prefix.
         protocols: Names of the part's messages between control planes.
         record_bytes_max: Bytes reserved for the part in the node's gossiped record.
@@ -221,10 +222,10 @@ PARTS: Final = [
             "fdn.coordination.key_value.results.PLAIN_TYPES",
             "fdn.coordination.locks.claim_ages",
             "fdn.coordination.locks.claims",
-            "fdn.coordination.locks.ticket",
-            "fdn.coordination.locks.decider",
-            "fdn.coordination.key_value.cursor",
-            "fdn.coordination.key_value.desired",
+            "fdn.coordination.locks.claim_ticket",
+            "fdn.coordination.locks.fenced_lease",
+            "fdn.coordination.key_value.watch_cursor",
+            "fdn.coordination.key_value.metadata_store",
             "fdn.coordination.key_value.paging",
             "fdn.coordination.key_value.kv",
             "fdn.coordination.locks.singleton_timer",
@@ -249,7 +250,7 @@ PARTS: Final = [
     ),
     PartOf(
         "federation",
-        "fdn.services.federation.service:Federation",
+        "fdn.services.federation.part:Federation",
         needed=lambda kernel: kernel.settings.federation,
         settings=("federation",),
         commands={
@@ -334,7 +335,7 @@ PARTS: Final = [
         decorators={"task": "fdn.services.tasks.face.decorator:task"},
         declared=lambda app: [it for it in app.tasks.values() if not it.is_workflow],
         commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit and steer tasks and workflows.")},
-        subcommands={"task": "fdn.services.tasks.commands.names"},
+        subcommands={"task": "fdn.services.tasks.commands.task_name_commands"},
         page="fdn.services.tasks.page",
         backup="fdn.services.tasks.backup:TasksBackup",
         requests=Requests("fdn.task.", "fdn.services.tasks.requests"),
@@ -345,16 +346,16 @@ PARTS: Final = [
         exports=tuple(
             f"fdn.services.tasks.{inner}{it}"
             for inner, names in {
-                "": "commands context messages outbox records requests settings values whole",
+                "": "commands context messages actor_tasks records requests settings value_encoding full_result",
                 "arguments.": "split_arguments",
                 "part.": "TasksPart",
-                "decisions.misfits.": "parking",
+                "decisions.parked_tasks.": "parked_error",
                 "face.": "call_types decorator.declare_with decorator.options_of signature.TaskSignature",
                 "face.definition.": "TaskDefinition define_task definition_of is_limited_task valid_task_name",
-                "face.celery_options.": "CELERY_FORMS",
-                "face.retries.": "next_arguments replaced_values stored_values too_old_for_arguments within_limit",
+                "face.celery_options.": "CELERY_HINTS",
+                "face.retries.": "next_arguments replaced_values stored_values retry_arguments_refusal within_limit",
                 "face.submission.": "new_task new_task_id read_call valid_task_id",
-                "worker.": "execution held_runs runner running",
+                "worker.": "context_registry execution run_state task_runner",
             }.items()
             for it in names.split()
         ),
@@ -365,7 +366,10 @@ PARTS: Final = [
         subcommands={"task": "fdn.services.workflows.commands"},
         decorators={"workflow": "fdn.services.workflows.decorator:workflow"},
         declared=lambda app: [it for it in app.tasks.values() if it.is_workflow],
-        exports=("fdn.services.workflows.checking", "fdn.services.workflows.flow"),  # `Flow` for the types of `submit`
+        exports=(
+            "fdn.services.workflows.history_check",
+            "fdn.services.workflows.flow",
+        ),  # `Flow` for the types of `submit`
     ),
     PartOf("client_workers", "fdn.services.client_workers.part:ClientWorkersPart"),
     PartOf(
@@ -395,17 +399,17 @@ PARTS: Final = [
         follows_members=True,
         exports=(
             "fdn.services.config.api",
-            "fdn.services.config.comparison",
-            "fdn.services.config.declaring",
-            "fdn.services.config.history",
+            "fdn.services.config.canary_analysis",
+            "fdn.services.config.declaration",
+            "fdn.services.config.release_history",
             "fdn.services.config.model",
             "fdn.services.config.requests",
-            "fdn.services.config.take_back",
+            "fdn.services.config.healer_trial",
         ),
     ),
     PartOf(
         "dependencies",
-        "fdn.services.dependencies.service:DependenciesPart",
+        "fdn.services.dependencies.part:DependenciesPart",
         requests={"fdn.node.called": ADMIN},
         exports=("fdn.services.dependencies.graph",),
     ),
@@ -457,7 +461,7 @@ PARTS: Final = [
         handle={"actor": "fdn.services.actors.api:actor", "actors": "fdn.services.actors.api:Actors"},
         drains_before="calls",
         exports=(
-            "fdn.services.actors.placement",
+            "fdn.services.actors.actor_placement",
             "fdn.services.actors.requests",
         ),
     ),
@@ -563,7 +567,7 @@ PARTS: Final = [
         record_bytes_max=5,
         rows="alerts",
         backup="fdn.services.alerts.backup:AlertsBackup",
-        exports=("fdn.services.alerts.relays", "fdn.services.alerts.requests"),
+        exports=("fdn.services.alerts.outbox_relays", "fdn.services.alerts.requests"),
     ),
     PartOf(
         "doctor",
@@ -586,8 +590,11 @@ PARTS: Final = [
         ),
         settings=("fdn.services.backup.settings:BackupSettings",),
         commands={
-            "backup": ("fdn.services.backup.commands.backup", "Write one file of everything that the cluster stores."),
-            "restore": ("fdn.services.backup.commands.restore", "Fill a new cluster from a backup."),
+            "backup": (
+                "fdn.services.backup.commands.backup_command",
+                "Write one file of everything that the cluster stores.",
+            ),
+            "restore": ("fdn.services.backup.commands.restore_command", "Fill a new cluster from a backup."),
         },
         requests=Requests("fdn.backup.", "fdn.services.backup.requests"),
         record_bytes_max=1,
@@ -670,7 +677,11 @@ PARTS: Final = [
             )
         },
         requests=Requests("fdn.schema.", "fdn.services.schema.requests"),
-        exports=("fdn.services.schema.document", "fdn.services.schema.json_schema", "fdn.services.schema.requests"),
+        exports=(
+            "fdn.services.schema.signature_document",
+            "fdn.services.schema.json_schema",
+            "fdn.services.schema.requests",
+        ),
     ),
     PartOf(
         "gateway",

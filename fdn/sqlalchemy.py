@@ -9,7 +9,7 @@ import sqlalchemy as sql
 from sqlalchemy.dialects import mysql
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.services.outbox.table import TABLE, OutboxTable, address_of, new_row
+from fdn.services.outbox.outbox_table import TABLE, OutboxTable, address_of, new_row
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, scoped_session
@@ -74,11 +74,11 @@ class TaskOutbox:
         task_id, columns = new_row(task, args, options)
         insert = self.table.insert().values(columns)
         if isinstance(session, sql.Connection):
-            session.execute(insert, execution_options=self._placement(session))
+            session.execute(insert, execution_options=self._schema_options(session))
         else:
             own = session() if callable(session) else session
             bind = self._bind_arguments(own, insert)
-            own.execute(insert, execution_options=self._placement(own.connection(dict(bind))), bind_arguments=bind)
+            own.execute(insert, execution_options=self._schema_options(own.connection(dict(bind))), bind_arguments=bind)
         return task_id
 
     def relay(self, app: "App", engine: sql.Engine, *, name: str = "") -> None:
@@ -121,7 +121,7 @@ class TaskOutbox:
             return {"bind": found.pop()}
         return {"clause": insert}
 
-    def _placement(self, connection: sql.Connection) -> dict[str, Any]:
+    def _schema_options(self, connection: sql.Connection) -> dict[str, Any]:
         """Return the execution options that put a tenant's row into a schema that a relay reads."""
         if not (schema := _mapped_schema(connection)):
             return {}

@@ -29,15 +29,15 @@ _NAMES: Final = {
     "fdn.services.models.requests": "ModelInfo ReplicaInfo",
     "fdn.services.tuning.requests": "KnownLoad TunedSetting TuningAttempt TuningStatus",
 }
-_HOMES: Final = {name: module for module, names in _NAMES.items() for name in names.split()}
+_DEFINING_MODULES: Final = {name: module for module, names in _NAMES.items() for name in names.split()}
 
-__all__ = tuple(sorted(_HOMES))
+__all__ = tuple(sorted(_DEFINING_MODULES))
 
 
 def __getattr__(name: str) -> object:
-    if name not in _HOMES:
+    if name not in _DEFINING_MODULES:
         raise AttributeError(f"module 'fdn.types' has no attribute {name!r}; its names: {', '.join(__all__)}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
+    return getattr(importlib.import_module(_DEFINING_MODULES[name]), name)
 
 
 def __dir__() -> list[str]:

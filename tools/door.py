@@ -116,9 +116,9 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     """Run the named soak, by default `nodes`, or the long tests."""
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
-    from fdn.cli.benching import name_ignored_settings  # here, because fdn is only in .venv
+    from fdn.cli.bench_options import note_ignored_settings  # here, because fdn is only in .venv
 
-    name_ignored_settings()
+    note_ignored_settings()
     name, *rest = arguments if arguments and arguments[0] in SOAKS else ("nodes", *arguments)
     return int(importlib.import_module(f"tools.soaks.{SOAKS[name]}").run(rest))
 

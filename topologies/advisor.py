@@ -16,7 +16,7 @@ cluster.
 
 The driver's duties, in order:
 
-1. Feed `BroadcastHeard` for each update, and `Looked` in response to each `Survey` effect.
+1. Feed `BroadcastSeen` for each update, and `ClusterMeasured` in response to each `MeasureCluster` effect.
 2. On `Recommend`, switch the overlay if that is wanted. Report every change of the overlay with `TopologyInstalled`.
 3. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
@@ -31,14 +31,14 @@ from fdn.topologies.swim.interface import Tick
 from fdn.topologies.switching.shapes import Shape
 
 __all__ = (
-    "Advisor",
     "AdvisorSettings",
-    "BroadcastHeard",
-    "Cost",
-    "Looked",
+    "BroadcastSeen",
+    "ClusterMeasured",
+    "ClusterMeasurements",
+    "MeasureCluster",
+    "OverlayAdvisor",
+    "OverlayCost",
     "Recommend",
-    "Seen",
-    "Survey",
     "TopologyInstalled",
     "costs",
 )
@@ -75,7 +75,7 @@ class AdvisorSettings:
     news_s: float = 60.0
 
 
-class Seen(msgspec.Struct, frozen=True):
+class ClusterMeasurements(msgspec.Struct, frozen=True):
     """The measurements of a cluster.
 
     Attributes:
@@ -91,7 +91,7 @@ class Seen(msgspec.Struct, frozen=True):
     news_per_s: float
 
 
-class Cost(msgspec.Struct, frozen=True):
+class OverlayCost(msgspec.Struct, frozen=True):
     """The estimated cost of one overlay for this cluster, with its components."""
 
     shape: Shape
@@ -102,7 +102,7 @@ class Cost(msgspec.Struct, frozen=True):
     total_us: float
 
 
-def costs(seen: Seen, settings: AdvisorSettings) -> list[Cost]:
+def costs(seen: ClusterMeasurements, settings: AdvisorSettings) -> list[OverlayCost]:
     """Return the cost of each possible overlay, cheapest first. Client-server needs servers."""
     others = max(0, seen.members - 1)
     views = min(settings.active_max, others)
@@ -122,7 +122,9 @@ def _hops(members: int, active_max: int) -> float:
     return max(1.0, math.log(members) / math.log(active_max - 1)) if members > 1 and active_max > 2 else members - 1.0
 
 
-def _cost(shape: Shape, peers: float, copies: float, hops: float, seen: Seen, settings: AdvisorSettings) -> Cost:
+def _cost(
+    shape: Shape, peers: float, copies: float, hops: float, seen: ClusterMeasurements, settings: AdvisorSettings
+) -> OverlayCost:
     delay_s = hops * seen.rtt_s / 2
     total = (
         peers * settings.peer_us
@@ -130,13 +132,13 @@ def _cost(shape: Shape, peers: float, copies: float, hops: float, seen: Seen, se
         + delay_s * settings.delay_us_per_s
         + (settings.detour_us if shape.is_partial else 0.0)
     )
-    return Cost(shape, peers, copies, hops, delay_s, total)
+    return OverlayCost(shape, peers, copies, hops, delay_s, total)
 
 
 # -- inputs and effects
 
 
-class BroadcastHeard(msgspec.Struct, frozen=True):
+class BroadcastSeen(msgspec.Struct, frozen=True):
     """An input: one update was broadcast to all members."""
 
 
@@ -144,15 +146,15 @@ class TopologyInstalled(msgspec.Struct, frozen=True):
     """An input: the cluster has switched to another overlay."""
 
 
-class Looked(msgspec.Struct, frozen=True):
+class ClusterMeasured(msgspec.Struct, frozen=True):
     """An input: the current overlay and the cluster's measurements. The advisor fills in `seen.news_per_s` itself."""
 
     shape: Shape
-    seen: Seen
+    seen: ClusterMeasurements
 
 
-class Survey(msgspec.Struct, frozen=True):
-    """An effect: measure the cluster, and report the result with `Looked`."""
+class MeasureCluster(msgspec.Struct, frozen=True):
+    """An effect: measure the cluster, and report the result with `ClusterMeasured`."""
 
 
 class Recommend(msgspec.Struct, frozen=True):
@@ -162,56 +164,58 @@ class Recommend(msgspec.Struct, frozen=True):
     why: str
 
 
-class Advisor:
+class OverlayAdvisor:
     """Measures the cluster periodically, and recommends an overlay that stays clearly cheaper than the current one."""
 
     def __init__(self, settings: AdvisorSettings, now: float) -> None:
         self._settings = settings
-        self._news = 0.0  # count of updates, with exponential decay
-        self._news_at = now
-        self._look_at = now + settings.interval_s
-        self._quiet_until = now + settings.cooldown_s  # no advice while the cluster forms
+        self._update_count = 0.0  # count of updates, with exponential decay
+        self._updated_at = now
+        self._measure_at = now + settings.interval_s
+        self._cooldown_until = now + settings.cooldown_s  # no advice while the cluster forms
         self._better: tuple[Shape, float] | None = None  # the clearly cheaper overlay, and since when
 
-    def handle(self, input: BroadcastHeard | TopologyInstalled | Looked | Tick, now: float) -> list[Survey | Recommend]:
+    def handle(
+        self, input: BroadcastSeen | TopologyInstalled | ClusterMeasured | Tick, now: float
+    ) -> list[MeasureCluster | Recommend]:
         """Process one input, and return the effects."""
         match input:
-            case BroadcastHeard():
-                self._news = self._decayed(now) + 1
-                self._news_at = now
+            case BroadcastSeen():
+                self._update_count = self._decayed(now) + 1
+                self._updated_at = now
             case TopologyInstalled():
-                self._quiet_until = now + self._settings.cooldown_s
+                self._cooldown_until = now + self._settings.cooldown_s
                 self._better = None
-            case Looked(shape, seen):
-                return self._on_looked(shape, msgspec.structs.replace(seen, news_per_s=self.news_per_s(now)), now)
+            case ClusterMeasured(shape, seen):
+                return self._on_measured(shape, msgspec.structs.replace(seen, news_per_s=self.updates_per_s(now)), now)
             case Tick():
-                if now >= self._look_at:
-                    self._look_at = now + self._settings.interval_s
-                    return [Survey()]
+                if now >= self._measure_at:
+                    self._measure_at = now + self._settings.interval_s
+                    return [MeasureCluster()]
             case _:
                 assert_never(input)
         return []
 
     def next_deadline(self) -> float:
-        return self._look_at
+        return self._measure_at
 
-    def news_per_s(self, now: float) -> float:
+    def updates_per_s(self, now: float) -> float:
         """Return the recent rate of updates that every member must receive."""
         return self._decayed(now) / self._settings.news_s
 
     def _decayed(self, now: float) -> float:
-        return self._news * math.exp(-(now - self._news_at) / self._settings.news_s)
+        return self._update_count * math.exp(-(now - self._updated_at) / self._settings.news_s)
 
-    def _on_looked(self, shape: Shape, seen: Seen, now: float) -> list[Survey | Recommend]:
+    def _on_measured(self, shape: Shape, seen: ClusterMeasurements, now: float) -> list[MeasureCluster | Recommend]:
         ranked = costs(seen, self._settings)
         best = ranked[0]
-        runs = next((cost for cost in ranked if cost.shape is shape), None)
+        current = next((cost for cost in ranked if cost.shape is shape), None)
         # A static overlay is the operator's choice. A client-server overlay without servers has no cost entry, and must
         # be replaced.
         much_better = shape is not Shape.STATIC and (
-            runs is None or runs.total_us > self._settings.factor * best.total_us > 0
+            current is None or current.total_us > self._settings.factor * best.total_us > 0
         )
-        if not much_better or now < self._quiet_until:
+        if not much_better or now < self._cooldown_until:
             self._better = None
             return []
         if self._better is None or self._better[0] is not best.shape:
@@ -219,6 +223,10 @@ class Advisor:
         if now - self._better[1] < self._settings.hold_s:
             return []
         self._better = None
-        self._quiet_until = now + self._settings.cooldown_s
-        costly = "is no longer possible" if runs is None else f"costs {runs.total_us / best.total_us:.1f} times as much"
+        self._cooldown_until = now + self._settings.cooldown_s
+        costly = (
+            "is no longer possible"
+            if current is None
+            else f"costs {current.total_us / best.total_us:.1f} times as much"
+        )
         return [Recommend(best.shape, f"{shape} {costly} with {seen.members} members")]

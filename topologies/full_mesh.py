@@ -2,7 +2,7 @@
 
 Each node has n - 1 links, and needs no routing. That suits clusters of up to some tens of nodes. A suspect keeps its
 link, because the probes that may clear it use that link. A dead member loses its link and the messages queued on it;
-`fdn.topologies.healer` dials it again.
+`fdn.topologies.partition_healer` dials it again.
 """
 
 from collections.abc import Mapping

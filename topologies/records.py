@@ -26,8 +26,8 @@ The driver's duties, in order:
 1. Feed `PeerUp` whenever a usable link to a live member opens. Feed `PeerGone` when membership reports a member dead,
    left or forgotten. Its messages are then ignored, and its record is hidden.
 2. Feed `PeerAlive` when membership reports a new or revived member; then `PeerUp` if there is a link.
-3. Under a partial overlay, feed `PeerUp` and `PeerDown` as the neighbours change, and `Broadcasts(True)`. A published
-   record then yields `RecordPublished`, for the driver to broadcast, instead of a send to each peer.
+3. Under a partial overlay, feed `PeerUp` and `PeerDown` as the neighbours change, and `SetBroadcastMode(True)`. A
+   published record then yields `RecordPublished`, for the driver to broadcast, instead of a send to each peer.
 4. Carry out the effects; `RecordSend` never waits and may fail.
 5. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
@@ -46,30 +46,29 @@ from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
-    Drop,
+    DropEntry,
     Entries,
     EntryChanged,
     LearnEntry,
     Message,
-    Peers,
-    Sync,
+    SetSyncPeers,
+    StartSync,
     VersionedEntry,
     decode,
     encode,
 )
+from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.topologies.identity import NodeId
-from fdn.topologies.ranges import check_positive
-from fdn.topologies.sizes import LARGE_MEMBERS
+from fdn.topologies.range_check import check_positive
 from fdn.topologies.swim.interface import Tick
 
 __all__ = (
-    "Broadcasts",
-    "PassOn",
+    "ForwardRecord",
     "PeerAlive",
     "PeerDown",
     "PeerGone",
     "PeerUp",
-    "Publish",
+    "PublishRecord",
     "Record",
     "RecordChanged",
     "RecordPublished",
@@ -80,19 +79,20 @@ __all__ = (
     "RecordsInput",
     "RecordsSettings",
     "RecordsStats",
+    "SetBroadcastMode",
     "Version",
     "decode",
     "encode",
-    "in_messages",
+    "pack_records",
 )
 
 Version = tuple[int, int]  # (boot generation, counter), compared as a tuple
 _VERSION_PART_MAX: Final = 2**53
-_LEAP_MAX: Final = 2**24  # largest credible gap between two received versions
-_FIRST_MAX: Final = 2**48  # largest credible counter in the first version received of an owner
+_VERSION_JUMP_MAX: Final = 2**24  # largest credible gap between two received versions
+_FIRST_COUNTER_MAX: Final = 2**48  # largest credible counter in the first version received of an owner
 _ID_BYTES_MAX: Final = 256
-_ENTRY_BYTES: Final = 32  # encoding overhead of a record, beyond its key and payload
-_WIDE_ROUND = 6  # one round in this many may pick a non-neighbour, which costs a connection
+_ENTRY_OVERHEAD_BYTES: Final = 32  # encoding overhead of a record, beyond its key and payload
+_WIDE_ROUND_EVERY = 6  # one round in this many may pick a non-neighbour, which costs a connection
 _BATCH_S: Final = 0.2  # time between two batches of forwarded records
 _STARVED_BATCH_S: Final = 1.5
 _LISTED_MAX: Final = 128  # up to this cluster size, one listing finds all differences, at 60 bytes per node
@@ -109,7 +109,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 # -- inputs
 
 
-class Publish(msgspec.Struct, frozen=True):
+class PublishRecord(msgspec.Struct, frozen=True):
     """Replace this node's own record."""
 
     payload: bytes
@@ -126,7 +126,7 @@ class RecordReceived(msgspec.Struct, frozen=True):
     passes_on: bool = False
 
 
-class PassOn(msgspec.Struct, frozen=True):
+class ForwardRecord(msgspec.Struct, frozen=True):
     """Forward this owner's record to the neighbours, with the next batch."""
 
     owner: NodeId
@@ -165,13 +165,15 @@ class PeerDown(msgspec.Struct, frozen=True):
     peer: NodeId
 
 
-class Broadcasts(msgspec.Struct, frozen=True):
+class SetBroadcastMode(msgspec.Struct, frozen=True):
     """Choose whether a published record is broadcast, or sent to each peer."""
 
     on: bool
 
 
-RecordsInput = Publish | RecordReceived | PassOn | PeerAlive | PeerUp | PeerDown | PeerGone | Broadcasts | Tick
+RecordsInput = (
+    PublishRecord | RecordReceived | ForwardRecord | PeerAlive | PeerUp | PeerDown | PeerGone | SetBroadcastMode | Tick
+)
 
 # -- effects
 
@@ -277,7 +279,7 @@ class Records:
         self._gone: dict[NodeId, Record | None] = {}  # departed members, oldest first, with their hidden records
         self._unsent: dict[NodeId, dict[NodeId, None]] = {}  # neighbour -> owners of the records to forward
         self._batch_at = -math.inf
-        self._aside_bytes = 0
+        self._hidden_bytes = 0
         self._broadcasts = False
         self._now = 0.0
         self._out: list[RecordsEffect] = []
@@ -292,14 +294,14 @@ class Records:
         return list(self._peers)
 
     def published(self) -> Message | None:
-        """Return this node's record as a message to broadcast; None before the first `Publish`."""
+        """Return this node's record as a message to broadcast; None before the first `PublishRecord`."""
         own = self._replica.get(self._me.encode())
         return None if own is None else Entries((own,))
 
     def snapshot(self, owners: Iterable[NodeId] | None, bytes_max: int, but: Container[bytes] = ()) -> list[Message]:
         """Return the records of `owners`, or all records, in messages of about `bytes_max` at most."""
         keys = (owner.encode() for owner in (self._held if owners is None else owners))
-        return in_messages(filter(None, (self._replica.get(key) for key in keys if key not in but)), bytes_max)
+        return pack_records(filter(None, (self._replica.get(key) for key in keys if key not in but)), bytes_max)
 
     def stats(self) -> RecordsStats:
         replica = self._replica.stats()
@@ -320,14 +322,14 @@ class Records:
         """
         self._now = now
         match input:
-            case Publish(payload):
+            case PublishRecord(payload):
                 self._on_publish(payload)
             case RecordReceived(sender, message, passes_on):
                 self._on_received(sender, message)
                 if passes_on and self._broadcasts and sender in self._peers and len(self._alive) >= LARGE_MEMBERS:
-                    self._pass_on_from(sender, message)
-            case PassOn(owner):
-                self._pass_on([owner], but=None)
+                    self._forward_from(sender, message)
+            case ForwardRecord(owner):
+                self._forward([owner], but=None)
             case PeerAlive(peer, restarted):
                 if restarted:
                     self._forget(peer)
@@ -337,7 +339,7 @@ class Records:
                 self._on_peer_alive(peer)
                 self._choose_partners()
                 if compares:
-                    self._feed(Sync(peer))
+                    self._feed(StartSync(peer))
                 elif (own := self.published()) is not None:
                     self._out.append(RecordSend(peer, own))
             case PeerDown(peer):
@@ -346,7 +348,7 @@ class Records:
                     self._choose_partners()
             case PeerGone(peer):
                 self._on_peer_gone(peer)
-            case Broadcasts(on):
+            case SetBroadcastMode(on):
                 self._broadcasts = on
                 self._choose_partners()
             case Tick():
@@ -373,20 +375,21 @@ class Records:
         due = self._replica.next_deadline()
         if due is not None and due <= self._now:
             self._choose_partners()
-            self._replica.stretch = max(1.0, len(self._alive) / _LISTED_MAX)  # a round costs more in a larger cluster
+            # a round costs more in a larger cluster
+            self._replica.interval_factor = max(1.0, len(self._alive) / _LISTED_MAX)
             self._feed(Tick())
             self._tick_count += 1
 
-    def _pass_on_from(self, sender: NodeId, message: Message) -> None:
+    def _forward_from(self, sender: NodeId, message: Message) -> None:
         """Queue the changed records for the other neighbours, and cancel forwards that the sender already has."""
         if isinstance(message, Entries) and (unsent := self._unsent.get(sender)):
             for entry in message.entries:
                 owner = NodeId(entry.key.decode(errors="replace"))
                 if owner in unsent and (held := self._held.get(owner)) and held.version <= entry.version:
                     del unsent[owner]
-        self._pass_on([effect.owner for effect in self._out if isinstance(effect, RecordChanged)], but=sender)
+        self._forward([effect.owner for effect in self._out if isinstance(effect, RecordChanged)], but=sender)
 
-    def _pass_on(self, owners: list[NodeId], but: NodeId | None) -> None:
+    def _forward(self, owners: list[NodeId], but: NodeId | None) -> None:
         for peer in self._peers if owners else ():
             if peer != but:
                 self._unsent.setdefault(peer, {}).update(dict.fromkeys(owners))
@@ -431,7 +434,7 @@ class Records:
         ):  # otherwise the next round chooses
             self._choose_partners()
         if record is not None:
-            self._take(peer, (VersionedEntry(peer.encode(), record.version, record.payload),))
+            self._store(peer, (VersionedEntry(peer.encode(), record.version, record.payload),))
 
     def _on_peer_gone(self, peer: NodeId) -> None:
         self._peers.pop(peer, None)
@@ -441,24 +444,24 @@ class Records:
         if len(self._gone) >= self._settings.records_max:
             self._forget(next(iter(self._gone)))
         self._gone[peer] = record = self._drop(peer)
-        self._aside_bytes += _size(record)
-        for longer_gone, aside in self._gone.items():
-            if self._aside_bytes <= self._settings.total_bytes_max:
+        self._hidden_bytes += _size(record)
+        for departed, hidden in self._gone.items():
+            if self._hidden_bytes <= self._settings.total_bytes_max:
                 break
-            self._aside_bytes -= _size(aside)
-            self._gone[longer_gone] = None
+            self._hidden_bytes -= _size(hidden)
+            self._gone[departed] = None
 
     def _forget(self, peer: NodeId) -> Record | None:
         """Remove a peer from the departed members, and return its hidden record, if any."""
         record = self._gone.pop(peer, None)
-        self._aside_bytes -= _size(record)
+        self._hidden_bytes -= _size(record)
         return record
 
     def _drop(self, owner: NodeId) -> Record | None:
         """Remove an owner's record from the replica, and return it."""
         record = self._held.pop(owner, None)
         if record is not None:
-            self._feed(Drop(owner.encode()))
+            self._feed(DropEntry(owner.encode()))
             self._out.append(RecordChanged(owner, record.version, None))
         return record
 
@@ -470,19 +473,19 @@ class Records:
             known = self._replica.get
             # A correct peer sends one entry for each key.
             each = {entry.key: entry for entry in message.entries if known(entry.key) != entry}
-            self._take(sender, tuple(entry for entry in each.values() if self._is_welcome(sender, entry)))
+            self._store(sender, tuple(entry for entry in each.values() if self._should_accept(sender, entry)))
         else:
             self._feed(AntiEntropyReceived(sender, message))
 
-    def _take(self, sender: NodeId, entries: tuple[VersionedEntry, ...]) -> None:
+    def _store(self, sender: NodeId, entries: tuple[VersionedEntry, ...]) -> None:
         """Store records. If a live member's record does not fit, evict the records of non-members and try again."""
         self._feed(AntiEntropyReceived(sender, Entries(entries)))
         refused = tuple(filter(self._is_missing, entries))
         if refused:
-            strangers = [owner for owner in self._held if owner not in self._alive and owner != self._me]
-            for owner in strangers:
+            non_members = [owner for owner in self._held if owner not in self._alive and owner != self._me]
+            for owner in non_members:
                 self._drop(owner)
-            if strangers:
+            if non_members:
                 self._feed(AntiEntropyReceived(sender, Entries(refused)))
 
     def _is_missing(self, entry: VersionedEntry) -> bool:
@@ -491,7 +494,7 @@ class Records:
         held = self._held.get(owner)
         return owner in self._alive and (held is None or held.version < entry.version)
 
-    def _is_welcome(self, sender: NodeId, entry: VersionedEntry) -> bool:
+    def _should_accept(self, sender: NodeId, entry: VersionedEntry) -> bool:
         """Return whether to store a received record, and defend against forgeries.
 
         A record that claims to be this node's own is never stored. If its version is credible and outranks or conflicts
@@ -504,13 +507,13 @@ class Records:
         held = self._held.get(owner)
         if owner != self._me:
             if sender != owner:
-                leaps = _leaps(entry.version, None if held is None else held.version)
-                self._ignored_count += leaps
-                return not leaps
-            if held is not None and _leaps(held.version, entry.version):
-                self._feed(Drop(entry.key))  # the stored record was forged: the owner's record overrides it
+                is_jump = _is_version_jump(entry.version, None if held is None else held.version)
+                self._ignored_count += is_jump
+                return not is_jump
+            if held is not None and _is_version_jump(held.version, entry.version):
+                self._feed(DropEntry(entry.key))  # the stored record was forged: the owner's record overrides it
             return True
-        if _leaps(entry.version, self._version):
+        if _is_version_jump(entry.version, self._version):
             self._ignored_count += 1
             message = self.published()
             if message is not None:
@@ -543,9 +546,9 @@ class Records:
     def _choose_partners(self) -> None:
         """Choose the peers for the next anti-entropy round."""
         # The cluster's total of wide rounds stays the same.
-        every = _WIDE_ROUND * max(1, min(len(self._alive), _LISTED_MAX) // LARGE_MEMBERS)
+        every = _WIDE_ROUND_EVERY * max(1, min(len(self._alive), _LISTED_MAX) // LARGE_MEMBERS)
         is_wide = self._broadcasts and (not self._peers or self._tick_count % every == every - 1)
-        self._feed(Peers(frozenset(self._alive if is_wide else self._peers)))
+        self._feed(SetSyncPeers(frozenset(self._alive if is_wide else self._peers)))
 
     def _feed(self, input: AntiEntropyInput) -> None:
         for effect in self._replica.handle(input, self._now):
@@ -564,17 +567,17 @@ class Records:
                     assert_never(effect)
 
 
-def in_messages(entries: Iterable[VersionedEntry], bytes_max: int) -> list[Message]:
+def pack_records(entries: Iterable[VersionedEntry], bytes_max: int) -> list[Message]:
     """Pack records into messages of about `bytes_max` at most."""
     parts: list[list[VersionedEntry]] = []
-    room = 0
+    free_bytes = 0
     for entry in entries:
-        size = len(entry.key) + len(entry.value) + _ENTRY_BYTES
-        if size > room:
+        size = len(entry.key) + len(entry.value) + _ENTRY_OVERHEAD_BYTES
+        if size > free_bytes:
             parts.append([])
-            room = bytes_max
+            free_bytes = bytes_max
         parts[-1].append(entry)
-        room -= size
+        free_bytes -= size
     return [Entries(tuple(part)) for part in parts]
 
 
@@ -582,9 +585,12 @@ def _size(record: Record | None) -> int:
     return 0 if record is None else len(record.owner) + len(record.payload)
 
 
-def _leaps(version: Version, held: Version | None) -> bool:
+def _is_version_jump(version: Version, held: Version | None) -> bool:
     """Return whether `version` is implausibly far above `held`: no owner could have published so often in between."""
     generation, counter = version
     if held is None:
-        return counter > _FIRST_MAX
-    return generation - held[0] > _LEAP_MAX or counter - (held[1] if generation == held[0] else 0) > _LEAP_MAX
+        return counter > _FIRST_COUNTER_MAX
+    return (
+        generation - held[0] > _VERSION_JUMP_MAX
+        or counter - (held[1] if generation == held[0] else 0) > _VERSION_JUMP_MAX
+    )

@@ -39,8 +39,10 @@ class StaticOverlay:
                 return self._on_member_changed(input)
             case Pinned(peers):
                 former, self._pinned = self._pinned, {peer: it for peer, it in peers.items() if peer != self._me}
-                effects = [effect for peer in self._pinned for effect in self._follow(peer, "")]
-                return effects + [effect for peer in former for effect in self._follow(peer, "no longer pinned")]
+                effects = [effect for peer in self._pinned for effect in self._reconcile_link(peer, "")]
+                return effects + [
+                    effect for peer in former for effect in self._reconcile_link(peer, "no longer pinned")
+                ]
             case LinkUp() | LinkDown() | OverlayReceived() | Tick():
                 return []
             case _:
@@ -58,14 +60,14 @@ class StaticOverlay:
         if after is None or after.status not in (Status.ALIVE, Status.SUSPECT):
             if peer in self._pinned:
                 self._pinned[peer] = None
-            return self._follow(peer, "forgotten" if after is None else f"{after.status.value}: {after.reason}")
+            return self._reconcile_link(peer, "forgotten" if after is None else f"{after.status.value}: {after.reason}")
         if after.name in self._peers:
             self._living[peer] = after.endpoints
         if peer in self._pinned:
             self._pinned[peer] = after.endpoints
-        return self._follow(peer, "not in the list")
+        return self._reconcile_link(peer, "not in the list")
 
-    def _follow(self, peer: NodeId, why: str) -> list[OverlayEffect]:
+    def _reconcile_link(self, peer: NodeId, why: str) -> list[OverlayEffect]:
         """Keep the link to a live configured or pinned peer; otherwise drop the link with the reason `why`."""
         endpoints = self._living.get(peer, self._pinned.get(peer))
         return self._links.release(peer, why) if endpoints is None else self._links.hold(peer, endpoints)

@@ -13,7 +13,7 @@ MIB = 1024 * KIB
 FRAME_SLACK_BYTES = 128 * KIB
 
 
-_MAY_BE_NONE = ("spin_s", "io_nice")
+_MAY_BE_ZERO = ("spin_s", "io_nice")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -58,8 +58,8 @@ class Limits:
         introduction_s: Seconds that a peer connected to a listener may take to identify itself (see `Listener.admit`);
             then its connection is closed. Infinity sets no limit.
         strangers_max: Unidentified connections of one listener. Past it the oldest one is closed.
-        flood_per_s: Unexpected messages per second allowed on one connection (see `Listener.blame`); past it, the
-            connection is closed. libzmq reads incoming data into memory as fast as it can.
+        flood_per_s: Unexpected messages per second allowed on one connection (see `Listener.count_unexpected`); past
+            it, the connection is closed. libzmq reads incoming data into memory as fast as it can.
         unread_bytes_max: Memory for received but unread data of all connections. Past it the connections that hold the
             most are closed. It applies only where the system reports received bytes (Linux, not for ipc).
         envelopes_max: Envelopes accepted in one batch. An envelope of three bytes may cost a thousand times as much
@@ -128,7 +128,7 @@ class Limits:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
-            if value < 0 or (value == 0 and field.name not in _MAY_BE_NONE):
+            if value < 0 or (value == 0 and field.name not in _MAY_BE_ZERO):
                 raise ValueError(f"{field.name}={value} is not a bound; give a positive number")
         if self.batch_messages_max > 65_535:
             raise ValueError(

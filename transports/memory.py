@@ -16,16 +16,16 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from fdn.transports.answers import ListenerSender, SendOutcome
-from fdn.transports.cables import Cable, Cables, NetworkHost
+from fdn.transports.batch_intake import Intake
 from fdn.transports.channel import Channel
+from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInUse, EndpointInvalid, TransportClosed
-from fdn.transports.intake import Intake
 from fdn.transports.keys import OTHER_KEY, Keys
 from fdn.transports.limits import Limits
-from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer
+from fdn.transports.reply_batching import ListenerSender, SendOutcome
+from fdn.transports.simulated_connections import Cable, Cables, NetworkHost
 from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
 from fdn.transports.wire.envelope import Envelope
 
@@ -43,7 +43,7 @@ class _Link(Protocol):
 
     def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None: ...
     def on_read(self) -> None: ...
-    def on_cable(self) -> None: ...
+    def on_listener_closed(self) -> None: ...
 
 
 class MemoryNetwork(Cables):
@@ -93,8 +93,8 @@ class MemoryListener:
     def __init__(self, transport: "MemoryTransport", channel: Channel, endpoint: str, receive: Receive) -> None:
         self.transport = transport
         self.links: dict[bytes, _Link] = {}
-        self._under_way: dict[bytes, int] = {}  # batches sent to each source that it has not read
-        self._answers = ListenerSender(transport.loop, transport.limits, self._write)
+        self._in_flight: dict[bytes, int] = {}  # batches sent to each source that it has not read
+        self._sender = ListenerSender(transport.loop, transport.limits, self._write)
         self._gone = False
         self.open = True
         self._endpoint = transport.network.bind(endpoint, self, transport)
@@ -111,7 +111,7 @@ class MemoryListener:
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
-        outcome = self._answers.send(source, envelope, takes_chunks)
+        outcome = self._sender.send(source, envelope, takes_chunks)
         self._gone = outcome is SendOutcome.GONE
         return outcome is SendOutcome.SENT
 
@@ -126,8 +126,8 @@ class MemoryListener:
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
 
-    def blame(self, source: bytes, messages: int) -> None:
-        """See `Listener.blame`."""
+    def count_unexpected(self, source: bytes, messages: int) -> None:
+        """See `Listener.count_unexpected`."""
 
     def stats(self) -> ListenerStats:
         """See `Listener.stats`."""
@@ -138,14 +138,14 @@ class MemoryListener:
             bytes_received=intake.bytes,
             malformed=intake.malformed,
             oversized=intake.oversized,
-            refused_sends=self._answers.refused,
+            refused_sends=self._sender.refused,
         )
 
     def close(self) -> None:
         """See `Listener.close`."""
         if not self.open:
             return
-        self._answers.close()
+        self._sender.close()
         network = self.transport.network
         with network.lock:
             self.open = False
@@ -153,16 +153,16 @@ class MemoryListener:
             links, self.links = self.links, {}
         self.transport.listeners.pop(self, None)
         for link in links.values():
-            link.cable.down.post(link.on_cable)
+            link.cable.down.post(link.on_listener_closed)
 
     def _write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> SendOutcome:
         link = self.links.get(source)
-        under_way = self._under_way.get(source, 0)
+        in_flight = self._in_flight.get(source, 0)
         if link is None:
             return SendOutcome.GONE
-        if under_way >= self.transport.limits.answers_hwm:
+        if in_flight >= self.transport.limits.answers_hwm:
             return SendOutcome.FULL
-        self._under_way[source] = under_way + 1
+        self._in_flight[source] = in_flight + 1
         link.cable.down.post(link.on_frame, frame, _copied(attachments))
         return SendOutcome.SENT
 
@@ -175,16 +175,16 @@ class MemoryListener:
 
     def on_read(self, source: bytes) -> None:
         """Note that the dialler has read one frame."""
-        if source in self._under_way:
-            self._under_way[source] -= 1
+        if source in self._in_flight:
+            self._in_flight[source] -= 1
 
     def forget(self, source: bytes) -> None:
         """Forget a dialler whose connection has ended."""
         self.links.pop(source, None)
-        self._under_way.pop(source, None)
+        self._in_flight.pop(source, None)
 
 
-class MemoryConnection(Outbox):
+class MemoryConnection(SendQueue):
     """See `fdn.transports.transport.Connection`."""
 
     def __init__(
@@ -210,7 +210,7 @@ class MemoryConnection(Outbox):
         self._heartbeat_s = limits.heartbeat_stalled_s if channel.carries_payloads else limits.heartbeat_timeout_s
         self._listener: MemoryListener | None = None
         self._source = b""
-        self._under_way = 0  # frames that the listener has not read
+        self._in_flight = 0  # frames that the listener has not read
         self.cable: Cable  # set once the connection is established
         self._timer: asyncio.TimerHandle | None = None
         transport.network.post(transport, self._connect)
@@ -238,11 +238,11 @@ class MemoryConnection(Outbox):
 
     def on_read(self) -> None:
         """Note that the listener has read one frame, and resume sending below the high-water mark."""
-        self._under_way -= 1
-        if self._under_way < self._hwm and not self._ended:
+        self._in_flight -= 1
+        if self._in_flight < self._hwm and not self._ended:
             self._resume()
 
-    def on_cable(self) -> None:
+    def on_listener_closed(self) -> None:
         """End the connection, because the listener has closed."""
         self._finish(EventKind.CLOSED, "closed by the peer")
 
@@ -263,7 +263,7 @@ class MemoryConnection(Outbox):
             return
         with network.lock:
             listener = network.listeners.get(self._endpoint)
-            why = "" if listener is None else self._objection(listener.transport.keys)
+            why = "" if listener is None else self._refusal_reason(listener.transport.keys)
             if listener is not None and not why:
                 self._listener, self._source = listener, network.new_source()
                 self.cable = Cable(network, self._transport, listener.transport, self._heartbeat_s, self._on_broken)
@@ -280,16 +280,16 @@ class MemoryConnection(Outbox):
         self._on_event(ConnectionEvent(EventKind.CONNECTED, self._endpoint))
         self._resume()
 
-    def _objection(self, theirs: Keys | None) -> str:
+    def _refusal_reason(self, theirs: Keys | None) -> str:
         """Return why CURVE or the key check would refuse this connection; empty if both accept it."""
         if theirs is None or self.key is None:
             return "" if theirs is None and self.key is None else "only one side has keys"
         return theirs.refusal(self.key) if theirs.public in self._their_keys else OTHER_KEY
 
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
-        self._under_way += 1
+        self._in_flight += 1
         self._pass_on(frame, _copied(attachments))
-        return self._under_way < self._hwm
+        return self._in_flight < self._hwm
 
     def _pass_on(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
         if self._listener is not None:
@@ -298,17 +298,17 @@ class MemoryConnection(Outbox):
     def _on_broken(self, why: str) -> None:
         self._finish(EventKind.CLOSED, why)
 
-    def _hush(self) -> None:
+    def _mute_callbacks(self) -> None:
         self._on_event = _ignore_event
         self._intake.receive = _ignore_batch
 
     def _finish(self, kind: EventKind, detail: str) -> None:
         if not self._ended:
             on_event = self._on_event
-            self._shut()
+            self._shut_down()
             on_event(ConnectionEvent(kind, self._endpoint, detail))
 
-    def _shut(self) -> None:
+    def _shut_down(self) -> None:
         if self._ended:
             return
         self._end()

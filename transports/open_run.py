@@ -18,49 +18,51 @@ class OpenRun:
 
     Args:
         to: The address.
-        room: The estimated bytes that the run may take.
+        free_bytes: The estimated bytes that the run may take.
         messages_max: The number of bodies that the run may hold.
 
     Attributes:
         bodies: The bodies of the casts.
-        room: The estimated bytes that are still free.
+        free_bytes: The estimated bytes that are still free.
         messages_max: The limit on bodies, which a sender may lower.
     """
 
-    __slots__ = ("_bytes_max", "bodies", "messages_max", "room", "to")
+    __slots__ = ("_bytes_max", "bodies", "free_bytes", "messages_max", "to")
 
-    def __init__(self, to: str, room: int, messages_max: int) -> None:
+    def __init__(self, to: str, bytes_max: int, messages_max: int) -> None:
         self.to = to
         self.bodies: list[Any] = []
         self.messages_max = messages_max
-        self.room = self._bytes_max = room
+        self.free_bytes = self._bytes_max = bytes_max
 
     def add(self, body: Any) -> bool:
         """Append a body if it fits. Return whether it was appended."""
-        room = self.room - BODY_HEADER_BYTES if body is None else self.room - len(body) - BODY_HEADER_BYTES
-        if room <= 0 or len(self.bodies) >= self.messages_max:
+        free_bytes = (
+            self.free_bytes - BODY_HEADER_BYTES if body is None else self.free_bytes - len(body) - BODY_HEADER_BYTES
+        )
+        if free_bytes <= 0 or len(self.bodies) >= self.messages_max:
             return False
-        self.room = room
+        self.free_bytes = free_bytes
         self.bodies.append(body)
         return True
 
     def fill(self, bodies: Iterator[Sized], longest: int) -> None:
         """Append as many bodies as are certain to fit, given that none has more than `longest` bytes."""
-        count = min(self.messages_max - len(self.bodies), (self.room - 1) // (longest + BODY_HEADER_BYTES))
+        count = min(self.messages_max - len(self.bodies), (self.free_bytes - 1) // (longest + BODY_HEADER_BYTES))
         if count > 0:
             taken = [*itertools.islice(bodies, count)]
-            self.room -= sum(map(len, taken)) + len(taken) * BODY_HEADER_BYTES
+            self.free_bytes -= sum(map(len, taken)) + len(taken) * BODY_HEADER_BYTES
             self.bodies += taken
 
     def close(self) -> int:
         """Accept no further body. Return the estimated bytes of the run."""
-        size, self.room = self.size, 0
+        size, self.free_bytes = self.size, 0
         return size
 
     @property
     def size(self) -> int:
         """The estimated bytes of the bodies. It is valid only until `close`."""
-        return self._bytes_max - self.room
+        return self._bytes_max - self.free_bytes
 
 
 CLOSED_RUN: Final = OpenRun("", 0, 0)

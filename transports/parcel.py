@@ -29,11 +29,11 @@ __all__ = (
     "Body",
     "Buffer",
     "Parcel",
-    "claim",
+    "attachment_taker",
     "encode_alone",
     "index_of",
     "lay_out",
-    "whole",
+    "resolve_attachments",
 )
 
 # Below this, one more frame costs more than the copy that it saves.
@@ -61,8 +61,8 @@ class Parcel:
 
     Args:
         body: MessagePack, with an extension where each part was.
-        attachments: The parts, as contiguous byte buffers. They are not copied; `fdn.transports.borrowed` says when
-            their sender may change them.
+        attachments: The parts, as contiguous byte buffers. They are not copied; `fdn.transports.buffer_ownership` says
+            when their sender may change them.
 
     Attributes:
         departures: None, unless the sender waits. Then each queue that holds the parcel adds a future, which completes
@@ -151,8 +151,8 @@ class Parcel:
             unwrapped = self.unwrapped()
             if not isinstance(unwrapped, Parcel):
                 return unwrapped.copy()
-            take = claim(unwrapped.attachments)
-            decoder = msgspec.msgpack.Decoder(ext_hook=lambda code, data: _put_back(code, data, take))
+            take = attachment_taker(unwrapped.attachments)
+            decoder = msgspec.msgpack.Decoder(ext_hook=lambda code, data: _inline_extension(code, data, take))
             return msgspec.Raw(_encoder.encode(decoder.decode(unwrapped.body)))
         except _UNREADABLE as error:
             raise LocalProtocolError(f"a payload with attachments cannot be put into one piece: {error}") from error
@@ -165,7 +165,7 @@ def index_of(data: Buffer) -> int:
     return int.from_bytes(data, "big")
 
 
-def claim(attachments: Sequence[Buffer]) -> Callable[[int], Buffer]:
+def attachment_taker(attachments: Sequence[Buffer]) -> Callable[[int], Buffer]:
     """Return a function that hands out each attachment once, by its index.
 
     A body that names one attachment a million times must not fill the memory. The function raises `ValueError` for an
@@ -219,18 +219,18 @@ def _takes_attachments(envelope: Envelope) -> bool:
     return envelope.kind in _PAYLOAD_KINDS or (envelope.kind == Kind.CORE and envelope.to in _LOG_PROTOCOLS)
 
 
-def whole(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple[list[Envelope], int]:
+def resolve_attachments(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple[list[Envelope], int]:
     """Give received envelopes the attachments that they name.
 
     Returns:
         The valid envelopes, and the number of invalid ones. An envelope with attachments gets a `Parcel` as its body,
         or the `Raw` that was in its only attachment.
     """
-    sound: list[Envelope] = []
+    valid: list[Envelope] = []
     for envelope in envelopes:
         meta = envelope.meta
         if meta is None or _ATTACHMENTS not in meta or not _takes_attachments(envelope):
-            sound.append(envelope)
+            valid.append(envelope)
             continue
         indexes = meta.pop(_ATTACHMENTS)
         count = len(attachments)
@@ -247,11 +247,11 @@ def whole(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple
             envelope.body = Parcel(envelope.body, parts).unwrapped()
         except _UNREADABLE:
             continue
-        sound.append(envelope)
-    return sound, len(envelopes) - len(sound)
+        valid.append(envelope)
+    return valid, len(envelopes) - len(valid)
 
 
-def _put_back(code: int, data: memoryview, take: Callable[[int], Buffer]) -> Any:
+def _inline_extension(code: int, data: memoryview, take: Callable[[int], Buffer]) -> Any:
     if code == EXT_BUFFER:
         return bytes(take(index_of(data)))
     if code == EXT_ARRAY:

@@ -5,7 +5,8 @@ Much code relies on that order: it starts a task, and then stores it or fills it
 fdn can neither recognise an eager factory nor bypass it. Under a program's factory, a task therefore checks whether it
 runs too early, and then yields once.
 
-The module lies in this package because every layer needs it. The higher layers import it through `fdn.background`.
+The module lies in this package because every layer needs it. The higher layers import it through
+`fdn.scopes.background`.
 """
 
 import asyncio

@@ -16,7 +16,7 @@ import msgspec
 from fdn.transports.channel import Channel
 from fdn.transports.detours import StagingBudget
 from fdn.transports.open_run import OpenRun
-from fdn.transports.order import PeerReceivers
+from fdn.transports.send_order import PeerReceivers
 from fdn.transports.shm.handles import Lender
 from fdn.transports.wire.envelope import Envelope
 
@@ -108,9 +108,7 @@ class ConnectionStats:
     bytes_sent: int = 0
     batches_sent: int = 0
     expired: int = 0  # envelopes whose deadline passed before their batch was encoded
-    dropped: int = (
-        0  # queued when the connection ended (not counting libzmq's queue), or past `exempt_bytes_max`
-    )
+    dropped: int = 0  # queued when the connection ended (not counting libzmq's queue), or past `exempt_bytes_max`
     unsendable: int = 0  # envelopes that could not be encoded into one frame
     hwm_hits: int = 0  # sends that met EAGAIN
     credit_stalls: int = 0  # flushes that found no credit
@@ -153,7 +151,8 @@ class Listener(Protocol):
 
         Use it only for handshake replies and for clients, which have no listener of their own. The attachments of a
         `Parcel` go as frames; the caller must know that the peer accepts them. The first envelope of an idle period
-        leaves at once. Further envelopes of the same loop pass leave together, in order (`fdn.transports.answers`).
+        leaves at once. Further envelopes of the same loop pass leave together, in order
+        (`fdn.transports.reply_batching`).
 
         With `takes_chunks`, a body above the frame limit leaves in chunks.
 
@@ -175,7 +174,7 @@ class Listener(Protocol):
     def expel(self, source: bytes) -> None:
         """Undo `admit`. Messages already sent to the connection still leave."""
 
-    def blame(self, source: bytes, messages: int) -> None:
+    def count_unexpected(self, source: bytes, messages: int) -> None:
         """Count unexpected messages on this connection. Call it while one of its messages is being received.
 
         A transport whose connections cost resources closes the connection past `flood_per_s` such messages a second.
@@ -192,7 +191,7 @@ class Connection(Protocol):
     """A dialled DEALER socket, or its in-memory equivalent. It never reconnects: its owner dials again.
 
     Envelopes sent with `send` arrive in order, and so do those sent with `send_exempt`. There is no order between the
-    two. A chunked message keeps its order only as `fdn.transports.order` describes.
+    two. A chunked message keeps its order only as `fdn.transports.send_order` describes.
 
     Attributes:
         on_dropped: Called with each queued envelope that will never leave, and the reason. Must not raise or send.
@@ -207,7 +206,7 @@ class Connection(Protocol):
 
     @property
     def full(self) -> bool:
-        """Whether the queue has reached `outbox_messages_max` or `outbox_bytes_max`: a sender should `wait_room`."""
+        """Whether the queue is at `outbox_messages_max` or `outbox_bytes_max`: a sender should `wait_capacity`."""
 
     def shed(self, priority: int, size: int) -> list[Envelope]:
         """Drop queued messages to admit one of this priority and size, which the caller must then send.
@@ -295,7 +294,7 @@ class Connection(Protocol):
         Until the first call there is no limit on `send`. (0, 0) lifts the limit.
         """
 
-    def lend_by(self, lender: Lender) -> None:
+    def set_lender(self, lender: Lender) -> None:
         """From now on pass attachments that lie in shared memory as handles: the peer is on this host.
 
         The lender's `end` is called when the connection ends.
@@ -310,7 +309,7 @@ class Connection(Protocol):
         Call it again after each round trip until it succeeds: an offer of shared memory gets that long to be accepted.
         """
 
-    def agree(self, features: Collection[str]) -> None:
+    def enable_features(self, features: Collection[str]) -> None:
         """Enable the optional protocol features that the peer's WELCOME names. None is used before this call."""
 
     def grant_bulk(self, total: int) -> None:
@@ -318,7 +317,7 @@ class Connection(Protocol):
 
     @property
     def bulk_full(self) -> bool:
-        """Whether the queue of large messages is full, so that their senders should `wait_room`.
+        """Whether the queue of large messages is full, so that their senders should `wait_capacity`.
 
         Small ones need not.
         """
@@ -329,10 +328,10 @@ class Connection(Protocol):
     def on_refused(self, transfer_id: int) -> Envelope | None:
         """Abort a transfer that the peer has refused. Return its envelope without the payload, or None if unknown."""
 
-    def has_room(self, size: int) -> bool:
+    def has_capacity(self, size: int) -> bool:
         """Return whether the queue has capacity for a message with a body of `size` bytes."""
 
-    async def wait_room(self, size: int = 0) -> None:
+    async def wait_capacity(self, size: int = 0) -> None:
         """Wait until the queue has capacity again, or the connection has ended. The connection's events tell which.
 
         Args:

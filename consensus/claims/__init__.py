@@ -9,33 +9,33 @@ head of the queue are admitted.
 
 from fdn.consensus.claims.operations import (
     UNSEEN,
+    AddClaim,
     Claim,
     ClaimKind,
+    ClaimOperation,
     ClaimRefused,
-    Enter,
     Item,
-    Leave,
-    LineOperation,
-    Push,
-    Resize,
-    Tell,
+    PushItem,
+    RemoveClaim,
+    ResizeSemaphore,
+    SetClaimValue,
 )
 from fdn.consensus.claims.queue import ClaimQueue
-from fdn.consensus.claims.table import ClaimTable, OnLine
+from fdn.consensus.claims.table import ClaimTable, OnQueueChanged
 
 __all__ = (
     "UNSEEN",
+    "AddClaim",
     "Claim",
     "ClaimKind",
+    "ClaimOperation",
     "ClaimQueue",
     "ClaimRefused",
     "ClaimTable",
-    "Enter",
     "Item",
-    "Leave",
-    "LineOperation",
-    "OnLine",
-    "Push",
-    "Resize",
-    "Tell",
+    "OnQueueChanged",
+    "PushItem",
+    "RemoveClaim",
+    "ResizeSemaphore",
+    "SetClaimValue",
 )

@@ -10,20 +10,20 @@ import msgspec
 
 __all__ = (
     "UNSEEN",
+    "AddClaim",
     "Claim",
     "ClaimKind",
+    "ClaimOperation",
     "ClaimRefused",
-    "Enter",
     "Item",
-    "Leave",
-    "LineOperation",
-    "Push",
-    "Resize",
-    "Tell",
+    "PushItem",
+    "RemoveClaim",
+    "ResizeSemaphore",
+    "SetClaimValue",
 )
 
-# The value of a claim that waits for a job queue item, until its worker confirms the item with `Tell`. If the claim
-# ends first, the delivery does not count as an attempt. Members of 0.1.0 do count it, so use the value only in a
+# The value of a claim that waits for a job queue item, until its worker confirms the item with `SetClaimValue`. If the
+# claim ends first, the delivery does not count as an attempt. Members of 0.1.0 do count it, so use the value only in a
 # cluster whose upgrade is confirmed.
 UNSEEN: Final = b"fdn.unseen"
 
@@ -50,7 +50,7 @@ class ClaimKind(enum.StrEnum):
     QUEUE = "queue"  # one claim for each item
 
 
-class Enter(msgspec.Struct, frozen=True, array_like=True, tag="Enter/1"):
+class AddClaim(msgspec.Struct, frozen=True, array_like=True, tag="Enter/1"):
     """Add a claim to a wait queue. The result is the `Claim`, which may be admitted at once.
 
     The result is None if the claim would have to wait and `waits` is false.
@@ -59,7 +59,7 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag="Enter/1"):
         kind: The kind of primitive.
         name: The name of the primitive. Its wait queue is created with the first claim, and deleted with the last.
         size: A barrier's number of participants, or a semaphore's number of permits. All claims must state the same
-            size, unless a `Resize` has fixed it.
+            size, unless a `ResizeSemaphore` has fixed it.
         permits: The number of semaphore permits to acquire, all or none.
         shared: Hold a lock together with other readers.
         first: Wait ahead of all claims without this flag.
@@ -87,7 +87,7 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag="Enter/1"):
     again: bool = False
 
 
-class Leave(msgspec.Struct, frozen=True, array_like=True, tag="Leave/1"):
+class RemoveClaim(msgspec.Struct, frozen=True, array_like=True, tag="Leave/1"):
     """Release a held claim, or withdraw a waiting one. The result is the removed claim; None if it was gone.
 
     A claim is named by its number, so a former holder cannot release its successor's claim.
@@ -106,7 +106,7 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag="Leave/1"):
     unseen: bool = False
 
 
-class Tell(msgspec.Struct, frozen=True, array_like=True, tag="Tell/1"):
+class SetClaimValue(msgspec.Struct, frozen=True, array_like=True, tag="Tell/1"):
     """Change the value of a claim. The result is the updated claim; None if the claim has ended."""
 
     kind: ClaimKind
@@ -115,14 +115,14 @@ class Tell(msgspec.Struct, frozen=True, array_like=True, tag="Tell/1"):
     value: bytes
 
 
-class Push(msgspec.Struct, frozen=True, array_like=True, tag="Push/1"):
+class PushItem(msgspec.Struct, frozen=True, array_like=True, tag="Push/1"):
     """Append an item to a job queue. The result is the item's number."""
 
     name: str
     value: bytes
 
 
-class Resize(msgspec.Struct, frozen=True, array_like=True, tag="Resize/1"):
+class ResizeSemaphore(msgspec.Struct, frozen=True, array_like=True, tag="Resize/1"):
     """Set a semaphore's number of permits for all later claims. With 0, the size that the claims state applies again.
 
     No holder loses its permits. If more are held than the new size allows, none is granted until enough have returned.
@@ -132,7 +132,7 @@ class Resize(msgspec.Struct, frozen=True, array_like=True, tag="Resize/1"):
     size: int
 
 
-LineOperation: TypeAlias = Enter | Leave | Tell | Push | Resize
+ClaimOperation: TypeAlias = AddClaim | RemoveClaim | SetClaimValue | PushItem | ResizeSemaphore
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True):

@@ -16,13 +16,13 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         kind: Selects the admission rule.
         name: The name of the primitive, unique within its kind.
         size: A barrier's number of participants, or a semaphore's number of permits.
-        is_fixed: Whether a `Resize` set the size. The size is then kept while the queue is empty.
+        is_fixed: Whether a `ResizeSemaphore` set the size. The size is then kept while the queue is empty.
         token: The largest fencing token that was issued.
         holders: The admitted claims, in order of admission.
         waiting: The waiting claims, the next one first.
         items: The items of a job queue that no claim holds, sorted by number.
         changed: The log index of the last command that changed this queue.
-        said: The size that the latest claim stated. It applies once a `Resize` is undone.
+        said: The size that the latest claim stated. It applies once a `ResizeSemaphore` is undone.
     """
 
     kind: ClaimKind
@@ -37,7 +37,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
     said: int = 0
 
     @property
-    def is_over(self) -> bool:
+    def is_unused(self) -> bool:
         """Whether the queue has no claims, items or fixed size, so that the table can delete it."""
         return not (self.holders or self.waiting or self.items or self.is_fixed)
 
@@ -49,7 +49,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         """Return the claim with this number, or None."""
         return next((claim for claim in self.claims() if claim.number == number), None)
 
-    def join(self, claim: Claim) -> None:
+    def enqueue(self, claim: Claim) -> None:
         """Insert a waiter. Claims with `first` come before all others, and each group is sorted by number."""
         bisect.insort(self.waiting, claim, key=_order)
 
@@ -76,13 +76,13 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         """
         if self.kind is ClaimKind.BARRIER:
             count = self.size if not self.holders and len(self.waiting) >= self.size else 0
-            return [self._let_in(index) for _ in range(count)]
+            return [self._admit_first(index) for _ in range(count)]
         admitted = []
-        while self.waiting and self._fits(self.waiting[0]):
-            admitted.append(self._let_in(self._next_token(index)))
+        while self.waiting and self._can_admit(self.waiting[0]):
+            admitted.append(self._admit_first(self._next_token(index)))
         return admitted
 
-    def _fits(self, claim: Claim) -> bool:
+    def _can_admit(self, claim: Claim) -> bool:
         match self.kind:
             case ClaimKind.QUEUE:
                 return bool(self.items)
@@ -98,7 +98,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
             return abs(self.holders[0].token)  # no conflicting holder came in between
         return claim.number if claim.number > self.token else index
 
-    def _let_in(self, token: int) -> Claim:
+    def _admit_first(self, token: int) -> Claim:
         item = None
         if self.kind is ClaimKind.QUEUE:
             item = self.items.pop(0)

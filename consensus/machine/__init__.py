@@ -11,7 +11,6 @@ from fdn.consensus.machine.commands import (
     Command,
     Compare,
     Delete,
-    Do,
     ExpireSessions,
     Failure,
     FailureCode,
@@ -24,17 +23,18 @@ from fdn.consensus.machine.commands import (
     Property,
     Put,
     Result,
+    SessionCommand,
     Txn,
     TxnResult,
     decode_command,
     encode_command,
 )
 from fdn.consensus.machine.history import Compacted, History, KeyChange
+from fdn.consensus.machine.kv_store import KeyValueStore
 from fdn.consensus.machine.leases import Leases
 from fdn.consensus.machine.limits import MachineLimits
 from fdn.consensus.machine.machine import Machine, MachineState, read_state
 from fdn.consensus.machine.sessions import HANDLE_BITS
-from fdn.consensus.machine.store import Store
 
 __all__ = (
     "ABSENT",
@@ -45,7 +45,6 @@ __all__ = (
     "Compacted",
     "Compare",
     "Delete",
-    "Do",
     "ExpireSessions",
     "Failure",
     "FailureCode",
@@ -54,6 +53,7 @@ __all__ = (
     "History",
     "KeyChange",
     "KeyValue",
+    "KeyValueStore",
     "Leases",
     "Machine",
     "MachineLimits",
@@ -64,7 +64,7 @@ __all__ = (
     "Property",
     "Put",
     "Result",
-    "Store",
+    "SessionCommand",
     "Txn",
     "TxnResult",
     "decode_command",

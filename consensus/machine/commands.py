@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.consensus.claims import Claim, ClaimKind, Item, LineOperation
+from fdn.consensus.claims import Claim, ClaimKind, ClaimOperation, Item
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 
@@ -20,9 +20,7 @@ __all__ = (
     "CloseSession",
     "Command",
     "Compare",
-    "CutRows",
     "Delete",
-    "Do",
     "ExpireSessions",
     "Failure",
     "FailureCode",
@@ -36,8 +34,10 @@ __all__ = (
     "Put",
     "RefillQueue",
     "Result",
+    "SessionCommand",
     "SkipRevisions",
     "Subscriptable",
+    "TruncatedEntries",
     "Txn",
     "TxnResult",
     "decode_command",
@@ -45,7 +45,7 @@ __all__ = (
 )
 
 
-def _name(name: str) -> str:
+def _versioned_tag(name: str) -> str:
     return f"{name}/1"
 
 
@@ -208,7 +208,7 @@ class RefillQueue(msgspec.Struct, frozen=True, array_like=True, tag="RefillQueue
     items: tuple[Item, ...]
 
 
-Operation: TypeAlias = Txn | LineOperation | SkipRevisions | RefillQueue
+Operation: TypeAlias = Txn | ClaimOperation | SkipRevisions | RefillQueue
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag="OpenSession/1"):
@@ -253,7 +253,7 @@ class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag="ExpireSe
     sessions: tuple[LogIndex, ...]
 
 
-class Do(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
+class SessionCommand(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
     """An operation in a session, which is applied once however often it is retried. Dissertation section 6.3.
 
     Attributes:
@@ -268,7 +268,7 @@ class Do(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
     operation: Operation
 
 
-Command = OpenSession | CloseSession | ExpireSessions | Do
+Command = OpenSession | CloseSession | ExpireSessions | SessionCommand
 
 
 class FailureCode(enum.Enum):
@@ -325,7 +325,7 @@ class KeyValue(Subscriptable, frozen=True, array_like=True):
     _columns = ("key", "value", "created", "modified", "version")
 
 
-class CutRows(tuple[KeyValue, ...]):
+class TruncatedEntries(tuple[KeyValue, ...]):
     """The first entries of a truncated result. It is encoded as a plain tuple, so snapshots do not hold `total`.
 
     Attributes:
@@ -361,7 +361,7 @@ class TxnResult(Subscriptable, frozen=True, array_like=True, tag="TxnResult/1"):
     @property
     def totals(self) -> tuple[int, ...]:
         """Number of rows that each operation matched. `rows` holds at most 1000 of each."""
-        return tuple(rows.total if isinstance(rows, CutRows) else len(rows) for rows in self.rows)
+        return tuple(rows.total if isinstance(rows, TruncatedEntries) else len(rows) for rows in self.rows)
 
     @property
     def count(self) -> int:

@@ -47,8 +47,8 @@ class Compacted(Exception):
         oldest: The first revision from which on all changes are known.
     """
 
-    def __init__(self, asked: int, oldest: int) -> None:
-        super().__init__(f"changes from revision {asked} on are not kept any more; from {oldest} on they are")
+    def __init__(self, requested: int, oldest: int) -> None:
+        super().__init__(f"changes from revision {requested} on are not kept any more; from {oldest} on they are")
         self.oldest = oldest
 
 

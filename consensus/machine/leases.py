@@ -21,42 +21,42 @@ class Leases:
     """Deadlines of sessions, in the leader's monotonic seconds. Empty on other members."""
 
     def __init__(self) -> None:
-        self._ends: dict[LogIndex, float] = {}
+        self._deadlines: dict[LogIndex, float] = {}
         self._ttls: dict[LogIndex, float] = {}
-        # may hold earlier deadlines than `_ends`; `expired` pushes those again
+        # may hold earlier deadlines than `_deadlines`; `expired` pushes those again
         self._heap: list[tuple[float, LogIndex]] = []
-        self._doomed: set[LogIndex] = set()
+        self._expiring: set[LogIndex] = set()
 
-    def lead(self, sessions: Iterable[MachineSession], now: float) -> None:
+    def become_leader(self, sessions: Iterable[MachineSession], now: float) -> None:
         """Grant every session its full TTL, because this node has become the leader."""
-        self.follow()
+        self.become_follower()
         for session in sessions:
             self.open(session.number, session.ttl_s, now)
 
-    def follow(self) -> None:
+    def become_follower(self) -> None:
         """Drop all leases, because this node is no longer the leader."""
-        self._ends.clear()
+        self._deadlines.clear()
         self._ttls.clear()
         self._heap.clear()
-        self._doomed.clear()
+        self._expiring.clear()
 
     def open(self, number: LogIndex, ttl_s: float, now: float) -> None:
         """Start the lease of a new session."""
         self._ttls[number] = ttl_s
-        self._ends[number] = now + ttl_s
+        self._deadlines[number] = now + ttl_s
         heapq.heappush(self._heap, (now + ttl_s, number))
 
     def close(self, number: LogIndex) -> None:
         """Drop the lease of a session that has ended. Idempotent."""
-        self._ends.pop(number, None)
+        self._deadlines.pop(number, None)
         self._ttls.pop(number, None)
-        self._doomed.discard(number)
+        self._expiring.discard(number)
 
     def renew(self, number: LogIndex, now: float) -> bool:
         """Extend a session's lease. Return False if the session has ended, or is being expired."""
-        if number not in self._ends or number in self._doomed:
+        if number not in self._deadlines or number in self._expiring:
             return False
-        self._ends[number] = max(self._ends[number], now + self._ttls[number])
+        self._deadlines[number] = max(self._deadlines[number], now + self._ttls[number])
         return True
 
     def expired(self, now: float) -> tuple[LogIndex, ...]:
@@ -64,28 +64,28 @@ class Leases:
         found: list[LogIndex] = []
         while self._heap and self._heap[0][0] <= now:
             _, number = heapq.heappop(self._heap)
-            end = self._ends.get(number)
-            if end is None or number in self._doomed:
+            end = self._deadlines.get(number)
+            if end is None or number in self._expiring:
                 continue
             if end > now:
                 heapq.heappush(self._heap, (end, number))
             else:
-                self._doomed.add(number)
+                self._expiring.add(number)
                 found.append(number)
         return tuple(found)
 
-    def undone(self, numbers: Iterable[LogIndex], again_at: float) -> None:
-        """Make sessions due again at `again_at`, because their expiry did not get into the log."""
+    def retry_expiry(self, numbers: Iterable[LogIndex], retry_at: float) -> None:
+        """Make sessions due again at `retry_at`, because their expiry did not get into the log."""
         for number in numbers:
-            if number in self._doomed:
-                self._doomed.discard(number)
-                heapq.heappush(self._heap, (again_at, number))
+            if number in self._expiring:
+                self._expiring.discard(number)
+                heapq.heappush(self._heap, (retry_at, number))
 
     def next_deadline(self) -> float | None:
         """Return when to call `expired` next, or None if nothing is scheduled. The time may be too early."""
         return self._heap[0][0] if self._heap else None
 
-    def left_s(self, number: LogIndex, now: float) -> float | None:
+    def remaining_s(self, number: LogIndex, now: float) -> float | None:
         """Return the remaining seconds of a session's lease, for display; None if this node has no such lease."""
-        end = self._ends.get(number)
+        end = self._deadlines.get(number)
         return None if end is None else max(0.0, end - now)

@@ -7,12 +7,11 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims import ClaimQueue, ClaimRefused, ClaimTable, Enter, OnLine
+from fdn.consensus.claims import AddClaim, ClaimQueue, ClaimRefused, ClaimTable, OnQueueChanged
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine.commands import (
     CloseSession,
-    Do,
     ExpireSessions,
     Failure,
     FailureCode,
@@ -22,21 +21,22 @@ from fdn.consensus.machine.commands import (
     Operation,
     RefillQueue,
     Result,
+    SessionCommand,
     SkipRevisions,
     Txn,
     decode_command,
 )
 from fdn.consensus.machine.history import History, KeyChange
+from fdn.consensus.machine.kv_store import KeyValueStore, TooMuch
 from fdn.consensus.machine.limits import MachineLimits
 from fdn.consensus.machine.sessions import MachineSession, MachineSessions
-from fdn.consensus.machine.store import Store, TooMuch
 from fdn.consensus.raft.messages import Entry, EntryKind
 
 __all__ = ("Machine", "MachineState", "read_state")
 
 _FORMAT: Final = 1
 _REVISION_MAX: Final = 2**52 - 2**48  # the highest target of `SkipRevisions`; session handles begin at 2**52
-_PIECE_BYTES: Final = 64 * 1024
+_CHUNK_BYTES: Final = 64 * 1024
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -58,7 +58,7 @@ class _RestoredHead(_Head, frozen=True):
 _heads = msgspec.msgpack.Decoder(_RestoredHead)
 _sessions = msgspec.msgpack.Decoder(MachineSession)
 _rows = msgspec.msgpack.Decoder(KeyValue)
-_lines = msgspec.msgpack.Decoder(ClaimQueue)
+_wait_queues = msgspec.msgpack.Decoder(ClaimQueue)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,25 +67,25 @@ class MachineState:
 
     index: LogIndex
     sessions: list[MachineSession]
-    lines: list[ClaimQueue]
-    store: Store
+    wait_queues: list[ClaimQueue]
+    store: KeyValueStore
     skipped: int = 0
 
 
-def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
-    """Decode a snapshot for `Machine.take`. A large snapshot takes long, so call this on another thread.
+def read_state(chunks: Iterable[bytes], limits: MachineLimits) -> MachineState:
+    """Decode a snapshot for `Machine.install`. A large snapshot takes long, so call this on another thread.
 
     Raises:
         RemoteProtocolError: The snapshot is malformed, or has a format that this version does not know.
     """
-    frames = _unframed(pieces)
+    frames = _unframed(chunks)
     try:
         head = _heads.decode(next(frames))
         if head.format != _FORMAT:
             raise RemoteProtocolError(f"a snapshot of format {head.format}; this version knows {_FORMAT}")
         sessions = [_sessions.decode(next(frames)) for _ in range(head.sessions)]
-        lines = [_lines.decode(next(frames)) for _ in range(head.lines)]
-        store = Store(limits)
+        wait_queues = [_wait_queues.decode(next(frames)) for _ in range(head.lines)]
+        store = KeyValueStore(limits)
         store.load([_rows.decode(next(frames)) for _ in range(head.rows)])
         if next(frames, None) is not None:
             raise RemoteProtocolError("the snapshot cannot be read: it has trailing data")
@@ -93,7 +93,7 @@ def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
         raise RemoteProtocolError("the snapshot cannot be read: it ends too early") from None
     except (msgspec.MsgspecError, ValueError) as error:
         raise RemoteProtocolError(f"the snapshot cannot be read: {error}") from error
-    return MachineState(head.index, sessions, lines, store, head.skipped)
+    return MachineState(head.index, sessions, wait_queues, store, head.skipped)
 
 
 class Machine:
@@ -103,13 +103,13 @@ class Machine:
         limits: The same on every member.
         changes_max: How many changes are kept for watches.
         on_session: Called with a session's number and its TTL in seconds when it opens, and with None when it ends.
-        on_line: Called when a wait queue changes; see `ClaimTable`.
+        on_wait_queue: Called when a wait queue changes; see `ClaimTable`.
 
     Attributes:
         index: The revision of the state: the index of the last applied entry, plus `skipped`.
         skipped: The number of revisions that restores have left out.
         history: The recent changes of keys.
-        lines: The wait queues of locks and similar primitives. Callers must not modify them.
+        wait_queues: The wait queues of locks and similar primitives. Callers must not modify them.
     """
 
     def __init__(
@@ -117,15 +117,17 @@ class Machine:
         limits: MachineLimits,
         changes_max: int = 10_000,
         on_session: Callable[[LogIndex, float | None], None] = lambda number, ttl_s: None,
-        on_line: OnLine = lambda line, settled: None,
+        on_wait_queue: OnQueueChanged = lambda line, settled: None,
     ) -> None:
         self.index = LogIndex(0)
         self.skipped = 0
         self.history = History(changes_max)
         self._limits = limits
-        self._store = Store(limits)
+        self._store = KeyValueStore(limits)
         self._sessions = MachineSessions(limits)
-        self.lines = ClaimTable(limits.lines_bytes_max, limits.value_bytes_max, limits.key_bytes_max, on_line)
+        self.wait_queues = ClaimTable(
+            limits.lines_bytes_max, limits.value_bytes_max, limits.key_bytes_max, on_wait_queue
+        )
         self._on_session = on_session
 
     @property
@@ -145,7 +147,7 @@ class Machine:
         """
         return self._store.get(wanted)
 
-    def rows(self) -> Iterator[KeyValue]:
+    def entries(self) -> Iterator[KeyValue]:
         """Return all key-value entries as they are now, in key order. Later commands do not affect the iterator."""
         return self._store.dump()
 
@@ -167,17 +169,17 @@ class Machine:
         changes: list[KeyChange] = []
         result: Result = None
         match command:
-            case Do():
-                result, changes = self._do(command)
+            case SessionCommand():
+                result, changes = self._apply_once(command)
             case OpenSession():
                 result = self._sessions.open(self.index, command)
                 if self.index in self._sessions:
                     self._on_session(self.index, command.ttl_s)
             case CloseSession(session=handle):
-                session = self._sessions.of(handle)
-                changes = self._end((session.number,), expired=False) if session is not None else []
+                session = self._sessions.by_handle(handle)
+                changes = self._end_sessions((session.number,), expired=False) if session is not None else []
             case ExpireSessions(sessions=sessions):
-                changes = self._end(sessions, expired=True)
+                changes = self._end_sessions(sessions, expired=True)
         if changes:
             self.history.add(changes)
         return result
@@ -188,41 +190,41 @@ class Machine:
         Later commands do not affect the snapshot, because key-value entries are replaced and never modified. Consume
         the chunks on another thread: a large state takes long. Cached results are stored and encoded in log order.
         """
-        head = _Head(_FORMAT, self.index, len(self._sessions), len(self._store), len(self.lines))
+        head = _Head(_FORMAT, self.index, len(self._sessions), len(self._store), len(self.wait_queues))
         if self.skipped:
             head = _RestoredHead(*msgspec.structs.astuple(head), self.skipped)  # type: ignore[call-arg]
-        packed = [_encode(head), *map(_encode, self._sessions), *map(_encode, self.lines)]
-        return _pieces(packed, self._store.dump())
+        packed = [_encode(head), *map(_encode, self._sessions), *map(_encode, self.wait_queues)]
+        return _chunks(packed, self._store.dump())
 
-    def load(self, pieces: Iterable[bytes]) -> None:
+    def load(self, chunks: Iterable[bytes]) -> None:
         """Decode a snapshot, and replace the state with it.
 
         Raises:
             RemoteProtocolError: The snapshot is malformed, or has a format that this version does not know.
         """
-        self.take(read_state(pieces, self._limits))
+        self.install(read_state(chunks, self._limits))
 
-    def take(self, state: MachineState) -> None:
+    def install(self, state: MachineState) -> None:
         """Replace the state in one step with the result of `read_state`."""
         self._sessions.load(state.sessions)
-        self.lines.load(state.lines)
+        self.wait_queues.load(state.wait_queues)
         self._store = state.store
         self.index, self.skipped = state.index, state.skipped
         self.history.reset(state.index)
 
-    def _do(self, command: Do) -> tuple[Result, list[KeyChange]]:
+    def _apply_once(self, command: SessionCommand) -> tuple[Result, list[KeyChange]]:
         """Apply a session's request and cache its result. A duplicate gets the cached result."""
-        session, answer = self._sessions.before(command)
+        session, early_result = self._sessions.admit(command)
         if session is None:
-            return answer, []
-        result, changes = self._carry_out(command.operation, session.number)
-        self._sessions.keep(session, command.sequence, result)
+            return early_result, []
+        result, changes = self._apply_operation(command.operation, session.number)
+        self._sessions.cache_result(session, command.sequence, result)
         return result, changes
 
-    def _carry_out(self, operation: Operation, session: LogIndex) -> tuple[Result, list[KeyChange]]:
+    def _apply_operation(self, operation: Operation, session: LogIndex) -> tuple[Result, list[KeyChange]]:
         try:
-            if isinstance(operation, Enter) and operation.session:
-                owner = self._sessions.of(operation.session)
+            if isinstance(operation, AddClaim) and operation.session:
+                owner = self._sessions.by_handle(operation.session)
                 if owner is None:
                     return Failure(FailureCode.FENCED, "the session of the claim has ended, or never existed"), []
                 operation = msgspec.structs.replace(operation, session=owner.number)
@@ -230,19 +232,19 @@ class Machine:
                 if isinstance(operation, SkipRevisions):
                     return self._skip(operation.floor), []
                 if isinstance(operation, RefillQueue):
-                    return self.lines.refill(operation.name, operation.after, operation.items, self.index), []
-                return self.lines.carry_out(operation, self.index, session), []
+                    return self.wait_queues.refill(operation.name, operation.after, operation.items, self.index), []
+                return self.wait_queues.apply(operation, self.index, session), []
             self._store.check(operation)
         except TooMuch as error:
             return Failure(FailureCode.TOO_MUCH, str(error)), []
         except ClaimRefused as error:
             return Failure(FailureCode.TOO_MUCH if error.is_limit else FailureCode.CONFLICT, str(error)), []
         for guard in operation.guards:
-            if not self.lines.holds(guard.kind, guard.name, guard.token):
+            if not self.wait_queues.holds(guard.kind, guard.name, guard.token):
                 return Failure(
                     FailureCode.FENCED, f"nobody holds {guard.kind} {guard.name!r} with token {guard.token} any more"
                 ), []
-        return self._store.carry_out(operation, self.index, session)
+        return self._store.apply(operation, self.index, session)
 
     def _skip(self, floor: int) -> Result:
         if floor > _REVISION_MAX:
@@ -251,7 +253,7 @@ class Machine:
             self.index, self.skipped = LogIndex(floor), self.skipped + floor - self.index
         return int(self.index)
 
-    def _end(self, sessions: Iterable[LogIndex], *, expired: bool) -> list[KeyChange]:
+    def _end_sessions(self, sessions: Iterable[LogIndex], *, expired: bool) -> list[KeyChange]:
         """End several sessions in one step, so that no lock passes from one of them to another."""
         ended = [session for number in sessions if (session := self._sessions.close(number)) is not None]
         changes: list[KeyChange] = []
@@ -263,40 +265,40 @@ class Machine:
             # The lock delay: their locks pass to a placeholder session, which nobody can renew. The leader expires it
             # like any other session.
             longest = max(session.delay_s for session in delayed)
-            self._sessions.inherit(self.index, delayed[0].owner, longest)
+            self._sessions.open_placeholder(self.index, delayed[0].owner, longest)
             self._on_session(self.index, longest)
-        heirs: dict[int, int] = {session.number: self.index if session in delayed else 0 for session in ended}
-        self.lines.end_sessions(heirs, self.index)
+        successors: dict[int, int] = {session.number: self.index if session in delayed else 0 for session in ended}
+        self.wait_queues.end_sessions(successors, self.index)
         return changes
 
 
-def _pieces(packed: list[bytes], rows: Iterable[KeyValue]) -> Iterator[bytes]:
-    """Yield the length-prefixed frames of a snapshot, joined into chunks of about `_PIECE_BYTES`."""
-    piece = bytearray()
+def _chunks(packed: list[bytes], rows: Iterable[KeyValue]) -> Iterator[bytes]:
+    """Yield the length-prefixed frames of a snapshot, joined into chunks of about `_CHUNK_BYTES`."""
+    chunk = bytearray()
     for frame in itertools.chain(map(_framed, packed), (_framed(_encode(row)) for row in rows)):
-        piece += frame
-        if len(piece) >= _PIECE_BYTES:
-            yield bytes(piece)
-            piece.clear()
-    yield bytes(piece)
+        chunk += frame
+        if len(chunk) >= _CHUNK_BYTES:
+            yield bytes(chunk)
+            chunk.clear()
+    yield bytes(chunk)
 
 
 def _framed(packed: bytes) -> bytes:
     return len(packed).to_bytes(4, "big") + packed
 
 
-def _unframed(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _unframed(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the length-prefixed frames in a stream of chunks, wherever the chunks were split."""
-    held = bytearray()
-    for piece in pieces:
-        held += piece
+    buffer = bytearray()
+    for chunk in chunks:
+        buffer += chunk
         start = 0
-        while len(held) - start >= 4:
-            end = start + 4 + int.from_bytes(held[start : start + 4], "big")
-            if end > len(held):
+        while len(buffer) - start >= 4:
+            end = start + 4 + int.from_bytes(buffer[start : start + 4], "big")
+            if end > len(buffer):
                 break
-            yield bytes(held[start + 4 : end])
+            yield bytes(buffer[start + 4 : end])
             start = end
-        del held[:start]
-    if held:
-        raise ValueError(f"it has {len(held)} trailing bytes")
+        del buffer[:start]
+    if buffer:
+        raise ValueError(f"it has {len(buffer)} trailing bytes")

@@ -10,14 +10,14 @@ from typing import Final
 import msgspec
 
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine.commands import Do, Failure, FailureCode, OpenSession, Result, TxnResult
+from fdn.consensus.machine.commands import Failure, FailureCode, OpenSession, Result, SessionCommand, TxnResult
 from fdn.consensus.machine.limits import MachineLimits
 
 __all__ = ("HANDLE_BITS", "MachineSession", "MachineSessions")
 
 HANDLE_BITS: Final = 53  # above every session number, and exact in a double, for languages without 64-bit integers
 _SHORT_BYTES: Final = 4096  # a result up to this size is always cached
-_NONE: Final = -1  # the handle of a session that no client can use
+_NO_HANDLE: Final = -1  # the handle of a session that no client can use
 
 
 class MachineSession(msgspec.Struct, array_like=True):
@@ -49,7 +49,7 @@ class MachineSessions:
         self._limits = limits
         self._open: dict[LogIndex, MachineSession] = {}
         self._by_handle: dict[int, MachineSession] = {}
-        self._kept_bytes = 0  # the size of all cached results
+        self._cached_bytes = 0  # the size of all cached results
 
     def __len__(self) -> int:
         return len(self._open)
@@ -61,7 +61,7 @@ class MachineSessions:
         """Return the open session with this number, or None."""
         return self._open.get(number)
 
-    def of(self, handle: int) -> MachineSession | None:
+    def by_handle(self, handle: int) -> MachineSession | None:
         """Return the open session with this handle, or None."""
         return self._by_handle.get(handle)
 
@@ -90,13 +90,13 @@ class MachineSessions:
         self._add(MachineSession(index, command.owner, command.ttl_s, delay_s=command.delay_s, handle=command.handle))
         return command.handle or int(index)
 
-    def inherit(self, index: LogIndex, owner: str, ttl_s: float) -> None:
+    def open_placeholder(self, index: LogIndex, owner: str, ttl_s: float) -> None:
         """Open a session that keeps expired sessions' locks during the lock delay. No client can renew or close it."""
-        self._add(MachineSession(index, owner, ttl_s, handle=_NONE))
+        self._add(MachineSession(index, owner, ttl_s, handle=_NO_HANDLE))
 
     def _add(self, session: MachineSession) -> None:
         self._open[session.number] = session
-        if session.handle != _NONE:
+        if session.handle != _NO_HANDLE:
             self._by_handle[session.handle or session.number] = session
 
     def close(self, number: LogIndex) -> MachineSession | None:
@@ -104,12 +104,12 @@ class MachineSessions:
         session = self._open.pop(number, None)
         if session is None:
             return None
-        self._kept_bytes -= sum(map(_weight, session.answers.values()))
-        if session.handle != _NONE:
+        self._cached_bytes -= sum(map(_result_bytes, session.answers.values()))
+        if session.handle != _NO_HANDLE:
             del self._by_handle[session.handle or session.number]
         return session
 
-    def before(self, command: Do) -> tuple[MachineSession | None, Result]:
+    def admit(self, command: SessionCommand) -> tuple[MachineSession | None, Result]:
         """Deduplicate a request, and drop the cached results that it acknowledges.
 
         Returns:
@@ -123,7 +123,7 @@ class MachineSessions:
         acknowledged = min(command.acknowledged, command.sequence - 1)
         if acknowledged > session.acknowledged:
             for number in [number for number in session.answers if number <= acknowledged]:
-                self._kept_bytes -= _weight(session.answers.pop(number))
+                self._cached_bytes -= _result_bytes(session.answers.pop(number))
             session.acknowledged = acknowledged
         if command.sequence in session.answers:
             return None, session.answers[command.sequence]
@@ -138,28 +138,28 @@ class MachineSessions:
             )
         return session, None
 
-    def keep(self, session: MachineSession, sequence: int, answer: Result) -> None:
-        """Cache the result of a request that `before` has admitted."""
-        weight = _weight(answer)
-        if weight > _SHORT_BYTES and self._kept_bytes + weight > self._limits.answers_bytes_max:
-            answer, weight = Failure(FailureCode.ANSWERED, f"it was carried out; {weight} bytes were not kept"), 0
-        session.answers[sequence] = answer
-        self._kept_bytes += weight
+    def cache_result(self, session: MachineSession, sequence: int, result: Result) -> None:
+        """Cache the result of a request that `admit` has admitted."""
+        size = _result_bytes(result)
+        if size > _SHORT_BYTES and self._cached_bytes + size > self._limits.answers_bytes_max:
+            result, size = Failure(FailureCode.ANSWERED, f"it was carried out; {size} bytes were not kept"), 0
+        session.answers[sequence] = result
+        self._cached_bytes += size
 
     def load(self, sessions: Iterable[MachineSession]) -> None:
         """Replace the whole content with these sessions."""
         self._open, self._by_handle = {}, {}
         for session in sessions:
             self._add(session)
-        self._kept_bytes = sum(_weight(answer) for it in self for answer in it.answers.values())
+        self._cached_bytes = sum(_result_bytes(result) for it in self for result in it.answers.values())
 
 
-def _weight(answer: Result) -> int:
+def _result_bytes(result: Result) -> int:
     """Return the bytes of keys and values in a result. A small request may have a large result."""
-    if not isinstance(answer, TxnResult):
+    if not isinstance(result, TxnResult):
         return 0
-    weight = 0
-    for rows in answer.rows:
+    size = 0
+    for rows in result.rows:
         for row in rows:
-            weight += len(row.key) + len(row.value)
-    return weight
+            size += len(row.key) + len(row.value)
+    return size

@@ -21,7 +21,16 @@ import msgspec
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import NodeId
 
-__all__ = ("MEMBERS_MAX", "Configuration", "decode", "encode", "enter", "flaw", "leave", "with_learners")
+__all__ = (
+    "MEMBERS_MAX",
+    "Configuration",
+    "decode",
+    "encode",
+    "enter_joint",
+    "leave_joint",
+    "validation_error",
+    "with_learners",
+)
 
 MEMBERS_MAX: Final = 256  # voters and learners together; past it a configuration is refused
 _ID_CHARS_MAX: Final = 256
@@ -83,13 +92,13 @@ def decode(data: bytes) -> Configuration:
         configuration = _decoder.decode(data)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise RemoteProtocolError(f"no configuration: {error}; expected voters, learners, outgoing") from error
-    problem = flaw(configuration)
+    problem = validation_error(configuration)
     if problem is not None:
         raise RemoteProtocolError(f"{configuration} is no configuration: {problem}")
     return configuration
 
 
-def enter(
+def enter_joint(
     current: Configuration, voters: Iterable[NodeId], learners: Iterable[NodeId], witnesses: Iterable[NodeId] = ()
 ) -> Configuration:
     """Return the next configuration from `current`, which is not joint, towards these voters and learners.
@@ -97,17 +106,21 @@ def enter(
     The result is joint if the voters differ. Otherwise it is final, because learners change no majority. Witnesses of
     `current` remain witnesses; `witnesses` names the new ones.
     """
-    wanted, aside = frozenset(voters), frozenset(learners)
+    new_voters, new_learners = frozenset(voters), frozenset(learners)
     without_data = _sorted({*current.witnesses, *witnesses})
-    if wanted == frozenset(current.voters):
-        return Configuration(_sorted(wanted), _sorted(aside), witnesses=without_data)
+    if new_voters == frozenset(current.voters):
+        return Configuration(_sorted(new_voters), _sorted(new_learners), witnesses=without_data)
     outgoing = frozenset(current.voters)
     return Configuration(
-        _sorted(wanted), _sorted(aside - outgoing), _sorted(outgoing), _sorted(aside & outgoing), without_data
+        _sorted(new_voters),
+        _sorted(new_learners - outgoing),
+        _sorted(outgoing),
+        _sorted(new_learners & outgoing),
+        without_data,
     )
 
 
-def leave(joint: Configuration) -> Configuration:
+def leave_joint(joint: Configuration) -> Configuration:
     """Return the final configuration that follows a committed joint configuration."""
     witnesses = tuple(node for node in joint.witnesses if node in joint.voters)
     return Configuration(joint.voters, _sorted({*joint.learners, *joint.learners_next}), witnesses=witnesses)
@@ -118,7 +131,7 @@ def with_learners(current: Configuration, newcomers: Iterable[NodeId]) -> Config
     return Configuration(current.voters, _sorted({*current.learners, *newcomers}), witnesses=current.witnesses)
 
 
-def flaw(configuration: Configuration) -> str | None:
+def validation_error(configuration: Configuration) -> str | None:
     """Return why a configuration is invalid, or None. One without voters is valid: the node has not learned it yet."""
     voters, learners = frozenset(configuration.voters), frozenset(configuration.learners)
     outgoing, learners_next = frozenset(configuration.outgoing), frozenset(configuration.learners_next)

@@ -100,7 +100,7 @@ class Durability:
         waiting = self._held.setdefault(token, [])
         # A newer reply supersedes earlier ones. Without this, they would pile up while the disk hangs.
         if waiting:
-            waiting[:] = [it for it in waiting if not _is_covered(it, send)]
+            waiting[:] = [it for it in waiting if not _is_superseded(it, send)]
         waiting.append(send)
         return True
 
@@ -110,7 +110,7 @@ class Durability:
             self._held[token] = [it for it in waiting if not isinstance(it.message, RequestVote)]
 
 
-def _is_covered(held: Send, by: Send) -> bool:
+def _is_superseded(held: Send, by: Send) -> bool:
     """Return whether the reply `by` makes the reply `held` redundant."""
     match held.message, by.message:
         case HeartbeatReply() as old, HeartbeatReply() as new:

@@ -41,22 +41,22 @@ class ElectionTimer:
         deadline: When to start an election, or to retry it.
         heard_at: When a leader was last heard; minus infinity once the leader is forgotten.
         rank: This node's position in the campaign order, from the leader's heartbeats; -1 if it has none.
-        gives_way_until: This node does not campaign before this time.
-        leftovers_until: Until this time, messages from the lost leader may predate the loss of its connection.
+        yields_until: This node does not campaign before this time.
+        stale_messages_until: Until this time, messages from the lost leader may predate the loss of its connection.
     """
 
-    def __init__(self, settings: RaftSettings, chance: random.Random, now: float) -> None:
+    def __init__(self, settings: RaftSettings, rng: random.Random, now: float) -> None:
         self._settings = settings
-        self._chance = chance
+        self._rng = rng
         self._retries = 0
         self.heard_at = -math.inf
         self.rank = -1
-        self.gives_way_until = -math.inf
-        self.leftovers_until = -math.inf
+        self.yields_until = -math.inf
+        self.stale_messages_until = -math.inf
         self.deadline = 0.0
         self.restart(now)
 
-    def is_fresh(self, now: float) -> bool:
+    def has_recent_leader(self, now: float) -> bool:
         """Return whether a leader was heard within the election timeout. If so, this node grants no vote."""
         return now - self.heard_at < self._settings.election_timeout_s
 
@@ -69,7 +69,7 @@ class ElectionTimer:
             self.restart(now)
         else:
             slot = timeout / voters_count
-            self.deadline = now + timeout + (min(self.rank, voters_count - 1) + self._chance.random()) * slot
+            self.deadline = now + timeout + (min(self.rank, voters_count - 1) + self._rng.random()) * slot
 
     def on_connection_lost(self, now: float) -> None:
         """Forget the leader, and schedule an election at the turn of this node's rank.
@@ -77,33 +77,33 @@ class ElectionTimer:
         The deadline is never delayed.
         """
         self.heard_at = -math.inf
-        self.leftovers_until = now + self._settings.heartbeat_interval_s
-        turn = (max(self.rank, 0) + self._chance.random()) * self._settings.stagger_s
+        self.stale_messages_until = now + self._settings.heartbeat_interval_s
+        turn = (max(self.rank, 0) + self._rng.random()) * self._settings.stagger_s
         self.deadline = min(self.deadline, now + turn)
 
-    def give_way(self, now: float, *, has_asked: bool) -> None:
+    def yield_to_other(self, now: float, *, has_sent_pre_vote: bool) -> None:
         """Delay this node's campaign, so that another node can campaign first.
 
-        With `has_asked`, this node has already sent its PreVote. It then waits even if every voter grants it.
+        With `has_sent_pre_vote`, this node has already sent its PreVote. It then waits even if every voter grants it.
         """
-        turn = now + self._settings.stagger_s * (1 + self._chance.random())
-        if has_asked:
-            self.gives_way_until = self.deadline = turn
+        turn = now + self._settings.stagger_s * (1 + self._rng.random())
+        if has_sent_pre_vote:
+            self.yields_until = self.deadline = turn
         else:
             self.deadline = max(self.deadline, turn)
 
     def restart(self, now: float) -> None:
         """Set the deadline to a random time between T and 2T from now."""
-        self.deadline = now + self._settings.election_timeout_s * (1 + self._chance.random())
+        self.deadline = now + self._settings.election_timeout_s * (1 + self._rng.random())
 
     def on_split(self, now: float, took_s: float) -> None:
         """Schedule a retry after a lost election, at a random time within several times its duration `took_s`."""
         spread = max(self._settings.stagger_s * 2.0**self._retries, _SPREAD * took_s)
         self._retries = min(self._retries + 1, _RETRY_DOUBLINGS_MAX)
-        self.deadline = now + min(spread, 2 * self._settings.election_timeout_s) * self._chance.random()
+        self.deadline = now + min(spread, 2 * self._settings.election_timeout_s) * self._rng.random()
 
     def retry(self, now: float) -> None:
         """Schedule the next PreVote, with exponential backoff and jitter."""
         wait = self._settings.stagger_s * 2.0**self._retries
         self._retries = min(self._retries + 1, _RETRY_DOUBLINGS_MAX)
-        self.deadline = now + min(wait, self._settings.election_timeout_s) * (1 + self._chance.random())
+        self.deadline = now + min(wait, self._settings.election_timeout_s) * (1 + self._rng.random())

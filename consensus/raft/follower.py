@@ -18,7 +18,7 @@ from fdn.consensus.raft.messages import (
     SnapshotState,
 )
 from fdn.consensus.raft.snapshots import SnapshotReceiver
-from fdn.consensus.raft.state import State
+from fdn.consensus.raft.state import RaftState
 
 __all__ = ("Follower",)
 
@@ -26,11 +26,11 @@ __all__ = ("Follower",)
 class Follower:
     """A follower's side of replication."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: RaftState) -> None:
         self._state = state
         # outlives the leader, so that the next leader can resume the transfer
         self._receiver: SnapshotReceiver | None = None
-        self._agreed = (Term(0), LogIndex(0))  # a term, and the index up to which our log matches its leader's
+        self._matched = (Term(0), LogIndex(0))  # a term, and the index up to which our log matches its leader's
 
     def on_heartbeat(self, sender: NodeId, message: Heartbeat) -> None:
         """Take the leader's commit index, and reply to the heartbeat."""
@@ -62,27 +62,27 @@ class Follower:
                 ),
             )
             return True
-        if not self._take(entries):
+        if not self._append_new(entries):
             return False
         last_index = LogIndex(prev_index + len(entries))
-        self._agreed = max(self._agreed, (state.term, last_index))
+        self._matched = max(self._matched, (state.term, last_index))
         state.commit(min(message.commit_index, last_index))
         self._accept(sender, last_index)
         return True
 
     def on_committed(self, index: LogIndex) -> None:
         """Take the commit index from a `ReadIndexReply`, so that the read need not wait for a commit notice."""
-        term, agreed_index = self._agreed
+        term, matched_index = self._matched
         if term == self._state.term:
-            self._state.commit(min(index, agreed_index))
+            self._state.commit(min(index, matched_index))
 
-    def _take(self, entries: Sequence[Entry]) -> bool:
+    def _append_new(self, entries: Sequence[Entry]) -> bool:
         """Append the new entries. Return False if one conflicts with a committed entry.
 
         Only a conflict truncates the log, never a shorter append, because an old append may arrive late.
         """
         state = self._state
-        for place, entry in enumerate(entries):
+        for position, entry in enumerate(entries):
             term = state.log.term_at(entry.index)
             if term == entry.term:
                 continue
@@ -90,7 +90,7 @@ class Follower:
                 if entry.index <= state.commit_index:
                     return False
                 state.truncate(entry.index)
-            state.append(entries[place:])
+            state.append(entries[position:])
             break
         return True
 
@@ -103,7 +103,7 @@ class Follower:
         """Store a chunk of a snapshot, and restore from the snapshot once it is complete."""
         state, snapshot = self._state, message.snapshot
         if state.is_witness and snapshot.size:
-            self._answer_snapshot(sender, snapshot.index, 0, SnapshotState.REFUSED)
+            self._reply_to_snapshot(sender, snapshot.index, 0, SnapshotState.REFUSED)
             return
         if snapshot.index <= state.commit_index or state.log.term_at(snapshot.index) == snapshot.term:
             self._receiver = None
@@ -111,22 +111,22 @@ class Follower:
             self._accept(sender, state.commit_index)
             return
         if state.me not in snapshot.configuration.members:
-            self._answer_snapshot(sender, snapshot.index, 0, SnapshotState.REFUSED)
+            self._reply_to_snapshot(sender, snapshot.index, 0, SnapshotState.REFUSED)
             return
         receiver = self._receiver
         if receiver is None or receiver.snapshot != snapshot:
             receiver = self._receiver = SnapshotReceiver(snapshot)
         if receiver.on_chunk(message.offset, message.data):
-            state.store(snapshot, message.offset, message.data)
-        if not receiver.is_whole:
-            self._answer_snapshot(sender, snapshot.index, receiver.offset, SnapshotState.WANTED)
+            state.store_chunk(snapshot, message.offset, message.data)
+        if not receiver.is_complete:
+            self._reply_to_snapshot(sender, snapshot.index, receiver.offset, SnapshotState.WANTED)
             return
         self._receiver = None
-        if receiver.is_genuine:
+        if receiver.has_valid_digest:
             state.restore(snapshot)
             self._accept(sender, snapshot.index)
         else:
-            self._answer_snapshot(sender, snapshot.index, 0, SnapshotState.REFUSED)
+            self._reply_to_snapshot(sender, snapshot.index, 0, SnapshotState.REFUSED)
 
-    def _answer_snapshot(self, sender: NodeId, index: LogIndex, offset: int, how: SnapshotState) -> None:
-        self._state.send(sender, InstallSnapshotReply(self._state.term, index, offset, how), log=True)
+    def _reply_to_snapshot(self, sender: NodeId, index: LogIndex, offset: int, snapshot_state: SnapshotState) -> None:
+        self._state.send(sender, InstallSnapshotReply(self._state.term, index, offset, snapshot_state), log=True)

@@ -15,7 +15,6 @@ __all__ = (
     "Apply",
     "Cause",
     "ChangeMembers",
-    "Changed",
     "ChunkRead",
     "ClockJumped",
     "Compact",
@@ -40,6 +39,7 @@ __all__ = (
     "RequestResult",
     "Restore",
     "Restored",
+    "RoleChanged",
     "Send",
     "SnapshotFailed",
     "SnapshotTaken",
@@ -305,7 +305,7 @@ class RequestResult(msgspec.Struct, frozen=True):
     detail: str = ""
 
 
-class Changed(msgspec.Struct, frozen=True):
+class RoleChanged(msgspec.Struct, frozen=True):
     """This node's role, term or leader has changed."""
 
     role: RaftRole
@@ -367,7 +367,9 @@ class Restore(msgspec.Struct, frozen=True):
     voted_for: NodeId | None
 
 
-Effect = Send | Persist | Apply | RequestResult | Changed | TakeSnapshot | Compact | ReadChunk | StoreChunk | Restore
+Effect = (
+    Send | Persist | Apply | RequestResult | RoleChanged | TakeSnapshot | Compact | ReadChunk | StoreChunk | Restore
+)
 
 # -- status
 
@@ -399,6 +401,6 @@ class RaftStatus:
     applied_index: LogIndex
     snapshot_index: LogIndex
     peers: Mapping[NodeId, PeerStatus]  # empty unless this node is the leader
-    history: tuple[Changed, ...]  # the last role changes, oldest first
+    history: tuple[RoleChanged, ...]  # the last role changes, oldest first
     elections: int  # elections that this node has begun since its start
     messages_ignored: int  # stale, from non-members, or meaningless in the current role

@@ -25,7 +25,7 @@ from fdn.consensus.raft.interface import (
     TransferLeadership,
 )
 from fdn.consensus.raft.log import ENTRY_OVERHEAD_BYTES
-from fdn.consensus.raft.membership import MemberChange, flaw_of_change
+from fdn.consensus.raft.membership import MemberChange, change_validation_error
 from fdn.consensus.raft.messages import (
     AppendEntriesReply,
     Entry,
@@ -37,10 +37,10 @@ from fdn.consensus.raft.messages import (
     ReadIndexReply,
     TimeoutNow,
 )
-from fdn.consensus.raft.quorum import agreed
-from fdn.consensus.raft.reads import LeaderReads, PendingRead, Rounds
+from fdn.consensus.raft.quorum import quorum_value
+from fdn.consensus.raft.reads import HeartbeatRounds, LeaderReads, PendingRead
 from fdn.consensus.raft.replication import Replication
-from fdn.consensus.raft.state import State
+from fdn.consensus.raft.state import RaftState
 
 __all__ = ("Leadership", "Resignation")
 
@@ -66,26 +66,26 @@ class Leadership:
         resignation: Set when the leader must step down. The owner must then call `close`, and pass no further input.
     """
 
-    def __init__(self, state: State, unreachable: Collection[NodeId] = ()) -> None:
+    def __init__(self, state: RaftState, unreachable: Collection[NodeId] = ()) -> None:
         self._state = state
         self._term = state.term  # `state.term` may be newer when this leadership is closed
         self.resignation: Resignation | None = None
         self._replication = Replication(state, unreachable)
-        self._rounds = Rounds()
+        self._rounds = HeartbeatRounds()
         self._reads = LeaderReads()
         self._change: MemberChange | None = None
         self._transfer: _Transfer | None = None
-        self._lease_is_over = False  # TimeoutNow was sent in this term, so its receiver may be elected at any time
+        self._is_lease_revoked = False  # TimeoutNow was sent in this term, so its receiver may be elected at any time
         self._lease_wanted_until = -math.inf  # heartbeats request a lease only until this time
         self._heartbeat_at = state.now
         # The index of a final configuration. Once that entry is committed, removed members are dropped.
-        self._let_go_at = None if state.configuration.is_voter(state.me) else state.log.configuration_index
+        self._final_config_index = None if state.configuration.is_voter(state.me) else state.log.configuration_index
         self._first_index = LogIndex(state.log.last_index + 1)
         if state.settings.logs_first_voters and not state.log.configuration_index and state.configuration.voters[1:]:
             self._append(EntryKind.CONFIGURATION, configuration.encode(state.configuration))
         else:
             self._append(EntryKind.EMPTY, state.stamp)
-        self._beat()
+        self._send_heartbeats()
 
     # -- the log
 
@@ -102,27 +102,28 @@ class Leadership:
             return
         index = state.log.last_index
         safe = min(state.commit_index, state.durability.stable_index)
-        under_way = state.log.bytes_between(LogIndex(safe + 1), index)
+        uncommitted_bytes = state.log.bytes_between(LogIndex(safe + 1), index)
         entries = []
         for it in proposals:
             size = len(it.data)
             if size > settings.proposal_bytes_max:
                 detail = f"{size} bytes exceed proposal_bytes_max={settings.proposal_bytes_max}"
                 state.refuse(it.request, Refusal.TOO_LARGE, detail)
-            elif under_way >= settings.uncommitted_bytes_max:
-                detail = f"{under_way} bytes are not committed, uncommitted_bytes_max={settings.uncommitted_bytes_max}"
+            elif uncommitted_bytes >= settings.uncommitted_bytes_max:
+                bytes_max = settings.uncommitted_bytes_max
+                detail = f"{uncommitted_bytes} bytes are not committed, uncommitted_bytes_max={bytes_max}"
                 state.refuse(it.request, Refusal.OVERLOADED, detail)
             else:
                 index = LogIndex(index + 1)
-                under_way += size + ENTRY_OVERHEAD_BYTES
+                uncommitted_bytes += size + ENTRY_OVERHEAD_BYTES
                 entries.append(Entry(index, state.term, EntryKind.COMMAND, it.data))
                 state.requests[index] = it.request
         state.append(entries)
 
-    def _advance(self) -> None:
+    def _advance_commit(self) -> None:
         """Commit what a majority holds, if it is of our term. Then continue a membership change that waited for it."""
         state = self._state
-        index = agreed(state.log.configuration, self._replication.match_index)
+        index = quorum_value(state.log.configuration, self._replication.match_index)
         if index <= state.commit_index or state.log.term_at(index) != state.term:
             return
         state.commit(index)
@@ -130,10 +131,10 @@ class Leadership:
         if state.log.configuration_index > index:
             return
         if state.log.configuration.outgoing:
-            self._configure(configuration.leave(state.configuration))
-        elif self._let_go_at is not None and self._let_go_at <= index:
-            self._let_go_at = None
-            self._replication.let_go()
+            self._configure(configuration.leave_joint(state.configuration))
+        elif self._final_config_index is not None and self._final_config_index <= index:
+            self._final_config_index = None
+            self._replication.drop_removed()
             self._finish_change()
             if not state.configuration.is_voter(state.me):
                 self._hand_over(Cause.REMOVED)
@@ -187,16 +188,16 @@ class Leadership:
         return self._state.commit_index >= self._first_index
 
     def _lease_until(self) -> float:
-        if self._lease_is_over:
+        if self._is_lease_revoked:
             return -math.inf
-        return self._rounds.lease_until(self._agreed_round(), self._state.settings)
+        return self._rounds.lease_until(self._quorum_round(), self._state.settings)
 
     def void_lease(self) -> None:
         """Void the lease until a later heartbeat round is answered."""
         self._rounds.void()
 
-    def _agreed_round(self) -> int:
-        return agreed(self._state.configuration, self._round_of)
+    def _quorum_round(self) -> int:
+        return quorum_value(self._state.configuration, self._round_of)
 
     def _round_of(self, node: NodeId) -> int:
         return self._rounds.newest if node == self._state.me else self._replication.followers[node].round
@@ -204,9 +205,9 @@ class Leadership:
     def _serve(self, index: LogIndex, read: PendingRead) -> None:
         """Give a confirmed read its index: locally once that index is applied, or in a reply to the follower."""
         if read.origin is None:
-            self._state.answer_when_applied(index, read.number)
+            self._state.complete_when_applied(index, read.number)
         else:
-            self._replication.hurry(read.origin)
+            self._replication.cancel_deferral(read.origin)
             self._state.send(read.origin, ReadIndexReply(self._state.term, read.number, index))
 
     def _confirm_reads(self) -> None:
@@ -216,17 +217,17 @@ class Leadership:
         """
         if not len(self._reads):
             return
-        agreed_round = self._agreed_round()
-        if self._reads.is_waiting and self._knows_commit_index() and agreed_round == self._rounds.newest:
-            self._beat()
-            agreed_round = self._agreed_round()  # a sole voter needs no reply
-        for index, read in self._reads.on_agreed(agreed_round):
+        quorum_round = self._quorum_round()
+        if self._reads.is_waiting and self._knows_commit_index() and quorum_round == self._rounds.newest:
+            self._send_heartbeats()
+            quorum_round = self._quorum_round()  # a sole voter needs no reply
+        for index, read in self._reads.on_confirmed(quorum_round):
             self._serve(index, read)
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Begin a heartbeat round, which also confirms the waiting reads and may extend the lease."""
         state = self._state
-        self._rounds.forget_before(self._agreed_round())
+        self._rounds.forget_before(self._quorum_round())
         number = self._rounds.begin(state.now)
         if self._knows_commit_index():
             self._reads.on_round(number, state.commit_index)
@@ -243,7 +244,7 @@ class Leadership:
         """Start a membership change, or refuse it. `fdn.consensus.raft.membership` describes the steps."""
         state = self._state
         current = state.configuration
-        problem = flaw_of_change(current, change)
+        problem = change_validation_error(current, change)
         if problem is not None:
             state.refuse(change.request, Refusal.INVALID, problem)
         elif self._transfer is not None:
@@ -251,7 +252,9 @@ class Leadership:
         elif self._change is not None or current.is_joint or not self._configuration_is_committed():
             state.refuse(change.request, Refusal.CHANGE_UNDER_WAY, "wait for it, then ask again")
         elif (change.voters, change.learners) == (frozenset(current.voters), frozenset(current.learners)):
-            state.answer(RequestResult(change.request, RequestOutcome.DONE, leader=state.me, index=state.commit_index))
+            state.complete(
+                RequestResult(change.request, RequestOutcome.DONE, leader=state.me, index=state.commit_index)
+            )
         else:
             newcomers = (
                 change.voters - frozenset(current.voters) - change.witnesses
@@ -284,7 +287,9 @@ class Leadership:
             return
         if self._configuration_is_committed():
             wanted = change.wanted
-            self._configure(configuration.enter(state.configuration, wanted.voters, wanted.learners, wanted.witnesses))
+            self._configure(
+                configuration.enter_joint(state.configuration, wanted.voters, wanted.learners, wanted.witnesses)
+            )
 
     def _configure(self, after: Configuration) -> None:
         """Append a configuration, which is in force from then on."""
@@ -292,14 +297,14 @@ class Leadership:
         self._replication.configure()
         change = self._change
         is_final = not after.is_joint and (change is None or not change.is_catching_up)
-        self._let_go_at = index if is_final else None
+        self._final_config_index = index if is_final else None
         if self._transfer is not None and not after.may_lead(self._transfer.target):
             self._end_transfer(Refusal.INVALID, f"{self._transfer.target} votes no more")
 
     def _finish_change(self) -> None:
         if self._change is not None:
             request, self._change = self._change.wanted.request, None
-            self._state.answer(
+            self._state.complete(
                 RequestResult(
                     request, RequestOutcome.DONE, leader=self._state.me, index=self._state.log.configuration_index
                 )
@@ -307,58 +312,58 @@ class Leadership:
 
     def _hand_over(self, cause: Cause) -> None:
         """Resign in favour of an up-to-date voter, which then need not wait for an election timeout. Section 4.2.2."""
-        heir = self._furthest()
-        if heir is not None:
-            self._state.send(heir, TimeoutNow(self._state.term))
-        self.resignation = Resignation(cause, f"handed over to {heir}" if heir else "no voter is up to date")
+        successor = self._most_up_to_date()
+        if successor is not None:
+            self._state.send(successor, TimeoutNow(self._state.term))
+        self.resignation = Resignation(cause, f"handed over to {successor}" if successor else "no voter is up to date")
 
     # -- leadership transfer
 
     def transfer(self, wanted: TransferLeadership) -> None:
         state = self._state
-        target = wanted.target or self._furthest(behind=True)
-        if target is None or target == state.me or target not in self._heirs():
+        target = wanted.target or self._most_up_to_date(may_lag=True)
+        if target is None or target == state.me or target not in self._eligible_leaders():
             detail = f"{target or 'nobody'} is not a voter that could take over"
             state.refuse(wanted.request, Refusal.INVALID, detail)
             return
         if self._transfer is not None:
             self._end_transfer(Refusal.SUPERSEDED, f"now to {target}")
         for node in self._replication.followers:
-            self._replication.hurry(node)
+            self._replication.cancel_deferral(node)
         self._transfer = _Transfer(wanted.request, target, state.now + state.settings.election_timeout_s)
 
-    def _furthest(self, *, behind: bool = False) -> NodeId | None:
+    def _most_up_to_date(self, *, may_lag: bool = False) -> NodeId | None:
         """Return the voter with the longest log, preferring recently heard voters; None if there is none.
 
-        Only voters that hold the whole log count, unless `behind` is set.
+        Only voters that hold the whole log count, unless `may_lag` is set.
         """
         fresh_at = self._state.now - self._state.settings.election_timeout_s
         voters = [
             (it.heard_at > fresh_at, it.match_index, it.priority, it.heard_at, node)
             for node, it in self._replication.followers.items()
-            if node in self._heirs() and (behind or it.match_index == self._state.log.last_index)
+            if node in self._eligible_leaders() and (may_lag or it.match_index == self._state.log.last_index)
         ]
         return max(voters)[-1] if voters else None
 
-    def _heirs(self) -> list[NodeId]:
+    def _eligible_leaders(self) -> list[NodeId]:
         return [node for node in self._state.configuration.voters if self._state.configuration.may_lead(node)]
 
-    def _tell_target(self) -> None:
+    def _send_timeout_now(self) -> None:
         """Send `TimeoutNow` to the target of the transfer, once it holds the whole log."""
         transfer = self._transfer
         if transfer is None or transfer.is_told:
             return
         if self._replication.match_index(transfer.target) == self._state.log.last_index:
             transfer.is_told = True
-            self._lease_is_over = True
+            self._is_lease_revoked = True
             self._state.send(transfer.target, TimeoutNow(self._state.term))
 
     def _end_transfer(self, refusal: Refusal, detail: str) -> None:
         assert self._transfer is not None
-        request, is_told = self._transfer.request, self._transfer.is_told
+        request, was_sent = self._transfer.request, self._transfer.is_told
         self._transfer = None
-        if is_told:  # TimeoutNow cannot be recalled, so the target may still win
-            self._state.answer(
+        if was_sent:  # TimeoutNow cannot be recalled, so the target may still win
+            self._state.complete(
                 RequestResult(request, RequestOutcome.UNKNOWN, refusal, self._state.leader, detail=detail)
             )
         else:
@@ -368,14 +373,14 @@ class Leadership:
 
     def on_tick(self) -> None:
         state = self._state
-        if state.now >= self._gives_up_at():
-            self.resignation = Resignation(Cause.QUORUM_LOST, f"nothing heard from {', '.join(self._silent())}")
+        if state.now >= self._quorum_deadline():
+            self.resignation = Resignation(Cause.QUORUM_LOST, f"nothing heard from {', '.join(self._silent_voters())}")
             return
         if state.now >= state.disk_hangs_at:
             self._hand_over(Cause.STORAGE_HANGS)
             return
         if state.now >= self._heartbeat_at:
-            self._beat()
+            self._send_heartbeats()
         self._replication.on_tick()
         if self._transfer is not None and state.now >= self._transfer.deadline:
             self._end_transfer(Refusal.TIMED_OUT, f"{self._transfer.target} did not take over in time")
@@ -385,16 +390,16 @@ class Leadership:
             detail = f"{', '.join(change.laggards)}; they stay learners"
             self._state.refuse(change.wanted.request, Refusal.NOT_CAUGHT_UP, detail)
 
-    def _gives_up_at(self) -> float:
-        return self._quorum_heard_at() + self._state.settings.election_timeout_s + self._state.patience_s
+    def _quorum_deadline(self) -> float:
+        return self._quorum_heard_at() + self._state.settings.election_timeout_s + self._state.extra_timeout_s
 
     def _quorum_heard_at(self) -> float:
-        return agreed(self._state.configuration, self._heard_at)
+        return quorum_value(self._state.configuration, self._heard_at)
 
     def _heard_at(self, node: NodeId) -> float:
         return math.inf if node == self._state.me else self._replication.followers[node].heard_at
 
-    def _silent(self) -> list[NodeId]:
+    def _silent_voters(self) -> list[NodeId]:
         oldest = self._state.now - self._state.settings.election_timeout_s
         voters = {*self._state.configuration.voters, *self._state.configuration.outgoing}
         return sorted(node for node in voters if self._heard_at(node) <= oldest)
@@ -410,7 +415,7 @@ class Leadership:
         return min(
             self._replication.due_at,
             self._heartbeat_at,
-            self._gives_up_at(),
+            self._quorum_deadline(),
             self._state.disk_hangs_at,
             self._transfer.deadline if self._transfer is not None else math.inf,
             self._change.deadline if self._change is not None and self._change.is_catching_up else math.inf,
@@ -422,15 +427,15 @@ class Leadership:
     def settle(self) -> None:
         """Finish an input: advance the commit index, then send the messages that are due."""
         if self._state.commit_index < self._state.log.last_index:
-            self._advance()
+            self._advance_commit()
         if self.resignation is not None:
             return
         if self._change is not None:
             self._promote()
         self._confirm_reads()
-        self._replication.pump()
+        self._replication.send_appends()
         if self._transfer is not None:
-            self._tell_target()
+            self._send_timeout_now()
 
     def close(self) -> tuple[int, NodeId] | None:
         """End the leadership, and complete all waiting requests.
@@ -443,12 +448,12 @@ class Leadership:
             if read.origin is None:
                 state.refuse(read.number, Refusal.NOT_LEADER)
         for index in [index for index in state.requests if index > state.commit_index]:
-            state.answer(
+            state.complete(
                 RequestResult(state.requests.pop(index), RequestOutcome.UNKNOWN, Refusal.NOT_LEADER, state.leader)
             )
         if self._change is not None:
             request = self._change.wanted.request
-            state.answer(RequestResult(request, RequestOutcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
+            state.complete(RequestResult(request, RequestOutcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
         return (self._transfer.request, self._transfer.target) if self._transfer is not None else None
 
     def acknowledged(self) -> dict[NodeId, tuple[Term, LogIndex]]:

@@ -35,15 +35,15 @@ class Log:
     """
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
-        self._begin(snapshot)
+        self._reset(snapshot)
         self.append([entry for entry in entries if entry.index > snapshot.index])
 
-    def _begin(self, snapshot: Snapshot) -> None:
+    def _reset(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self.base_index = snapshot.index
         self.base_term = snapshot.term
         self._entries: list[Entry] = []
-        self._ends = [0]  # running total of bytes: at the base, then after each entry
+        self._cumulative_bytes = [0]  # running total of bytes: at the base, then after each entry
         self._configurations = [(snapshot.index, snapshot.configuration)]
         self.last_index = snapshot.index
         self.configuration_index, self.configuration = self._configurations[-1]
@@ -87,10 +87,10 @@ class Log:
 
     def term_at(self, index: LogIndex) -> Term | None:
         """Return the term of an entry or of the base; None if the entry is compacted or does not exist yet."""
-        place = index - self.base_index
-        if place == 0:
+        position = index - self.base_index
+        if position == 0:
             return self.base_term
-        return self._entries[place - 1].term if 0 < place <= len(self._entries) else None
+        return self._entries[position - 1].term if 0 < position <= len(self._entries) else None
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
         """Return whether a log with this last entry is at least as up to date as ours. Dissertation section 3.6.1."""
@@ -102,18 +102,23 @@ class Log:
 
     def batch(self, first: LogIndex, last: LogIndex, bytes_max: int, entries_max: int) -> tuple[Entry, ...]:
         """Return the entries from `first` to `last` that fit both limits; at least one, unless the range is empty."""
-        place = first - self.base_index - 1
+        position = first - self.base_index - 1
         end = last - self.base_index
-        if end > place + 1:
-            fitting = bisect.bisect_right(self._ends, self._ends[place] + bytes_max, place + 1, end + 1) - 1
-            end = min(max(fitting, place + 1), place + entries_max)
-        return tuple(self._entries[place:end])
+        if end > position + 1:
+            fitting = (
+                bisect.bisect_right(
+                    self._cumulative_bytes, self._cumulative_bytes[position] + bytes_max, position + 1, end + 1
+                )
+                - 1
+            )
+            end = min(max(fitting, position + 1), position + entries_max)
+        return tuple(self._entries[position:end])
 
     def bytes_between(self, first: LogIndex, last: LogIndex) -> int:
         """Return the size of the entries from `first` to `last`, including `ENTRY_OVERHEAD_BYTES` for each."""
         base = self.base_index
         low, high = first - base - 1 if first > base else 0, last - base
-        return self._ends[high] - self._ends[low] if high > low else 0
+        return self._cumulative_bytes[high] - self._cumulative_bytes[low] if high > low else 0
 
     def hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
         """Return the index and term of the last entry at or before `index` whose term is at most `term`.
@@ -123,22 +128,22 @@ class Log:
         way. Each exchange skips at least a whole term.
         """
         high = max(0, min(index, self.last_index) - self.base_index)
-        place = bisect.bisect_right(self._entries, term, 0, high, key=_term_of)
-        return LogIndex(self.base_index + place), self._entries[place - 1].term if place else self.base_term
+        position = bisect.bisect_right(self._entries, term, 0, high, key=_term_of)
+        return LogIndex(self.base_index + position), self._entries[position - 1].term if position else self.base_term
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Add entries that follow the last one."""
         if not entries:
             return
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
-        end = self._ends[-1]
+        end = self._cumulative_bytes[-1]
         term = self.last_term
         for entry in entries:
             if entry.term != term:
                 term = entry.term
                 self._set_tenures([*self._tenures, self._tenure_from(entry)])
             end += len(entry.data) + ENTRY_OVERHEAD_BYTES
-            self._ends.append(end)
+            self._cumulative_bytes.append(end)
             if entry.kind is EntryKind.CONFIGURATION:
                 self._configurations.append((entry.index, configuration.decode(entry.data)))
                 self.configuration_index, self.configuration = self._configurations[-1]
@@ -152,9 +157,9 @@ class Log:
 
     def truncate(self, first: LogIndex) -> None:
         """Remove all entries from `first` on. If that removes a configuration, the previous one is in force again."""
-        place = first - self.base_index - 1
-        assert place >= 0, (first, self.base_index)
-        del self._entries[place:], self._ends[place + 1 :]
+        position = first - self.base_index - 1
+        assert position >= 0, (first, self.base_index)
+        del self._entries[position:], self._cumulative_bytes[position + 1 :]
         self.last_index = LogIndex(self.base_index + len(self._entries))
         self._set_tenures([it for it in self._tenures if it.index < first])
         while self._configurations[-1][0] >= first:
@@ -164,13 +169,13 @@ class Log:
     def compact(self, snapshot: Snapshot, trailing_count: int, trailing_bytes: float = math.inf) -> None:
         """Note a newer snapshot, and forget the entries that it replaces, except for a tail within both limits."""
         self.snapshot = snapshot
-        end = self._ends[max(0, snapshot.index - self.base_index)]
-        fitting = self.base_index + bisect.bisect_left(self._ends, end - trailing_bytes)
+        end = self._cumulative_bytes[max(0, snapshot.index - self.base_index)]
+        fitting = self.base_index + bisect.bisect_left(self._cumulative_bytes, end - trailing_bytes)
         upto = LogIndex(max(fitting, snapshot.index - trailing_count))
         term = self.term_at(upto)
         assert term is not None, (upto, self.base_index, self.last_index)
-        place = upto - self.base_index
-        del self._entries[:place], self._ends[:place]
+        position = upto - self.base_index
+        del self._entries[:position], self._cumulative_bytes[:position]
         in_force = self.configuration_at(upto)
         self._configurations = [(upto, in_force), *((at, it) for at, it in self._configurations if at > upto)]
         self.configuration_index, self.configuration = self._configurations[-1]
@@ -179,7 +184,7 @@ class Log:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Discard all entries, and restart the log at a snapshot from the leader."""
-        self._begin(snapshot)
+        self._reset(snapshot)
 
 
 def _term_of(entry: Entry) -> Term:

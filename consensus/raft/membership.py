@@ -14,10 +14,10 @@ a joint configuration in its log continues at step 3 by itself. Newcomers that w
 from dataclasses import dataclass
 
 from fdn.consensus.identity import LogIndex, NodeId
-from fdn.consensus.raft.configuration import Configuration, flaw
+from fdn.consensus.raft.configuration import Configuration, validation_error
 from fdn.consensus.raft.interface import ChangeMembers
 
-__all__ = ("MemberChange", "flaw_of_change")
+__all__ = ("MemberChange", "change_validation_error")
 
 
 @dataclass(slots=True)
@@ -64,21 +64,21 @@ class MemberChange:
             self._rounds[node] = _Round(last_index, now)
 
 
-def flaw_of_change(current: Configuration, change: ChangeMembers) -> str | None:
+def change_validation_error(current: Configuration, change: ChangeMembers) -> str | None:
     """Return why a requested change is invalid, or None."""
     if not change.voters:
         return "no voters would be left"
-    problem = _flaw_of_witnesses(current, change)
+    problem = _witness_validation_error(current, change)
     if problem is not None:
         return problem
     both = change.voters & change.learners
     if both:
         return f"{', '.join(sorted(both))} cannot both vote and learn"
     everyone = current.members | change.voters | change.learners
-    return flaw(Configuration(tuple(sorted(everyone))))  # the largest membership at any step of the change
+    return validation_error(Configuration(tuple(sorted(everyone))))  # the largest membership at any step of the change
 
 
-def _flaw_of_witnesses(current: Configuration, change: ChangeMembers) -> str | None:
+def _witness_validation_error(current: Configuration, change: ChangeMembers) -> str | None:
     """Return why a change misuses witnesses, or None. A witness stays one while it is a member: it lacks the data."""
     had_data = change.witnesses & (current.members - frozenset(current.witnesses))
     if had_data:
@@ -89,4 +89,4 @@ def _flaw_of_witnesses(current: Configuration, change: ChangeMembers) -> str | N
     if not change.witnesses <= change.voters:
         return f"{', '.join(sorted(change.witnesses - change.voters))} would witness without a vote"
     witnesses = change.voters & (change.witnesses | frozenset(current.witnesses))
-    return flaw(Configuration(tuple(sorted(change.voters)), witnesses=tuple(sorted(witnesses))))
+    return validation_error(Configuration(tuple(sorted(change.voters)), witnesses=tuple(sorted(witnesses))))

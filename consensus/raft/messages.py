@@ -41,7 +41,7 @@ __all__ = (
     "TimeoutNow",
     "decode",
     "encode",
-    "flaw",
+    "validation_error",
 )
 
 # No correct node exceeds these limits. Decoding refuses a message that does.
@@ -81,7 +81,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     lineage: Lineage = ()  # of the entries that it replaces
 
 
-def _name(name: str) -> str:
+def _versioned_tag(name: str) -> str:
     return f"{name}/1"
 
 
@@ -244,23 +244,23 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
         message = _decoder.decode(data)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise RemoteProtocolError(f"no Raft message: {error}") from error
-    problem = flaw(message)
+    problem = validation_error(message)
     if problem is not None:
         raise RemoteProtocolError(f"no {type(message).__name__} that makes sense: {problem}")
     return message
 
 
-def flaw(message: Message) -> str | None:
+def validation_error(message: Message) -> str | None:
     """Return why a message is invalid, or None if it may be handled."""
     if not 0 <= message.term <= NUMBER_MAX:
         return f"term {message.term} is out of range"
     match message:
         case AppendEntries():
-            return _flaw_of_append(message)
+            return _append_validation_error(message)
         case AppendEntriesReply():
             return _out_of_range(message.match_index, message.prev_index, message.hint_index, message.hint_term)
         case InstallSnapshot():
-            return _flaw_of_chunk(message)
+            return _chunk_validation_error(message)
         case RequestVote() | PreVote():
             return _out_of_range(message.last_index, message.last_term)
         case Heartbeat():
@@ -284,7 +284,7 @@ def _out_of_range(*numbers: int) -> str | None:
     return None
 
 
-def _flaw_of_append(message: AppendEntries) -> str | None:
+def _append_validation_error(message: AppendEntries) -> str | None:
     if len(message.entries) > ENTRIES_MAX:
         return f"{len(message.entries)} entries are more than {ENTRIES_MAX}"
     index, term = message.prev_index, message.prev_term
@@ -300,7 +300,7 @@ def _flaw_of_append(message: AppendEntries) -> str | None:
     return _out_of_range(message.prev_index, message.prev_term, message.commit_index, index)
 
 
-def _flaw_of_chunk(message: InstallSnapshot) -> str | None:
+def _chunk_validation_error(message: InstallSnapshot) -> str | None:
     snapshot = message.snapshot
     if len(snapshot.digest) != _DIGEST_BYTES:
         return f"a digest of {len(snapshot.digest)} bytes, expected {_DIGEST_BYTES}"
@@ -310,6 +310,6 @@ def _flaw_of_chunk(message: InstallSnapshot) -> str | None:
         return f"bytes up to {message.offset + len(message.data)} of a snapshot of {snapshot.size}"
     if snapshot.term > message.term:
         return f"a snapshot of term {snapshot.term} from a leader of term {message.term}"
-    return configuration.flaw(snapshot.configuration) or _out_of_range(
+    return configuration.validation_error(snapshot.configuration) or _out_of_range(
         snapshot.index, snapshot.term, snapshot.size, message.offset
     )

@@ -108,12 +108,12 @@ class Progress:
         """Record that the follower holds the log up to `match_index`. Return whether its match index has advanced."""
         while self._inflight and self._inflight[0][0] <= match_index:
             self._inflight_bytes -= self._inflight.popleft()[1]
-        is_news = match_index > self.match_index
+        has_advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         self.next_index = max(self.next_index, LogIndex(match_index + 1))
         if self.state is ProgressState.PROBE:
             self.become_replicate()
-        return is_news
+        return has_advanced
 
     def is_stale_rejection(self, prev_index: LogIndex) -> bool:
         """Return whether a rejection refers to an append that is obsolete by now."""

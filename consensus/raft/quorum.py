@@ -1,7 +1,7 @@
 """Quorum calculations, for one set of voters and for the two sets of a joint configuration.
 
-`agreed` gives a leader three values: the index that a majority holds, the time since which a majority was heard, and
-the heartbeat round that a majority has confirmed. Each is the greatest value that a majority reaches.
+`quorum_value` gives a leader three values: the index that a majority holds, the time since which a majority was heard,
+and the heartbeat round that a majority has confirmed. Each is the greatest value that a majority reaches.
 """
 
 import enum
@@ -11,7 +11,7 @@ from typing import TypeVar
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
 
-__all__ = ("VoteResult", "agreed", "vote_result")
+__all__ = ("VoteResult", "quorum_value", "vote_result")
 
 Number = TypeVar("Number", bound=float)
 
@@ -24,7 +24,7 @@ class VoteResult(enum.Enum):
     LOST = "lost"
 
 
-def agreed(configuration: Configuration, value: Callable[[NodeId], Number]) -> Number:
+def quorum_value(configuration: Configuration, value: Callable[[NodeId], Number]) -> Number:
     """Return the greatest value that a majority reaches; in a joint configuration, a majority of both sets.
 
     Args:

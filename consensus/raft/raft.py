@@ -99,7 +99,7 @@ from fdn.consensus.raft.messages import (
 from fdn.consensus.raft.quorum import VoteResult, vote_result
 from fdn.consensus.raft.reads import ForwardedReads, PendingRead
 from fdn.consensus.raft.settings import RaftSettings
-from fdn.consensus.raft.state import State
+from fdn.consensus.raft.state import RaftState
 
 __all__ = ("Raft",)
 
@@ -111,29 +111,29 @@ class Raft:
         me: Our node id, as configurations name it.
         durable: The state on our disk.
         settings: Timers and limits.
-        chance: The random number generator for election timeouts.
+        rng: The random number generator for election timeouts.
         now: Monotonic seconds.
 
     Attributes:
         new_stamp: Returns the data of a leader's first entry; see `fdn.consensus.raft.lineage`.
     """
 
-    def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, chance: random.Random, now: float) -> None:
-        self._state = State(me, durable, settings, chance, now)
-        self._timer = ElectionTimer(settings, chance, now)
+    def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, rng: random.Random, now: float) -> None:
+        self._state = RaftState(me, durable, settings, rng, now)
+        self._timer = ElectionTimer(settings, rng, now)
         if self._state.configuration.voters == (me,):
             self._timer.deadline = now  # no other member to wait for
         self._leadership: Leadership | None = None
-        self._forwarded = ForwardedReads(settings.election_timeout_s, chance)
+        self._forwarded = ForwardedReads(settings.election_timeout_s, rng)
         self._follower = Follower(self._state)
         self._votes: dict[NodeId, bool] = {}
         self._unreachable: set[NodeId] = set()  # peers whose connection ended, with no message since
         # the last leader that disconnected, and its term
         self._lost_leader: tuple[NodeId | None, Term] = (None, Term(0))
-        self._premature: dict[NodeId, PreVote] = {}  # PreVotes refused since the leader's last message
+        self._refused_pre_votes: dict[NodeId, PreVote] = {}  # PreVotes refused since the leader's last message
         # We may have granted a lease just before we stopped. Term 0 never had a leader.
         self._promised_until = now + settings.lease_s if durable.term else now
-        self._handed_over: tuple[int, NodeId] | None = None
+        self._pending_transfer: tuple[int, NodeId] | None = None
         self._acknowledged: dict[NodeId, tuple[Term, LogIndex]] = {}  # as of the end of our last leadership
         self._elections = 0
         self._ignored = 0
@@ -201,9 +201,9 @@ class Raft:
         """Start an election at the next tick. The bootstrapper of a group does so, as it has no leader to wait for."""
         self._timer.deadline = now
 
-    def bear_silence(self, extra_s: float) -> None:
+    def extend_timeouts(self, extra_s: float) -> None:
         """Add `extra_s` to the timeouts for a silent leader, majority or disk. Votes and leases do not change."""
-        self._state.patience_s = extra_s
+        self._state.extra_timeout_s = extra_s
 
     def next_deadline(self) -> float | None:
         """Return when `Tick` is due, or None if no timer is running."""
@@ -338,14 +338,14 @@ class Raft:
             self._timer.on_connection_lost(state.now)
             self._lost_leader = (item.peer, state.term)
             self._become_follower(state.term, None, Cause.CONNECTION_LOST, item.peer, item.detail)
-            premature, self._premature = self._premature, {}
-            for node, question in premature.items():  # these nodes noticed the loss first, and need not retry
-                self._on_pre_vote(node, question)
+            refused, self._refused_pre_votes = self._refused_pre_votes, {}
+            for node, pre_vote in refused.items():  # these nodes noticed the loss first, and need not retry
+                self._on_pre_vote(node, pre_vote)
         elif state.role is RaftRole.CANDIDATE:
-            self._conclude()
+            self._tally_votes()
 
     def _election_at(self) -> float:
-        return self._timer.deadline + (0.0 if self._state.leader is None else self._state.patience_s)
+        return self._timer.deadline + (0.0 if self._state.leader is None else self._state.extra_timeout_s)
 
     def _on_tick(self) -> None:
         state = self._state
@@ -366,16 +366,16 @@ class Raft:
             if resignation is not None:
                 self._become_follower(state.term, None, resignation.cause, None, resignation.detail)
         elif state.leader is not None:
-            question = self._forwarded.ask(state.now)
-            if question is not None:
-                state.send(state.leader, ReadIndex(state.term, *question))
+            read_index_request = self._forwarded.next_request(state.now)
+            if read_index_request is not None:
+                state.send(state.leader, ReadIndex(state.term, *read_index_request))
 
     # -- messages
 
     def _on_message(self, sender: NodeId, message: Message) -> None:
         state = self._state
         self._unreachable.discard(sender)
-        if message.term == state.term and not isinstance(message, _OF_ELECTIONS):
+        if message.term == state.term and not isinstance(message, _ELECTION_MESSAGES):
             self._ignored += not self._dispatch(sender, message)
             return
         if message.term - state.term > TERM_LEAP_MAX:
@@ -388,7 +388,7 @@ class Raft:
             if state.role is RaftRole.PRE_CANDIDATE and message.term == state.term + 1:
                 self._on_vote(sender, True)
             return
-        if isinstance(message, RequestVote) and not message.transfer and self._is_loyal(sender):
+        if isinstance(message, RequestVote) and not message.transfer and self._is_bound_to_leader(sender):
             self._ignored += 1  # we have a leader, whose next append will reach the candidate
             return
         if message.term < state.term:
@@ -407,7 +407,7 @@ class Raft:
         if isinstance(message, _TO_LEADER):
             return self._leadership is not None and self._leadership.on_message(sender, message)
         if isinstance(message, _FROM_LEADER):
-            return self._on_leader(sender, message)
+            return self._on_leader_message(sender, message)
         match message:
             case RequestVote():
                 self._on_request_vote(sender, message)
@@ -425,8 +425,8 @@ class Raft:
                 self._campaign(Cause.TRANSFER, by=sender)
             case ReadIndexReply():
                 self._follower.on_committed(message.index)
-                for request in self._forwarded.on_answer(message.context):
-                    state.answer_when_applied(message.index, request)
+                for request in self._forwarded.on_reply(message.context):
+                    state.complete_when_applied(message.index, request)
             case _:
                 return False
         return True
@@ -449,29 +449,29 @@ class Raft:
 
     # -- elections
 
-    def _is_loyal(self, requester: NodeId) -> bool:
+    def _is_bound_to_leader(self, requester: NodeId) -> bool:
         """Return whether this node refuses to elect another: it leads, hears a leader, or has promised a lease."""
         state = self._state
         if requester == state.leader:
             return False  # the leader has restarted
         if state.role is RaftRole.LEADER or state.now < self._promised_until:
             return True
-        return state.leader is not None and self._timer.is_fresh(state.now)
+        return state.leader is not None and self._timer.has_recent_leader(state.now)
 
     def _on_pre_vote(self, sender: NodeId, message: PreVote) -> None:
         state = self._state
         is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
         state.blocks_election |= not is_up_to_date
         granted = is_up_to_date and self._could_vote(sender, message.term) and not state.is_impaired
-        if granted and self._is_loyal(sender):
+        if granted and self._is_bound_to_leader(sender):
             granted = False
             if sender in state.configuration.members:
-                self._premature[sender] = message
+                self._refused_pre_votes[sender] = message
         if granted and self._leadership is None:
             ours = (state.log.last_term, state.log.last_index, state.me)
-            has_asked = state.role is RaftRole.PRE_CANDIDATE
-            if not has_asked or (message.last_term, message.last_index, sender) > ours:
-                self._timer.give_way(state.now, has_asked=has_asked)
+            has_sent_pre_vote = state.role is RaftRole.PRE_CANDIDATE
+            if not has_sent_pre_vote or (message.last_term, message.last_index, sender) > ours:
+                self._timer.yield_to_other(state.now, has_sent_pre_vote=has_sent_pre_vote)
         state.send(sender, PreVoteReply(message.term if granted else state.term, granted))
 
     def _could_vote(self, candidate: NodeId, term: Term) -> bool:
@@ -513,11 +513,11 @@ class Raft:
             self._votes = {state.me: True}
             self._become(RaftRole.PRE_CANDIDATE, cause)
         self._timer.retry(state.now)
-        question = PreVote(Term(state.term + 1), state.log.last_index, state.log.last_term)
+        pre_vote = PreVote(Term(state.term + 1), state.log.last_index, state.log.last_term)
         for node in self._other_voters():
             if self._votes.get(node) is not True:
-                state.send(node, question)
-        self._conclude()
+                state.send(node, pre_vote)
+        self._tally_votes()
 
     def _campaign(self, cause: Cause, by: NodeId | None = None) -> None:
         state = self._state
@@ -529,11 +529,11 @@ class Raft:
         self._timer.restart(state.now)
         self._become(RaftRole.CANDIDATE, cause, by)
         transfer = cause is Cause.TRANSFER
-        question = RequestVote(state.term, state.log.last_index, state.log.last_term, transfer)
+        request_vote = RequestVote(state.term, state.log.last_index, state.log.last_term, transfer)
         for node in self._other_voters():
             # The request is sent once our vote is on disk, and with it our whole current log. Otherwise a vote that was
             # granted because of an entry could outlive that entry.
-            state.send(node, question)
+            state.send(node, request_vote)
 
     def _other_voters(self) -> list[NodeId]:
         configuration = self._state.configuration
@@ -541,25 +541,25 @@ class Raft:
 
     def _on_vote(self, voter: NodeId, granted: bool) -> None:
         self._votes[voter] = granted
-        self._conclude()
+        self._tally_votes()
 
-    def _conclude(self) -> None:
+    def _tally_votes(self) -> None:
         """Count the votes so far, and move on if the PreVote or the election is decided."""
         state = self._state
         result = vote_result(state.configuration, self._votes)
         if result is VoteResult.WON:
             if state.role is RaftRole.CANDIDATE:
-                self._lead()
-            elif state.now >= self._timer.gives_way_until:
+                self._become_leader()
+            elif state.now >= self._timer.yields_until:
                 self._campaign(Cause.PRE_VOTE_WON)
         elif state.role is RaftRole.CANDIDATE:
             # Disconnected voters are unlikely to reply. If we cannot win without them, do not wait for the timeout.
             silent = {node: False for node in self._unreachable if node not in self._votes}
             if vote_result(state.configuration, {**self._votes, **silent}) is VoteResult.LOST:
                 self._timer.on_split(state.now, state.now - state.history[-1].at)
-                self._become_follower(state.term, None, Cause.ELECTION_LOST, None, self._count_votes())
+                self._become_follower(state.term, None, Cause.ELECTION_LOST, None, self._describe_votes())
 
-    def _count_votes(self) -> str:
+    def _describe_votes(self) -> str:
         granted = sorted(node for node, vote in self._votes.items() if vote)
         refused = sorted(node for node, vote in self._votes.items() if not vote)
         return f"granted by {', '.join(granted) or 'nobody'}, refused by {', '.join(refused) or 'nobody'}"
@@ -571,11 +571,11 @@ class Raft:
         state = self._state
         state.role = role
         self._set_leader(state.me if role is RaftRole.LEADER else None)
-        state.note(cause, by, detail)
+        state.report_change(cause, by, detail)
 
-    def _lead(self) -> None:
+    def _become_leader(self) -> None:
         state = self._state
-        self._become(RaftRole.LEADER, Cause.ELECTED, None, self._count_votes())
+        self._become(RaftRole.LEADER, Cause.ELECTED, None, self._describe_votes())
         self._leadership = Leadership(state, self._unreachable)
 
     def _become_follower(
@@ -590,13 +590,13 @@ class Raft:
         self._end_leadership()
         self._set_leader(leader)
         if (state.role, state.term, state.leader) != before:
-            state.note(cause, by, detail)
+            state.report_change(cause, by, detail)
 
     def _end_leadership(self) -> None:
         if self._leadership is not None:
             self._state.leader = None
             self._acknowledged = self._leadership.acknowledged()
-            self._handed_over = self._leadership.close()
+            self._pending_transfer = self._leadership.close()
             self._leadership = None
             self._timer.restart(self._state.now)
 
@@ -609,11 +609,11 @@ class Raft:
             state.blocks_election = False
             for request in self._forwarded.take_all():
                 state.refuse(request, Refusal.NO_ANSWER, "the leader changed; read again")
-        if self._handed_over is not None and (leader is not None or state.role is not RaftRole.FOLLOWER):
-            request, target = self._handed_over
-            self._handed_over = None
+        if self._pending_transfer is not None and (leader is not None or state.role is not RaftRole.FOLLOWER):
+            request, target = self._pending_transfer
+            self._pending_transfer = None
             outcome = RequestOutcome.DONE if leader == target else RequestOutcome.UNKNOWN
-            state.answer(RequestResult(request, outcome, leader=leader))
+            state.complete(RequestResult(request, outcome, leader=leader))
 
     def _stop(self, cause: Cause, detail: str, by: NodeId | None = None) -> None:
         """Stop taking part for good. Messages that wait for the disk are never sent."""
@@ -621,8 +621,8 @@ class Raft:
         state.role = RaftRole.STOPPED
         self._end_leadership()
         self._set_leader(None)
-        state.abandon()
-        state.note(cause, by, detail)
+        state.fail_pending()
+        state.report_change(cause, by, detail)
 
     def _refuse_as_stopped(self, item: Input) -> None:
         match item:
@@ -636,18 +636,18 @@ class Raft:
         for request in requests:
             self._state.refuse(request, Refusal.STOPPED, f"{why.cause.value}: {why.detail}")
 
-    def _on_leader(self, sender: NodeId, message: AppendEntries | Heartbeat | InstallSnapshot) -> bool:
+    def _on_leader_message(self, sender: NodeId, message: AppendEntries | Heartbeat | InstallSnapshot) -> bool:
         """Handle a leader's message of the current term. Return False if it was ignored."""
         state = self._state
         if state.role is RaftRole.LEADER or state.leader not in (None, sender):
             return False  # Raft never has two leaders in one term
-        if state.now >= self._timer.leftovers_until or (sender, state.term) != self._lost_leader:
+        if state.now >= self._timer.stale_messages_until or (sender, state.term) != self._lost_leader:
             if state.role is not RaftRole.FOLLOWER or state.leader is None:
                 self._become_follower(state.term, sender, Cause.LEADER_HEARD, sender)
             if isinstance(message, Heartbeat):
                 self._timer.rank = message.rank
             self._timer.on_leader(state.now, len(state.log.configuration.voters))
-            self._premature.clear()
+            self._refused_pre_votes.clear()
         match message:
             case Heartbeat():
                 self._promised_until = max(self._promised_until, state.now + message.lease_s)
@@ -663,6 +663,6 @@ class Raft:
         return True
 
 
-_OF_ELECTIONS = (PreVote, PreVoteReply, RequestVote)
+_ELECTION_MESSAGES = (PreVote, PreVoteReply, RequestVote)
 _TO_LEADER = (AppendEntriesReply, HeartbeatReply, InstallSnapshotReply, ReadIndex)
 _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot)

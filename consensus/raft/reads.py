@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.settings import RaftSettings
 
-__all__ = ("ForwardedReads", "LeaderReads", "PendingRead", "Rounds")
+__all__ = ("ForwardedReads", "HeartbeatRounds", "LeaderReads", "PendingRead")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class PendingRead:
     origin: NodeId | None = None
 
 
-class Rounds:
+class HeartbeatRounds:
     """The heartbeat rounds of one leader, and when each began.
 
     Attributes:
@@ -51,20 +51,20 @@ class Rounds:
         self._begun.append((self.newest, now))
         return self.newest
 
-    def forget_before(self, agreed: int) -> None:
-        """Drop the start times of the rounds before `agreed`, which a majority has confirmed."""
-        while self._begun and self._begun[0][0] < agreed:
+    def forget_before(self, confirmed: int) -> None:
+        """Drop the start times of the rounds before `confirmed`, which a majority has confirmed."""
+        while self._begun and self._begun[0][0] < confirmed:
             self._begun.popleft()
 
     def void(self) -> None:
         """Void the leases of all rounds so far."""
         self._void_upto = self.newest
 
-    def lease_until(self, agreed: int, settings: RaftSettings) -> float:
-        """Return until when no other leader can be elected, given that a majority has confirmed the round `agreed`."""
-        if agreed <= self._void_upto or not settings.lease_s:
+    def lease_until(self, confirmed: int, settings: RaftSettings) -> float:
+        """Return until when no other leader can be elected, after a majority has confirmed the round `confirmed`."""
+        if confirmed <= self._void_upto or not settings.lease_s:
             return -math.inf
-        begun = next((at for number, at in self._begun if number == agreed), -math.inf)
+        begun = next((at for number, at in self._begun if number == confirmed), -math.inf)
         return begun + settings.lease_s * (1 - settings.clock_drift_max)
 
 
@@ -73,7 +73,7 @@ class LeaderReads:
 
     def __init__(self) -> None:
         self._waiting: list[PendingRead] = []
-        self._asked: collections.deque[tuple[int, LogIndex, list[PendingRead]]] = collections.deque()
+        self._in_flight: collections.deque[tuple[int, LogIndex, list[PendingRead]]] = collections.deque()
         self._count = 0
 
     def __len__(self) -> int:
@@ -91,24 +91,24 @@ class LeaderReads:
     def on_round(self, number: int, commit_index: LogIndex) -> None:
         """Attach the waiting reads to a new round, with `commit_index` as their read index."""
         if self._waiting:
-            self._asked.append((number, commit_index, self._waiting))
+            self._in_flight.append((number, commit_index, self._waiting))
             self._waiting = []
 
-    def on_agreed(self, agreed: int) -> list[tuple[LogIndex, PendingRead]]:
+    def on_confirmed(self, confirmed: int) -> list[tuple[LogIndex, PendingRead]]:
         """Record that a majority has confirmed a round. Return the reads that may proceed, with their index."""
         ready: list[tuple[LogIndex, PendingRead]] = []
-        while self._asked and self._asked[0][0] <= agreed:
-            _, index, reads = self._asked.popleft()
+        while self._in_flight and self._in_flight[0][0] <= confirmed:
+            _, index, reads = self._in_flight.popleft()
             ready.extend((index, read) for read in reads)
         self._count -= len(ready)
         return ready
 
     def take_all(self) -> list[PendingRead]:
         """Remove and return all reads, because this node no longer leads."""
-        everybody = [read for _, _, reads in self._asked for read in reads] + self._waiting
-        self._asked.clear()
+        all_reads = [read for _, _, reads in self._in_flight for read in reads] + self._waiting
+        self._in_flight.clear()
         self._waiting, self._count = [], 0
-        return everybody
+        return all_reads
 
 
 class ForwardedReads:
@@ -118,44 +118,44 @@ class ForwardedReads:
         deadline: When the `ReadIndex` in flight times out.
     """
 
-    def __init__(self, timeout_s: float, chance: random.Random) -> None:
+    def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self._timeout_s = timeout_s
         # Start at random, so that a reply from before a restart matches no request after it.
-        self._context = chance.getrandbits(48)
-        self._asked: list[int] = []
+        self._context = rng.getrandbits(48)
+        self._in_flight: list[int] = []
         self._waiting: list[int] = []
         self._lease = True  # whether all waiting reads accept a lease
         self.deadline = math.inf
 
     def __len__(self) -> int:
-        return len(self._asked) + len(self._waiting)
+        return len(self._in_flight) + len(self._waiting)
 
     def add(self, request: int, lease: bool) -> None:
         self._waiting.append(request)
         self._lease = self._lease and lease
 
-    def ask(self, now: float) -> tuple[int, bool] | None:
+    def next_request(self, now: float) -> tuple[int, bool] | None:
         """Return the `context` and `lease` of the next `ReadIndex`; None if one is in flight, or no read waits."""
-        if self._asked or not self._waiting:
+        if self._in_flight or not self._waiting:
             return None
-        self._asked, self._waiting = self._waiting, []
+        self._in_flight, self._waiting = self._waiting, []
         lease, self._lease = self._lease, True
         self._context += 1
         self.deadline = now + self._timeout_s
         return self._context, lease
 
-    def on_answer(self, context: int) -> list[int]:
+    def on_reply(self, context: int) -> list[int]:
         """Return the requests that the `ReadIndexReply` with this context serves; none if the reply is stale."""
         if context != self._context:
             return []
         self.deadline = math.inf
-        requests, self._asked = self._asked, []
+        requests, self._in_flight = self._in_flight, []
         return requests
 
     def take_all(self) -> list[int]:
         """Remove and return all reads, because the leader is lost or does not reply."""
-        requests = self._asked + self._waiting
-        self._asked, self._waiting, self._lease = [], [], True
+        requests = self._in_flight + self._waiting
+        self._in_flight, self._waiting, self._lease = [], [], True
         self._context += 1  # a late reply then matches no request
         self.deadline = math.inf
         return requests

@@ -32,16 +32,16 @@ from fdn.consensus.raft.messages import (
     SnapshotState,
 )
 from fdn.consensus.raft.progress import Progress
-from fdn.consensus.raft.quorum import agreed
+from fdn.consensus.raft.quorum import quorum_value
 from fdn.consensus.raft.snapshots import SnapshotTransfer
-from fdn.consensus.raft.state import State
+from fdn.consensus.raft.state import RaftState
 
 __all__ = ("Replication",)
 
 _NO_DATA: Final = blake3.blake3().digest()
 _REPLICATE: Final = ProgressState.REPLICATE
 _DEFERRED_ENTRIES_MAX: Final = 32  # a batch of this size is worth a message
-_PAUSE_DEFERS: Final = 10  # a gap of this many times `defer_s` between commits ends a streak
+_STREAK_GAP_FACTOR: Final = 10  # a gap of this many times `defer_s` between commits ends a streak
 
 
 class Replication:
@@ -49,10 +49,10 @@ class Replication:
 
     Attributes:
         followers: By node; in the order of their names, so that a run can be replayed.
-        due_at: When `pump` has deferred messages to send; infinity if it has none.
+        due_at: When `send_appends` has deferred messages to send; infinity if it has none.
     """
 
-    def __init__(self, state: State, unreachable: Collection[NodeId] = ()) -> None:
+    def __init__(self, state: RaftState, unreachable: Collection[NodeId] = ()) -> None:
         self._state = state
         self.followers: dict[NodeId, Progress] = {}
         self.due_at = math.inf
@@ -64,7 +64,10 @@ class Replication:
             self.followers[node].is_lost = True
 
     def configure(self) -> None:
-        """Follow a new configuration. A removed member is sent that configuration before it is dropped (`let_go`)."""
+        """Follow a new configuration.
+
+        A removed member is sent that configuration before it is dropped (`drop_removed`).
+        """
         members = self._state.configuration.members - {self._state.me}
         for node, progress in self.followers.items():
             progress.is_leaving = node not in members
@@ -75,7 +78,7 @@ class Replication:
                 self.followers[node].is_witness = True
         self.followers = dict(sorted(self.followers.items()))
 
-    def let_go(self) -> None:
+    def drop_removed(self) -> None:
         """Drop the removed members after a last append, because the configuration without them is committed."""
         for node in [node for node, progress in self.followers.items() if progress.is_leaving]:
             progress = self.followers.pop(node)
@@ -90,7 +93,7 @@ class Replication:
 
     # -- appends
 
-    def pump(self) -> None:
+    def send_appends(self) -> None:
         """Send each follower the entries that it lacks and that fit its window, unless they are deferred."""
         self.due_at = math.inf
         for node, progress in self.followers.items():
@@ -108,13 +111,13 @@ class Replication:
         if gap_s < settings.defer_s:
             self._streak = min(self._streak + 1, 2 * settings.defer_after_commits)
         else:  # one slow commit does not end the streak: a busy machine delays some, and needs the saving most
-            self._streak = max(0, self._streak - 1) if gap_s < _PAUSE_DEFERS * settings.defer_s else 0
+            self._streak = max(0, self._streak - 1) if gap_s < _STREAK_GAP_FACTOR * settings.defer_s else 0
         self._committed_at = now
         for progress in self.followers.values():
             progress.is_needed = progress.match_index >= index or self._streak < settings.defer_after_commits
 
-    def hurry(self, node: NodeId) -> None:
-        """Let the next `pump` send this follower's deferred entries."""
+    def cancel_deferral(self, node: NodeId) -> None:
+        """Let the next `send_appends` send this follower's deferred entries."""
         if node in self.followers:
             self.followers[node].sent_at = -math.inf
 
@@ -165,7 +168,8 @@ class Replication:
         prev_index = LogIndex(progress.next_index - 1)
         prev_term = self._state.log.term_at(prev_index)
         if prev_term is None:
-            progress.become_probe()  # the log was compacted while replies were lost; `pump` decides what to send
+            # the log was compacted while replies were lost; `send_appends` decides what to send
+            progress.become_probe()
         else:
             self._state.send(node, AppendEntries(self._state.term, prev_index, prev_term, self._state.commit_index))
 
@@ -175,25 +179,27 @@ class Replication:
         One request is in flight at a time.
         """
         state = self._state
-        if progress.is_paused or progress.is_leaving or self._has_enough_data():
+        if progress.is_paused or progress.is_leaving or self._has_data_majority():
             return
         configuration, last_index = state.configuration, state.log.last_index
-        index = agreed(configuration, lambda it: last_index if it in configuration.witnesses else self.match_index(it))
+        index = quorum_value(
+            configuration, lambda it: last_index if it in configuration.witnesses else self.match_index(it)
+        )
         if index <= state.commit_index or state.log.term_at(index) != state.term:
             return
         if node in state.log.configuration_at(index).members:
             state.send(node, InstallSnapshot(state.term, state.log.snapshot_at(index, 0, _NO_DATA)))
             progress.is_paused, progress.paused_in = True, self._round
 
-    def _has_enough_data(self) -> bool:
+    def _has_data_majority(self) -> bool:
         """Return whether the responsive voters are a majority without the witness."""
         configuration = self._state.configuration
         return all(
-            2 * sum(node not in configuration.witnesses and self._answers(node) for node in half) > len(half)
+            2 * sum(node not in configuration.witnesses and self._is_responsive(node) for node in half) > len(half)
             for half in configuration.halves
         )
 
-    def _answers(self, node: NodeId) -> bool:
+    def _is_responsive(self, node: NodeId) -> bool:
         if node == self._state.me:
             return True
         progress = self.followers[node]
@@ -205,19 +211,19 @@ class Replication:
         progress.priority = reply.priority
         if reply.rejected:
             if progress.state is not ProgressState.SNAPSHOT and not progress.is_stale_rejection(reply.prev_index):
-                agreed_at, _ = self._state.log.hint(reply.hint_index, reply.hint_term)
+                hinted_index, _ = self._state.log.hint(reply.hint_index, reply.hint_term)
                 # Only a forged or confused reply has a hint above the rejected index. Never move forward.
-                progress.on_rejected(LogIndex(min(agreed_at + 1, max(reply.prev_index, 1))))
+                progress.on_rejected(LogIndex(min(hinted_index + 1, max(reply.prev_index, 1))))
             return False
         if reply.match_index > self._state.log.last_index:
             return False  # from before our restart; no correct follower holds more than we sent
-        is_news = progress.on_accepted(reply.match_index)
+        has_advanced = progress.on_accepted(reply.match_index)
         if progress.is_witness:
             progress.become_probe()  # its position is known, and it never gets entries
         transfer = progress.transfer
         if transfer is not None and reply.match_index >= min(transfer.snapshot.index, self._state.log.base_index):
             progress.become_replicate()  # if we compacted further meanwhile, the next snapshot follows
-        return is_news
+        return has_advanced
 
     # -- heartbeats
 
@@ -289,7 +295,7 @@ class Replication:
         if transfer is None or reply.index != transfer.snapshot.index or reply.offset >= transfer.snapshot.size:
             return
         if reply.state is SnapshotState.REFUSED:
-            self._give_up(progress)
+            self._abort_snapshot(progress)
             return
         if reply.offset == transfer.reading:
             return  # a duplicate reply
@@ -313,13 +319,13 @@ class Replication:
         ):
             return
         if not chunk.data:
-            self._give_up(progress)
+            self._abort_snapshot(progress)
             return
         transfer.deadline = self._state.now + self._state.settings.snapshot_chunk_timeout_s
-        piece = InstallSnapshot(self._state.term, transfer.snapshot, chunk.offset, chunk.data)
-        self._state.send(chunk.peer, piece)
+        message = InstallSnapshot(self._state.term, transfer.snapshot, chunk.offset, chunk.data)
+        self._state.send(chunk.peer, message)
 
-    def _give_up(self, progress: Progress) -> None:
+    def _abort_snapshot(self, progress: Progress) -> None:
         progress.retry_at = self._state.now + self._state.settings.snapshot_chunk_timeout_s
         progress.become_probe()
         progress.is_paused = True  # until the next heartbeat reply, which paces the retries

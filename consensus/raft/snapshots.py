@@ -44,11 +44,11 @@ class SnapshotReceiver:
         self._hash = blake3.blake3()
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self.offset == self.snapshot.size
 
     @property
-    def is_genuine(self) -> bool:
+    def has_valid_digest(self) -> bool:
         """Whether the bytes of the complete snapshot match the leader's digest."""
         return self._hash.digest() == self.snapshot.digest
 

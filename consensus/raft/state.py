@@ -1,8 +1,8 @@
 """The Raft state that all roles share, and the effects of the current input.
 
 Term, vote, log and commit index outlive every role. `Raft`, `Leadership`, `Replication` and `Follower` share one
-`State`, and change it through its methods. `flush` turns the changes into effects: one write for all of them, and each
-message either now or once the state that it reports is on disk.
+`RaftState`, and change it through its methods. `flush` turns the changes into effects: one write for all of them, and
+each message either now or once the state that it reports is on disk.
 """
 
 import collections
@@ -17,7 +17,6 @@ from fdn.consensus.raft.durability import Durability
 from fdn.consensus.raft.interface import (
     Apply,
     Cause,
-    Changed,
     Durable,
     Effect,
     Persist,
@@ -26,6 +25,7 @@ from fdn.consensus.raft.interface import (
     RequestOutcome,
     RequestResult,
     Restore,
+    RoleChanged,
     Send,
     StoreChunk,
     TakeSnapshot,
@@ -34,27 +34,27 @@ from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import Entry, Message, Snapshot
 from fdn.consensus.raft.settings import RaftSettings
 
-__all__ = ("State",)
+__all__ = ("RaftState",)
 
 
-class State:
+class RaftState:
     """One member's term, vote, log and commit index, and its pending effects.
 
     Attributes:
         now: The time of the current input, in monotonic seconds.
-        patience_s: Extra time on the timeouts for a silent leader, majority or disk.
+        extra_timeout_s: Extra time on the timeouts for a silent leader, majority or disk.
         blocks_election: Whether a candidate with an older log has sent us a PreVote since the leader last changed.
         commit_index: The highest index that is known to be committed.
         applied_index: The last index that was emitted in an `Apply`.
         requests: This node's pending proposals, by the index of their entry.
     """
 
-    def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, chance: random.Random, now: float) -> None:
+    def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, rng: random.Random, now: float) -> None:
         self.me = me
         self.settings = settings
-        self.chance = chance
+        self.rng = rng
         self.now = now
-        self.patience_s = 0.0
+        self.extra_timeout_s = 0.0
         self.stamp = b""  # for our first entry, if the latest campaign wins
         self.log = Log(durable.snapshot, durable.entries)
         self.durability = Durability(self.log.last_index)
@@ -67,20 +67,20 @@ class State:
         assert self.applied_index <= self.log.last_index, "the state machine is ahead of the log it was made from"
         self.commit_index = self.applied_index
         self.requests: dict[LogIndex, int] = {}
-        self.history: collections.deque[Changed] = collections.deque(maxlen=settings.history_count)
+        self.history: collections.deque[RoleChanged] = collections.deque(maxlen=settings.history_count)
         self._floor = durable.floor
         self._effects: list[Effect] = []
         self._outgoing: list[tuple[Send, bool]] = []
         self._reads: list[tuple[LogIndex, int]] = []  # a heap: reads that wait until their index is applied
         self._vote_is_dirty = False
         self._disk_heard_at = now
-        self._snapshot_asked = LogIndex(0)  # the index of the snapshot being taken, or 0
+        self._pending_snapshot_index = LogIndex(0)  # the index of the snapshot being taken, or 0
         self._loading_index = LogIndex(0)  # the index of the snapshot that the state machine has yet to load, or 0
         self._snapshot_from = self.log.snapshot.index  # growth is counted from here
         if self.is_impaired:
             # A vote may have been lost with the log. Voting for ourselves makes us refuse every other candidate.
             self.set_term(Term(max(self.term, self._floor[1])), me)
-        self.note(Cause.STARTED)
+        self.report_change(Cause.STARTED)
 
     # -- queries
 
@@ -130,7 +130,7 @@ class State:
     @property
     def disk_hangs_at(self) -> float:
         """The time from which a disk that finishes no write counts as hung."""
-        return self.disk_silent_since + self.settings.disk_timeout_s + self.patience_s
+        return self.disk_silent_since + self.settings.disk_timeout_s + self.extra_timeout_s
 
     @property
     def may_campaign(self) -> bool:
@@ -156,9 +156,9 @@ class State:
         self.term, self.voted_for = term, voted_for
         self._vote_is_dirty = True
 
-    def note(self, cause: Cause, by: NodeId | None = None, detail: str = "") -> None:
+    def report_change(self, cause: Cause, by: NodeId | None = None, detail: str = "") -> None:
         """Record a change of role, term or leader, and report it to the driver."""
-        changed = Changed(self.role, self.term, self.leader, cause, self.now, by, detail)
+        changed = RoleChanged(self.role, self.term, self.leader, cause, self.now, by, detail)
         self.history.append(changed)
         self._effects.append(changed)
 
@@ -179,9 +179,9 @@ class State:
         self.durability.on_truncate(LogIndex(self.commit_index + 1))
         self.log.restore(snapshot)
         self.commit_index = self.applied_index = self._loading_index = snapshot.index
-        self._snapshot_asked, self._snapshot_from = LogIndex(0), snapshot.index
+        self._pending_snapshot_index, self._snapshot_from = LogIndex(0), snapshot.index
         for index in [index for index in self.requests if index <= snapshot.index]:
-            self.answer(RequestResult(self.requests.pop(index), RequestOutcome.UNKNOWN, leader=self.leader))
+            self.complete(RequestResult(self.requests.pop(index), RequestOutcome.UNKNOWN, leader=self.leader))
         if self.is_witness:
             self._refuse_reads(Refusal.NOT_LEADER)  # there is nothing here to read
         token = self._issue(snapshot.index)
@@ -195,7 +195,7 @@ class State:
         if index == self._loading_index:
             self._loading_index = LogIndex(0)
 
-    def store(self, snapshot: Snapshot, offset: int, data: bytes) -> None:
+    def store_chunk(self, snapshot: Snapshot, offset: int, data: bytes) -> None:
         """Write a chunk of a snapshot. Term and log are written first, so that tokens stay in order."""
         self._persist()
         token = self._issue(self.durability.written_index)
@@ -210,20 +210,20 @@ class State:
         """Send once our term and vote are on the disk; with `log`, once our log is, too."""
         self._outgoing.append((Send(peer, message), log))
 
-    def answer(self, answer: RequestResult) -> None:
-        self._effects.append(answer)
+    def complete(self, result: RequestResult) -> None:
+        self._effects.append(result)
 
     def refuse(self, request: int, refusal: Refusal, detail: str = "") -> None:
         self._effects.append(RequestResult(request, RequestOutcome.REFUSED, refusal, self.leader, detail=detail))
 
-    def answer_when_applied(self, index: LogIndex, request: int) -> None:
+    def complete_when_applied(self, index: LogIndex, request: int) -> None:
         """Complete a read as DONE once `index` has been emitted in an `Apply`."""
         heapq.heappush(self._reads, (index, request))
 
-    def abandon(self) -> None:
+    def fail_pending(self) -> None:
         """Fail all requests that still wait for an entry to be applied, because this node stops."""
         for request in self.requests.values():
-            self.answer(RequestResult(request, RequestOutcome.UNKNOWN, Refusal.STOPPED))
+            self.complete(RequestResult(request, RequestOutcome.UNKNOWN, Refusal.STOPPED))
         self.requests.clear()
         self._refuse_reads(Refusal.STOPPED)
 
@@ -281,7 +281,7 @@ class State:
             self.applied_index = entries[-1].index
         while self._reads and self._reads[0][0] <= self.applied_index:
             index, request = heapq.heappop(self._reads)
-            self.answer(RequestResult(request, RequestOutcome.DONE, leader=self.leader, index=index))
+            self.complete(RequestResult(request, RequestOutcome.DONE, leader=self.leader, index=index))
         self.snapshot_if_grown()
 
     # -- snapshots of our own state machine
@@ -289,26 +289,26 @@ class State:
     def take_snapshot(self) -> None:
         """Request a snapshot of the applied state, unless one is in progress or nothing new was applied."""
         index = self.applied_index
-        if self._snapshot_asked or index <= self.log.snapshot.index:
+        if self._pending_snapshot_index or index <= self.log.snapshot.index:
             return
         term = self.log.term_at(index)
         assert term is not None, (index, self.log.base_index)
-        self._snapshot_asked = index
+        self._pending_snapshot_index = index
         self.emit(TakeSnapshot(index, term, self.log.configuration_at(index)))
 
     def on_snapshot_taken(self, index: LogIndex, size: int, digest: bytes) -> Snapshot | None:
         """Compact the log, and return the new snapshot; None if a snapshot from the leader has superseded it."""
-        if index != self._snapshot_asked:
+        if index != self._pending_snapshot_index:
             return None
-        self._snapshot_asked, self._snapshot_from = LogIndex(0), index
+        self._pending_snapshot_index, self._snapshot_from = LogIndex(0), index
         snapshot = self.log.snapshot_at(index, size, digest)
         self.log.compact(snapshot, self.settings.trailing_entries, self.settings.trailing_bytes)
         return snapshot
 
     def on_snapshot_failed(self, index: LogIndex) -> None:
         """Retry only after the log has grown as much again, because an immediate retry does not help a full disk."""
-        if index == self._snapshot_asked:
-            self._snapshot_asked, self._snapshot_from = LogIndex(0), self.applied_index
+        if index == self._pending_snapshot_index:
+            self._pending_snapshot_index, self._snapshot_from = LogIndex(0), self.applied_index
 
     def snapshot_if_grown(self) -> None:
         """Request a snapshot if enough was applied since the last one."""

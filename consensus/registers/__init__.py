@@ -1,18 +1,18 @@
 """Leaderless quorum registers on chosen replicas. Start with `fdn.consensus.registers.operation`."""
 
-from fdn.consensus.registers.copies import NEVER, Copies, CopiesFull, Register, Stamp
-from fdn.consensus.registers.operation import Ask, Load, Operation, StoreCopy
+from fdn.consensus.registers.operation import LoadRegister, QuorumOperation, ReplicaRequest, StoreRegister
 from fdn.consensus.registers.quorum import Quorum
+from fdn.consensus.registers.register_store import NEVER, CopiesFull, Register, RegisterStore, Stamp
 
 __all__ = (
     "NEVER",
-    "Ask",
-    "Copies",
     "CopiesFull",
-    "Load",
-    "Operation",
+    "LoadRegister",
     "Quorum",
+    "QuorumOperation",
     "Register",
+    "RegisterStore",
+    "ReplicaRequest",
     "Stamp",
-    "StoreCopy",
+    "StoreRegister",
 )

@@ -24,14 +24,14 @@ The driver's duties, in order:
 import dataclasses
 from collections.abc import Iterable, Mapping
 
-from fdn.consensus.registers.copies import NEVER, Register, Stamp
 from fdn.consensus.registers.quorum import Quorum
+from fdn.consensus.registers.register_store import NEVER, Register, Stamp
 
-__all__ = ("Ask", "Load", "Operation", "StoreCopy")
+__all__ = ("LoadRegister", "QuorumOperation", "ReplicaRequest", "StoreRegister")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Load:
+class LoadRegister:
     """A request for the register that `node` holds.
 
     Attributes:
@@ -44,18 +44,18 @@ class Load:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class StoreCopy:
-    """A request that `node` store a register. `node` and `replica` are as in `Load`."""
+class StoreRegister:
+    """A request that `node` store a register. `node` and `replica` are as in `LoadRegister`."""
 
     node: str
     replica: str
     register: Register
 
 
-Ask = Load | StoreCopy
+ReplicaRequest = LoadRegister | StoreRegister
 
 
-class Operation:
+class QuorumOperation:
     """One quorum read or write, in its two phases.
 
     Args:
@@ -81,47 +81,49 @@ class Operation:
         self._unique = unique
         self._counter_min = counter_min
         self._stand_ins = [*(stand_ins or ())]
-        self._waits_for_copies = new is not None or (quorum.is_strict and stand_ins is None)
-        self._instead: dict[str, str] = {}  # the stand-in of each replica
-        self._said: dict[str, Stamp] = {}  # the stamp that each replica has reported
+        self._needs_write_quorum = new is not None or (quorum.is_strict and stand_ins is None)
+        self._stand_in_of: dict[str, str] = {}  # the stand-in of each replica
+        self._reported: dict[str, Stamp] = {}  # the stamp that each replica has reported
         self._latest = NEVER
-        self._holders: set[str] | None = None  # the replicas that hold `_latest`; None during the first phase
+        self._up_to_date: set[str] | None = None  # the replicas that hold `_latest`; None during the first phase
 
-    def begin(self) -> list[Ask]:
+    def begin(self) -> list[ReplicaRequest]:
         """Return the first request to every replica."""
-        return [Load(replica, replica) for replica in self._quorum.replicas]
+        return [LoadRegister(replica, replica) for replica in self._quorum.replicas]
 
-    def loaded(self, ask: Load, register: Register) -> list[Ask]:
-        """Record a replica's reply to a `Load`. Return the requests to send next."""
-        if self._holders is None:
-            self._said[ask.replica] = register.stamp
+    def loaded(self, request: LoadRegister, register: Register) -> list[ReplicaRequest]:
+        """Record a replica's reply to a `LoadRegister`. Return the requests to send next."""
+        if self._up_to_date is None:
+            self._reported[request.replica] = register.stamp
             self._latest = max(self._latest, register, key=lambda it: it.stamp)
-            return self._decide() if len(self._said) >= self._quorum.r else []
-        if ask.replica in self._said:
+            return self._decide() if len(self._reported) >= self._quorum.r else []
+        if request.replica in self._reported:
             return []
-        self._said[ask.replica] = register.stamp  # too late for the quorum, but the replica may need a repair
+        self._reported[request.replica] = register.stamp  # too late for the quorum, but the replica may need a repair
         if register.stamp == self._latest.stamp:
-            self._holders.add(ask.replica)
+            self._up_to_date.add(request.replica)
         elif register.stamp < self._latest.stamp and self._new is None:
-            return [self._store_at(ask.replica)]
+            return [self._store_at(request.replica)]
         return []
 
-    def stored(self, ask: StoreCopy) -> None:
-        """Record that a replica holds the register of a `StoreCopy`, or a later one."""
-        assert self._holders is not None
-        self._holders.add(ask.replica)
+    def stored(self, request: StoreRegister) -> None:
+        """Record that a replica holds the register of a `StoreRegister`, or a later one."""
+        assert self._up_to_date is not None
+        self._up_to_date.add(request.replica)
 
-    def failed(self, ask: Ask) -> Ask | None:
+    def failed(self, request: ReplicaRequest) -> ReplicaRequest | None:
         """Record that a node did not reply. Return the request for a stand-in, or None to retry the same node."""
-        if not self._stand_ins or self._instead.get(ask.replica, ask.replica) != ask.node:
+        if not self._stand_ins or self._stand_in_of.get(request.replica, request.replica) != request.node:
             return None
-        self._instead[ask.replica] = node = self._stand_ins.pop(0)
-        return dataclasses.replace(ask, node=node)
+        self._stand_in_of[request.replica] = node = self._stand_ins.pop(0)
+        return dataclasses.replace(request, node=node)
 
     @property
     def is_done(self) -> bool:
         """Whether the result may be returned to the caller."""
-        return self._holders is not None and (not self._waits_for_copies or len(self._holders) >= self._quorum.w)
+        return self._up_to_date is not None and (
+            not self._needs_write_quorum or len(self._up_to_date) >= self._quorum.w
+        )
 
     @property
     def result(self) -> Register:
@@ -129,35 +131,35 @@ class Operation:
         return self._latest
 
     @property
-    def said(self) -> Mapping[str, Stamp]:
+    def reported(self) -> Mapping[str, Stamp]:
         """The stamp that each replica has reported so far."""
-        return self._said
+        return self._reported
 
     @property
     def missing(self) -> tuple[str, ...]:
         """The replicas that have not replied in the current phase."""
-        heard = self._said if self._holders is None else self._holders
-        return tuple(replica for replica in self._quorum.replicas if replica not in heard)
+        replied = self._reported if self._up_to_date is None else self._up_to_date
+        return tuple(replica for replica in self._quorum.replicas if replica not in replied)
 
     @property
     def may_have_written(self) -> bool:
         """Whether some replica may hold the new value already."""
-        return self._new is not None and self._holders is not None
+        return self._new is not None and self._up_to_date is not None
 
-    def _decide(self) -> list[Ask]:
+    def _decide(self) -> list[ReplicaRequest]:
         """End the first phase: choose the register, and return the requests that store it."""
         if self._new is not None:
             counter = max(self._latest.stamp[0] + 1, self._counter_min)
             self._latest = Register((counter, self._unique), self._new[0])
-            self._holders = set()
+            self._up_to_date = set()
             return [self._store_at(replica) for replica in self._quorum.replicas]
-        self._holders = {replica for replica, stamp in self._said.items() if stamp == self._latest.stamp}
+        self._up_to_date = {replica for replica, stamp in self._reported.items() if stamp == self._latest.stamp}
         if self._latest.stamp == NEVER.stamp:
-            self._holders = {*self._quorum.replicas}  # no value exists, so no replica can lack it
-        behind = [replica for replica in self._said if replica not in self._holders]
+            self._up_to_date = {*self._quorum.replicas}  # no value exists, so no replica can lack it
+        behind = [replica for replica in self._reported if replica not in self._up_to_date]
         # Replicas that have not replied may lack it too. The write-back does not wait for their first reply.
-        silent = [it for it in self._quorum.replicas if it not in self._said] if not self.is_done else []
+        silent = [it for it in self._quorum.replicas if it not in self._reported] if not self.is_done else []
         return [self._store_at(replica) for replica in (*behind, *silent)]
 
-    def _store_at(self, replica: str) -> StoreCopy:
-        return StoreCopy(self._instead.get(replica, replica), replica, self._latest)
+    def _store_at(self, replica: str) -> StoreRegister:
+        return StoreRegister(self._stand_in_of.get(replica, replica), replica, self._latest)

@@ -23,7 +23,7 @@ __all__ = (
     "Forget",
     "LogCorrupted",
     "MemoryStorage",
-    "Opened",
+    "OpenedStorage",
     "SqliteStorage",
     "Storage",
     "StorageError",
@@ -34,13 +34,13 @@ __all__ = (
 
 if TYPE_CHECKING:
     from fdn.consensus.storage.copies import Copy, CopyStorage, Forget
-    from fdn.consensus.storage.interface import Opened, Storage, Write
+    from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
     from fdn.consensus.storage.memory import MemoryStorage
     from fdn.consensus.storage.sqlite import SqliteStorage
 else:
     _MODULES = {
         **dict.fromkeys(("Copy", "CopyStorage", "Forget"), "copies"),
-        **dict.fromkeys(("Opened", "Storage", "Write"), "interface"),
+        **dict.fromkeys(("OpenedStorage", "Storage", "Write"), "interface"),
         "MemoryStorage": "memory",
         "SqliteStorage": "sqlite",
     }

@@ -5,27 +5,27 @@ import os
 import time
 from typing import Final
 
-__all__ = ("await_descriptors", "is_shortage", "open_patiently")
+__all__ = ("await_descriptors", "is_descriptor_shortage", "open_with_retry")
 
-_PAUSE_S: Final = 0.1
+_RETRY_INTERVAL_S: Final = 0.1
 _TRIES_MAX: Final = 3000
 _NEEDED: Final = 6  # descriptors for a database, its write-ahead log, its mark and its folder
 
 
-def is_shortage(error: BaseException) -> bool:
+def is_descriptor_shortage(error: BaseException) -> bool:
     """Return whether an error says that the process or the system has too many open files."""
     return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE)
 
 
-def open_patiently(path: "str | os.PathLike[str]", flags: int) -> int:
+def open_with_retry(path: "str | os.PathLike[str]", flags: int) -> int:
     """Open a private file, and retry for up to five minutes while no descriptor is free. An `opener` for `open`."""
     for _ in range(_TRIES_MAX):
         try:
             return os.open(path, flags, 0o600)
         except OSError as error:
-            if not is_shortage(error):
+            if not is_descriptor_shortage(error):
                 raise
-        time.sleep(_PAUSE_S)
+        time.sleep(_RETRY_INTERVAL_S)
     return os.open(path, flags, 0o600)
 
 
@@ -34,7 +34,7 @@ def await_descriptors() -> None:
     held: list[int] = []
     try:
         for _ in range(_NEEDED):
-            held.append(open_patiently(os.devnull, os.O_RDONLY))  # noqa: PERF401  # a failure must close the others
+            held.append(open_with_retry(os.devnull, os.O_RDONLY))  # noqa: PERF401  # a failure must close the others
     finally:
         for descriptor in held:
             os.close(descriptor)

@@ -5,7 +5,7 @@ import fcntl
 import os
 from pathlib import Path
 
-from fdn.consensus.storage.descriptors import await_descriptors, open_patiently
+from fdn.consensus.storage.descriptors import await_descriptors, open_with_retry
 from fdn.consensus.storage.errors import DirectoryLocked, StorageFailed
 from fdn.consensus.storage.files import make_private, sync_folder
 
@@ -51,7 +51,7 @@ class LockedDirectory:
         Raises:
             OSError: The sync failed.
         """
-        sync_folder(self.path, open_patiently)
+        sync_folder(self.path, open_with_retry)
 
     def close(self) -> None:
         """Unlock. Idempotent."""

@@ -9,13 +9,13 @@ from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk
 from fdn.consensus.raft.messages import Snapshot
 
-__all__ = ("Opened", "Storage", "Write")
+__all__ = ("OpenedStorage", "Storage", "Write")
 
 Write = Persist | StoreChunk | Restore | Compact
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class OpenedStorage:
     """The state that a storage found at startup.
 
     Attributes:
@@ -37,7 +37,7 @@ class Opened:
 class Storage(Protocol):
     """Log, term, vote and snapshots of one node in one group."""
 
-    def open(self) -> Opened:
+    def open(self) -> OpenedStorage:
         """Read and verify the stored state.
 
         Raises:
@@ -66,7 +66,7 @@ class Storage(Protocol):
         """
 
     def save_snapshot(
-        self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]
+        self, index: LogIndex, term: Term, configuration: Configuration, chunks: Iterable[bytes]
     ) -> Snapshot:
         """Write a snapshot of the state machine. It becomes the current snapshot with the `Compact` that names it.
 

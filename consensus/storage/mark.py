@@ -14,8 +14,8 @@ import blake3
 import msgspec
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.storage.chain import START
 from fdn.consensus.storage.files import private_opener, sync
+from fdn.consensus.storage.hash_chain import START
 
 __all__ = ("Mark", "MarkFile", "ProgressMark", "Trust", "checksum_of")
 

@@ -12,7 +12,7 @@ from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import Durable, Restore, StoreChunk
 from fdn.consensus.raft.messages import Snapshot
 from fdn.consensus.storage.errors import LogCorrupted
-from fdn.consensus.storage.interface import Opened, Write
+from fdn.consensus.storage.interface import OpenedStorage, Write
 
 __all__ = ("MemoryStorage",)
 
@@ -21,17 +21,17 @@ class MemoryStorage:
     """A `fdn.consensus.storage.Storage` in memory. It keeps only snapshots, because the log is never read back.
 
     Args:
-        founding: The initial snapshot of a new member.
+        initial_snapshot: The initial snapshot of a new member.
     """
 
-    def __init__(self, founding: Snapshot) -> None:
-        self._founding = founding
+    def __init__(self, initial_snapshot: Snapshot) -> None:
+        self._initial_snapshot = initial_snapshot
         self._received = bytearray()
         self._snapshots: dict[tuple[LogIndex, Term], bytes] = {}
 
-    def open(self) -> Opened:
+    def open(self) -> OpenedStorage:
         """See `Storage.open`. Always new."""
-        return Opened(Durable(self._founding), is_new=True)
+        return OpenedStorage(Durable(self._initial_snapshot), is_new=True)
 
     def write(self, writes: Sequence[Write]) -> None:
         """See `Storage.write`."""
@@ -51,10 +51,10 @@ class MemoryStorage:
         """See `Storage.keep_up`. There is nothing to do."""
 
     def save_snapshot(
-        self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]
+        self, index: LogIndex, term: Term, configuration: Configuration, chunks: Iterable[bytes]
     ) -> Snapshot:
         """See `Storage.save_snapshot`."""
-        data = b"".join(pieces)
+        data = b"".join(chunks)
         self._snapshots = {(index, term): data}
         return Snapshot(index, term, configuration, len(data), blake3.blake3(data).digest())
 

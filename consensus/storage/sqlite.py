@@ -4,7 +4,7 @@ SQLite's write-ahead log, with `synchronous=FULL`, makes a transaction durable w
 during the previous fsync share it. The mark (see `fdn.consensus.storage.mark`) costs a second fsync, so `keep_up`
 writes it a little later. Automatic checkpoints are off, because one in the middle of a burst would stall the burst for
 its own fsyncs. `tidy` makes a checkpoint when the node is idle, and `keep_up` when the write-ahead log exceeds
-`_WAL_ROOM_BYTES`.
+`_WAL_PREALLOCATED_BYTES`.
 
 Everything that is read is verified. Each entry carries a chained checksum, the metadata has its own checksum, and the
 mark says how much must be there.
@@ -25,12 +25,12 @@ from fdn.consensus.raft.configuration import Configuration, encode
 from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk
 from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
-from fdn.consensus.storage.chain import START, link, seal
 from fdn.consensus.storage.database import is_damage, is_mostly_free, open_database, rebuild
-from fdn.consensus.storage.descriptors import is_shortage
+from fdn.consensus.storage.descriptors import is_descriptor_shortage
 from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
-from fdn.consensus.storage.interface import Opened, Write
+from fdn.consensus.storage.hash_chain import START, link, snapshot_link
+from fdn.consensus.storage.interface import OpenedStorage, Write
 from fdn.consensus.storage.mark import Mark, MarkFile, checksum_of
 from fdn.consensus.storage.snapshot_files import SnapshotFiles
 
@@ -42,11 +42,11 @@ _MARK: Final = "mark"
 _PAGE_BYTES: Final = 1024  # a commit writes two pages at least, and most entries are small
 # write-ahead log bytes of a commit besides its entries; rounded up, to stay within the preallocation
 _COMMIT_BYTES: Final = 4 * _PAGE_BYTES
-_WAL_ROOM_BYTES: Final = 2 << 20
-_ROOM_AFTER_BYTES: Final = 64 << 10  # a node that hardly writes preallocates nothing
+_WAL_PREALLOCATED_BYTES: Final = 2 << 20
+_PREALLOCATE_AFTER_BYTES: Final = 64 << 10  # a node that hardly writes preallocates nothing
 _WAL_BYTES_KEPT: Final = 64 << 20  # the size that the write-ahead log's file may keep after a checkpoint
 
-_NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 _NO_FLOOR: Final = (LogIndex(0), Term(0))
 
@@ -64,7 +64,7 @@ _SCHEMA: Final = (
 )
 
 
-class _Facts(msgspec.Struct, frozen=True):
+class _RaftMetadata(msgspec.Struct, frozen=True):
     """All stored state except the log. It is one row, rewritten when a field changes or entries are replaced."""
 
     format: int
@@ -78,7 +78,7 @@ class _Facts(msgspec.Struct, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decoder = msgspec.msgpack.Decoder(_Facts)
+_decoder = msgspec.msgpack.Decoder(_RaftMetadata)
 
 
 class SqliteStorage:
@@ -87,8 +87,8 @@ class SqliteStorage:
     Args:
         path: A directory for this node alone. It is created if it is missing.
         node: The id of the node that owns the directory.
-        founding: The initial snapshot of a new member. All members of a new group get the same one, at index 0. A node
-            that will be added gets an empty configuration.
+        initial_snapshot: The initial snapshot of a new member. All members of a new group get the same one, at index 0.
+            A node that will be added gets an empty configuration.
         progress: Returns the last applied entry and the Unix milliseconds, for the mark. After a restore, they
             distinguish an acknowledged write from an uncommitted one. They cost no sync of their own.
     """
@@ -97,29 +97,29 @@ class SqliteStorage:
         self,
         path: Path,
         node: NodeId,
-        founding: Snapshot,
+        initial_snapshot: Snapshot,
         progress: Callable[[], tuple[tuple[int, int], int]] = lambda: ((0, 0), 0),
     ) -> None:
         self._progress = progress
         self._written_ms = 0
         self._path = path
         self._node = node
-        self._founding = founding
+        self._initial_snapshot = initial_snapshot
         self._directory: LockedDirectory | None = None
         self._database: sqlite3.Connection | None = None
         self._mark: MarkFile | None = None
         self._files: SnapshotFiles
-        self._facts: _Facts
-        self._written: _Facts  # the metadata as it is in the database
+        self._metadata: _RaftMetadata
+        self._stored_metadata: _RaftMetadata  # the metadata as it is in the database
         self._last = Mark()  # the current end of the log
         self._marked = Mark()
         self._has_old_snapshots = False
         self._is_oversized = False  # the last compaction found the file far larger than the full log
         self._failure = ""
-        self._has_room = False
+        self._is_preallocated = False
         self._wal_bytes = 0  # estimated bytes in the write-ahead log since the last checkpoint
 
-    def open(self) -> Opened:
+    def open(self) -> OpenedStorage:
         """See `Storage.open`."""
         self._directory = LockedDirectory(self._path)
         try:
@@ -140,34 +140,34 @@ class SqliteStorage:
             if len(writes) == 1 and self._append_one(database, writes[0]):
                 return
             database.execute("BEGIN IMMEDIATE")
-            facts, last = self._facts, self._last
+            metadata, last = self._metadata, self._last
             for write in writes:
                 match write:
                     case StoreChunk():
                         self._files.store_chunk(write.offset, write.data)
                     case Persist():
-                        facts = msgspec.structs.replace(facts, term=write.term, voted_for=write.voted_for)
-                        facts, last = self._append(database, facts, last, write.entries)
+                        metadata = msgspec.structs.replace(metadata, term=write.term, voted_for=write.voted_for)
+                        metadata, last = self._append(database, metadata, last, write.entries)
                     case Compact(snapshot=snapshot):
                         self._is_oversized = is_mostly_free(database)
-                        facts = self._compact(database, facts, snapshot)
+                        metadata = self._compact(database, metadata, snapshot)
                         self._has_old_snapshots = True
                     case Restore(snapshot=snapshot):
                         self._files.accept(snapshot)
                         database.execute("DELETE FROM log")
-                        base = seal(snapshot)
-                        facts = msgspec.structs.replace(
-                            facts, term=write.term, voted_for=write.voted_for, snapshot=snapshot, base_link=base
+                        base = snapshot_link(snapshot)
+                        metadata = msgspec.structs.replace(
+                            metadata, term=write.term, voted_for=write.voted_for, snapshot=snapshot, base_link=base
                         )
                         last = msgspec.structs.replace(last, last_index=snapshot.index, link=base)
                         self._has_old_snapshots = True
-            facts = msgspec.structs.replace(facts, floor=_floor(facts, last.last_index))
-            if facts != self._written:
-                facts = msgspec.structs.replace(facts, sequence=facts.sequence + 1)
-                last = msgspec.structs.replace(last, sequence=facts.sequence, term=facts.term)
-                self._put_facts(database, facts)
+            metadata = msgspec.structs.replace(metadata, floor=_floor(metadata, last.last_index))
+            if metadata != self._stored_metadata:
+                metadata = msgspec.structs.replace(metadata, sequence=metadata.sequence + 1)
+                last = msgspec.structs.replace(last, sequence=metadata.sequence, term=metadata.term)
+                self._write_metadata(database, metadata)
             database.execute("COMMIT")
-            self._facts = self._written = facts
+            self._metadata = self._stored_metadata = metadata
             self._last = last
             self._wal_bytes += _COMMIT_BYTES + sum(
                 len(e.data) for it in writes if isinstance(it, Persist) for e in it.entries
@@ -177,13 +177,13 @@ class SqliteStorage:
 
     def _append_one(self, database: sqlite3.Connection, write: Write) -> bool:
         """Write a single new entry in one statement, which is its own transaction. Returns False for other writes."""
-        facts, last = self._written, self._last
+        metadata, last = self._stored_metadata, self._last
         if not (
             isinstance(write, Persist)
             and len(write.entries) == 1
             and (entry := write.entries[0]).index == last.last_index + 1
-            and (write.term, write.voted_for, _NO_FLOOR) == (facts.term, facts.voted_for, facts.floor)
-            and self._facts is facts
+            and (write.term, write.voted_for, _NO_FLOOR) == (metadata.term, metadata.voted_for, metadata.floor)
+            and self._metadata is metadata
         ):
             return False
         chained = link(last.link, entry)
@@ -196,29 +196,29 @@ class SqliteStorage:
         """See `Storage.keep_up`."""
         database = self._usable()
         try:
-            self._note()
+            self._write_mark()
             if self._has_old_snapshots:
-                self._files.keep_only(self._facts.snapshot)
+                self._files.keep_only(self._metadata.snapshot)
                 self._has_old_snapshots = False
             if self._is_oversized:
                 rebuild(database)
-                self._is_oversized = self._has_room = False
+                self._is_oversized = self._is_preallocated = False
                 self._wal_bytes = 0
-            if not self._has_room and self._wal_bytes > _ROOM_AFTER_BYTES:
-                self._make_room()
-            if self._wal_bytes > _WAL_ROOM_BYTES:
+            if not self._is_preallocated and self._wal_bytes > _PREALLOCATE_AFTER_BYTES:
+                self._preallocate_wal()
+            if self._wal_bytes > _WAL_PREALLOCATED_BYTES:
                 self._checkpoint(database)
         except (OSError, sqlite3.Error) as error:
-            if not is_shortage(error):  # without free descriptors, the work waits for the next call
+            if not is_descriptor_shortage(error):  # without free descriptors, the work waits for the next call
                 self._fail(error)
 
     def save_snapshot(
-        self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]
+        self, index: LogIndex, term: Term, configuration: Configuration, chunks: Iterable[bytes]
     ) -> Snapshot:
         """See `Storage.save_snapshot`. A failed snapshot harms nothing, so the storage stays usable."""
         self._usable()
         try:
-            return self._files.save(index, term, configuration, pieces)
+            return self._files.save(index, term, configuration, chunks)
         except OSError as error:
             raise StorageFailed(f"the snapshot of {index} cannot be written to {self._path}: {error}") from error
 
@@ -238,24 +238,24 @@ class SqliteStorage:
         except sqlite3.Error as error:
             self._fail(error)
 
-    def _make_room(self) -> None:
+    def _preallocate_wal(self) -> None:
         """Preallocate the write-ahead log once. It is then overwritten in place, which syncs in half the time.
 
         SQLite stops reading the file at the first invalid frame, so it ignores the trailing zeros.
         """
-        self._has_room = True
+        self._is_preallocated = True
         path = self._path / f"{_DATABASE}-wal"
         size = path.stat().st_size
-        if size >= _WAL_ROOM_BYTES:
+        if size >= _WAL_PREALLOCATED_BYTES:
             return
         with path.open("r+b", buffering=0) as log:
             try:
                 log.seek(size)
                 log.write(
-                    bytes(_WAL_ROOM_BYTES - size)
+                    bytes(_WAL_PREALLOCATED_BYTES - size)
                 )  # may be partial on a nearly full disk; commits then extend the file
             except OSError as error:
-                if error.errno not in _NO_ROOM:
+                if error.errno not in _NO_SPACE:
                     raise
 
     def _checkpoint(self, database: sqlite3.Connection) -> None:
@@ -263,7 +263,7 @@ class SqliteStorage:
         self._wal_bytes = 0
         database.execute("PRAGMA wal_checkpoint(RESTART)")
 
-    def refound(self) -> Configuration:
+    def force_new_group(self) -> Configuration:
         """Make this the log of a new group, whose only member is this node. See `fdn.consensus.recovery`.
 
         Every entry in the log counts as committed from now on. Open the storage only for this call, and close it
@@ -276,12 +276,12 @@ class SqliteStorage:
             StorageFailed: As for `write`.
         """
         database = self._usable()
-        entries, last = self._read_log(database, self._facts)
-        before = Log(self._facts.snapshot, entries).configuration
-        term, index = Term(self._facts.term + 1), LogIndex(last.last_index + 1)
+        entries, last = self._read_log(database, self._metadata)
+        before = Log(self._metadata.snapshot, entries).configuration
+        term, index = Term(self._metadata.term + 1), LogIndex(last.last_index + 1)
         alone = Entry(index, term, EntryKind.CONFIGURATION, encode(Configuration((self._node,))))
         # No other member is left to restore what the disk has lost, so do not wait for it.
-        self._facts = msgspec.structs.replace(self._facts, floor=_NO_FLOOR)
+        self._metadata = msgspec.structs.replace(self._metadata, floor=_NO_FLOOR)
         self.write([Persist(0, term, None, (alone,))])
         return before
 
@@ -291,7 +291,7 @@ class SqliteStorage:
         Raises:
             StorageFailed: As `write`.
         """
-        self._facts = msgspec.structs.replace(self._facts, floor=_NO_FLOOR)
+        self._metadata = msgspec.structs.replace(self._metadata, floor=_NO_FLOOR)
         self.write([Restore(0, Snapshot(LogIndex(0), Term(0), digest=blake3.blake3().digest()), term, voted_for)])
 
     def close(self) -> None:
@@ -299,7 +299,7 @@ class SqliteStorage:
         if self._database is not None:
             if not self._failure and self._mark is not None:
                 with contextlib.suppress(OSError):  # a stale mark does no harm
-                    self._note()
+                    self._write_mark()
             self._files.close()
             self._database.close()
         if self._mark is not None:
@@ -310,67 +310,69 @@ class SqliteStorage:
 
     # -- startup
 
-    def _open(self, directory: LockedDirectory) -> Opened:
+    def _open(self, directory: LockedDirectory) -> OpenedStorage:
         self._files = SnapshotFiles(directory)
         self._mark = MarkFile(self._path / _MARK)
         is_new = not (self._path / _DATABASE).exists()
         mark = self._mark.read()
         if is_new and mark.sequence:
-            raise LogCorrupted(f"{self._path / _DATABASE} is missing, but existed before: {_where(mark)}")
+            raise LogCorrupted(f"{self._path / _DATABASE} is missing, but existed before: {_describe_mark(mark)}")
         database = self._database = open_database(self._path / _DATABASE, *_PRAGMAS)
         row = None
         if database.execute("SELECT count(*) FROM sqlite_master WHERE name = 'facts'").fetchone()[0]:
             row = database.execute("SELECT packed, checksum FROM facts").fetchone()
         if row is None:
             if mark.sequence:
-                raise LogCorrupted(f"{self._path / _DATABASE} is empty, but had data before: {_where(mark)}")
-            self._found(database, directory)
-            return Opened(Durable(self._founding), is_new=True)
-        self._facts = self._written = facts = self._read_facts(*row)
-        entries, last = self._read_log(database, facts)
-        loss = self._compare(database, facts, last, mark)
-        self._last = self._marked = msgspec.structs.replace(last, sequence=self._facts.sequence, term=facts.term)
-        snapshot = facts.snapshot
+                raise LogCorrupted(f"{self._path / _DATABASE} is empty, but had data before: {_describe_mark(mark)}")
+            self._initialize(database, directory)
+            return OpenedStorage(Durable(self._initial_snapshot), is_new=True)
+        self._metadata = self._stored_metadata = metadata = self._read_metadata(*row)
+        entries, last = self._read_log(database, metadata)
+        loss = self._check_against_mark(database, metadata, last, mark)
+        self._last = self._marked = msgspec.structs.replace(last, sequence=self._metadata.sequence, term=metadata.term)
+        snapshot = metadata.snapshot
         if snapshot.size:
-            self._files.check_there(snapshot)
+            self._files.check_exists(snapshot)
         self._files.keep_only(snapshot)  # a crash may have left a snapshot that never became the current one
         with contextlib.suppress(sqlite3.OperationalError):  # a full disk can still be read
             self._checkpoint(database)  # otherwise new frames follow those from before a crash, and the file grows
-        durable = Durable(snapshot, tuple(entries), facts.term, facts.voted_for, floor=self._facts.floor)
+        durable = Durable(snapshot, tuple(entries), metadata.term, metadata.voted_for, floor=self._metadata.floor)
         self._written_ms = mark.written_ms
-        return Opened(durable, is_new=False, loss=loss, applied=mark.applied, written_ms=mark.written_ms)
+        return OpenedStorage(durable, is_new=False, loss=loss, applied=mark.applied, written_ms=mark.written_ms)
 
-    def _found(self, database: sqlite3.Connection, directory: LockedDirectory) -> None:
+    def _initialize(self, database: sqlite3.Connection, directory: LockedDirectory) -> None:
         """Create the schema, the first metadata and the first mark of a new storage."""
-        self._facts = self._written = facts = _Facts(_FORMAT, self._node, 1, Term(0), None, self._founding, START)
+        self._metadata = self._stored_metadata = metadata = _RaftMetadata(
+            _FORMAT, self._node, 1, Term(0), None, self._initial_snapshot, START
+        )
         database.execute("BEGIN IMMEDIATE")
         for statement in _SCHEMA:
             database.execute(statement)
-        self._put_facts(database, facts)
+        self._write_metadata(database, metadata)
         database.execute("COMMIT")
-        self._last = Mark(1, Term(0), self._founding.index, START)
-        self._note()
+        self._last = Mark(1, Term(0), self._initial_snapshot.index, START)
+        self._write_mark()
         directory.sync()
 
-    def _read_facts(self, packed: bytes, checksum: bytes) -> _Facts:
+    def _read_metadata(self, packed: bytes, checksum: bytes) -> _RaftMetadata:
         if checksum_of(packed) != checksum:
             raise LogCorrupted(f"term, vote and snapshot in {self._path} do not match their checksum")
         try:
             version = msgspec.msgpack.decode(packed)["format"]
             if version != _FORMAT:
                 raise StorageForeign(f"{self._path} has format {version}; this version knows {_FORMAT}")
-            facts = _decoder.decode(packed)
+            metadata = _decoder.decode(packed)
         except (msgspec.MsgspecError, KeyError, TypeError) as error:
             raise LogCorrupted(f"term, vote and snapshot in {self._path} cannot be read: {error}") from error
-        if facts.node != self._node:
+        if metadata.node != self._node:
             raise StorageForeign(
-                f"{self._path} belongs to node {facts.node}, this is {self._node}; give it a directory of its own"
+                f"{self._path} belongs to node {metadata.node}, this is {self._node}; give it a directory of its own"
             )
-        return facts
+        return metadata
 
-    def _read_log(self, database: sqlite3.Connection, facts: _Facts) -> tuple[list[Entry], Mark]:
+    def _read_log(self, database: sqlite3.Connection, metadata: _RaftMetadata) -> tuple[list[Entry], Mark]:
         entries: list[Entry] = []
-        index, before = facts.snapshot.index, facts.base_link
+        index, before = metadata.snapshot.index, metadata.base_link
         for position, term, kind, data, kept in database.execute(
             "SELECT position, term, kind, data, link FROM log ORDER BY position"
         ):
@@ -385,34 +387,34 @@ class SqliteStorage:
             if before != kept:
                 raise LogCorrupted(f"entry {index} of term {term} in {self._path} does not match its checksum")
             entries.append(entry)
-        return entries, Mark(facts.sequence, facts.term, index, before)
+        return entries, Mark(metadata.sequence, metadata.term, index, before)
 
-    def _compare(self, database: sqlite3.Connection, facts: _Facts, last: Mark, mark: Mark) -> str:
+    def _check_against_mark(self, database: sqlite3.Connection, metadata: _RaftMetadata, last: Mark, mark: Mark) -> str:
         """Compare the database with the mark. If writes were lost, raise the floor, and return a description."""
-        if facts.sequence > mark.sequence:
+        if metadata.sequence > mark.sequence:
             return ""  # a crash came before the next mark
-        if facts.sequence == mark.sequence and last.last_index >= mark.last_index:
-            if self._link_at(database, facts, mark.last_index) != mark.link:
-                raise LogCorrupted(f"the log in {self._path} is not the one that was written: {_where(mark)}")
+        if metadata.sequence == mark.sequence and last.last_index >= mark.last_index:
+            if self._link_at(database, metadata, mark.last_index) != mark.link:
+                raise LogCorrupted(f"the log in {self._path} is not the one that was written: {_describe_mark(mark)}")
             return ""
         # The last transactions are lost. Later transactions must not reuse their sequence numbers.
-        floor = (max(facts.floor[0], mark.last_index), max(facts.floor[1], mark.term))
-        self._facts = msgspec.structs.replace(facts, sequence=mark.sequence, floor=floor)
+        floor = (max(metadata.floor[0], mark.last_index), max(metadata.floor[1], mark.term))
+        self._metadata = msgspec.structs.replace(metadata, sequence=mark.sequence, floor=floor)
         return f"the log ends at {last.last_index}, and had come to {mark.last_index} in term {mark.term}"
 
     # -- one transaction
 
     def _append(
-        self, database: sqlite3.Connection, facts: _Facts, last: Mark, entries: Sequence[Entry]
-    ) -> tuple[_Facts, Mark]:
+        self, database: sqlite3.Connection, metadata: _RaftMetadata, last: Mark, entries: Sequence[Entry]
+    ) -> tuple[_RaftMetadata, Mark]:
         if not entries:
-            return facts, last
+            return metadata, last
         first = entries[0].index
         before = last.link
         if first <= last.last_index:
-            before = self._link_at(database, facts, first - 1)
+            before = self._link_at(database, metadata, first - 1)
             database.execute("DELETE FROM log WHERE position >= ?", (first,))
-            facts = msgspec.structs.replace(facts, sequence=facts.sequence + 1)
+            metadata = msgspec.structs.replace(metadata, sequence=metadata.sequence + 1)
         elif first != last.last_index + 1:
             raise LogCorrupted(f"entry {first} cannot follow {last.last_index}")
         # Not `executemany`, which gives up the interpreter lock for each row, and must then wait for it.
@@ -422,27 +424,27 @@ class SqliteStorage:
                 before = link(before, entry)
                 values += entry.index, entry.term, int(entry.kind), entry.data, before
             database.execute(_INSERT + ", (?, ?, ?, ?, ?)" * (len(rows) - 1), values)
-        return facts, msgspec.structs.replace(last, last_index=entries[-1].index, link=before)
+        return metadata, msgspec.structs.replace(last, last_index=entries[-1].index, link=before)
 
-    def _compact(self, database: sqlite3.Connection, facts: _Facts, snapshot: Snapshot) -> _Facts:
-        base = self._link_at(database, facts, snapshot.index)
+    def _compact(self, database: sqlite3.Connection, metadata: _RaftMetadata, snapshot: Snapshot) -> _RaftMetadata:
+        base = self._link_at(database, metadata, snapshot.index)
         database.execute("DELETE FROM log WHERE position <= ?", (snapshot.index,))
-        return msgspec.structs.replace(facts, snapshot=snapshot, base_link=base)
+        return msgspec.structs.replace(metadata, snapshot=snapshot, base_link=base)
 
-    def _link_at(self, database: sqlite3.Connection, facts: _Facts, index: int) -> bytes:
-        if index == facts.snapshot.index:
-            return facts.base_link
+    def _link_at(self, database: sqlite3.Connection, metadata: _RaftMetadata, index: int) -> bytes:
+        if index == metadata.snapshot.index:
+            return metadata.base_link
         row = database.execute("SELECT link FROM log WHERE position = ?", (index,)).fetchone()
         if row is None:
             raise LogCorrupted(f"the log in {self._path} has no entry {index}")
         found: bytes = row[0]
         return found
 
-    def _put_facts(self, database: sqlite3.Connection, facts: _Facts) -> None:
-        packed = _encode(facts)
+    def _write_metadata(self, database: sqlite3.Connection, metadata: _RaftMetadata) -> None:
+        packed = _encode(metadata)
         database.execute("INSERT OR REPLACE INTO facts VALUES (1, ?, ?)", (packed, checksum_of(packed)))
 
-    def _note(self) -> None:
+    def _write_mark(self) -> None:
         """Write and sync the mark, if the log has changed since the last mark."""
         assert self._mark is not None
         if self._marked != self._last:
@@ -464,11 +466,11 @@ class SqliteStorage:
         raise StorageFailed(f"writing to {self._path} failed: {error}") from error
 
 
-def _floor(facts: _Facts, last_index: LogIndex) -> tuple[LogIndex, Term]:
+def _floor(metadata: _RaftMetadata, last_index: LogIndex) -> tuple[LogIndex, Term]:
     """Return the floor to store. It is cleared once the log has regained its length, in a later term."""
-    index, term = facts.floor
-    return _NO_FLOOR if last_index >= index and facts.term > term else facts.floor
+    index, term = metadata.floor
+    return _NO_FLOOR if last_index >= index and metadata.term > term else metadata.floor
 
 
-def _where(mark: Mark) -> str:
+def _describe_mark(mark: Mark) -> str:
     return f"the log at {mark.last_index} in term {mark.term}"

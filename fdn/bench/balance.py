@@ -8,17 +8,17 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from fdn.bench.figures import median_of, percentile, tail
-from fdn.bench.plan import ANSWER_S, in_turn, start_members
+from fdn.bench.plan import REPLY_TIMEOUT_S, rotated, start_members
+from fdn.bench.round_statistics import median_of, percentile, tail
 from fdn.bench.worker import BenchProcess
-from fdn.registry.balancing.pool import Choice, Pool, Traits
+from fdn.registry.balancing.pool import BackendPool, BackendTraits, InstancePicker
 from fdn.settings.policy import BALANCES, Policy
 
-__all__ = ("BalancePlan", "cluster", "measure_balance", "pick")
+__all__ = ("BalancePlan", "cluster", "measure_balance", "measure_picks")
 
 _ROUNDS: Final = 3
 _PICKS: Final = 100_000
-_EQUALS: Final = 10  # the number of equal instances in the measurement of picks
+_PICK_INSTANCES: Final = 10  # the number of equal instances in the measurement of picks
 _DEADLINE_S: Final = 5.0
 _WARM_UP_S: Final = 0.5
 # The measured policies. "hash" is left out, because these calls have no key. Hedging helps with any strategy.
@@ -51,24 +51,30 @@ class BalancePlan:
 
 
 def measure_balance(plan: BalancePlan) -> dict[str, Any]:
-    """Return each policy's latencies and the slow instance's share of calls, and the results of `pick`."""
+    """Return each policy's latencies and the slow instance's share of calls, and the results of `measure_picks`."""
     seconds = plan.duration_s / _ROUNDS
     rounds: dict[str, list[dict[str, Any]]] = collections.defaultdict(list)
     with cluster(plan.instances, plan.work_s, plan.workers) as (instances, caller):
         slow = f"instance-{plan.instances}"
-        instances[-1].ask("work", ANSWER_S, work_s=plan.work_s * plan.slow)
+        instances[-1].request("work", REPLY_TIMEOUT_S, work_s=plan.work_s * plan.slow)
 
         def run(policy: dict[str, Any], seconds: float, seed: int) -> dict[str, Any]:
-            asked = {"policy": policy, "rate": plan.rate, "seconds": seconds, "deadline_s": _DEADLINE_S, "seed": seed}
-            return caller.ask("calls", ANSWER_S + seconds, **asked)
+            arguments = {
+                "policy": policy,
+                "rate": plan.rate,
+                "seconds": seconds,
+                "deadline_s": _DEADLINE_S,
+                "seed": seed,
+            }
+            return caller.request("calls", REPLY_TIMEOUT_S + seconds, **arguments)
 
         for number in range(_ROUNDS):
-            for name in in_turn(_POLICIES, number):
+            for name in rotated(_POLICIES, number):
                 plan.say(f"round {number + 1} of {_ROUNDS}: {name}")
                 run(_POLICIES[name], min(_WARM_UP_S, seconds), number)
                 result = run(_POLICIES[name], seconds, number)
-                answered = sum(result["answered_by"].values())
-                share = result["answered_by"].get(slow, 0) / max(1, answered)
+                replied = sum(result["answered_by"].values())
+                share = result["answered_by"].get(slow, 0) / max(1, replied)
                 durations_s = sorted(result["durations_s"]) or [0.0]
                 figures = {
                     "p90_us": percentile(durations_s, 0.9) * 1e6,
@@ -88,19 +94,19 @@ def measure_balance(plan: BalancePlan) -> dict[str, Any]:
             }
             for name, of in rounds.items()
         ],
-        "picks": [pick(balance, _PICKS, _EQUALS) for balance in BALANCES],
+        "picks": [measure_picks(balance, _PICKS, _PICK_INSTANCES) for balance in BALANCES],
     }
 
 
-def pick(balance: str, picks: int, instances: int) -> dict[str, Any]:
+def measure_picks(balance: str, picks: int, instances: int) -> dict[str, Any]:
     """Measure the balancer alone, in this process, by picking among equal instances.
 
     Returns:
         `max_to_mean`, the most-picked instance's count divided by the mean count, and `us`, the cost of one pick.
     """
-    pool = Pool(Policy(), 0.0)
-    backends = [pool.backend(f"instance-{number}", Traits(), 0.0) for number in range(instances)]
-    choice = Choice(pool, backends, Policy(balance=balance), {}, time.monotonic, random.Random(1))
+    pool = BackendPool(Policy(), 0.0)
+    backends = [pool.backend(f"instance-{number}", BackendTraits(), 0.0) for number in range(instances)]
+    choice = InstancePicker(pool, backends, Policy(balance=balance), {}, time.monotonic, random.Random(1))
     counts: collections.Counter[str] = collections.Counter()
     spent_s = -time.perf_counter()
     for _ in range(picks):
@@ -117,8 +123,8 @@ def pick(balance: str, picks: int, instances: int) -> dict[str, Any]:
 def cluster(count: int, work_s: float, workers: int) -> Iterator[tuple[list[BenchProcess], BenchProcess]]:
     """Start `count` instances of a service and a node that calls them. Yield the instances and the caller."""
     with contextlib.ExitStack() as stack:
-        own = [{"name": f"instance-{number + 1}"} for number in range(count)]
-        instances = start_members(stack, "service-instance", own, work_s=work_s, workers=workers)
+        per_member = [{"name": f"instance-{number + 1}"} for number in range(count)]
+        instances = start_members(stack, "service-instance", per_member, work_s=work_s, workers=workers)
         join = instances[0].ready["endpoint"]
         yield instances, stack.enter_context(BenchProcess("service-caller", endpoint="tcp://127.0.0.1:0", join=join))
 

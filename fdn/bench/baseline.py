@@ -9,7 +9,7 @@ from fdn.errors import ConfigError
 
 __all__ = ("compare", "load", "rates")
 
-_LISTS: Final = frozenset({"rounds", "rows"})  # the raw data behind the medians, which is not compared
+_RAW_DATA_KEYS: Final = frozenset({"rounds", "rows"})  # the raw data behind the medians, which is not compared
 
 
 def load(path: Path) -> dict[str, Any]:
@@ -45,7 +45,7 @@ def compare(result: Mapping[str, Any], baseline: Mapping[str, Any]) -> list[dict
 def _rates(value: Any, path: str) -> Iterator[tuple[str, float]]:
     if isinstance(value, Mapping):
         for key, inner in value.items():
-            if key not in _LISTS:
+            if key not in _RAW_DATA_KEYS:
                 yield from _rates(inner, f"{path}.{key}" if path else str(key))
     elif isinstance(value, int | float) and "_per_s" in path:
         yield path, value

@@ -11,9 +11,9 @@ from fdn.bench.worker import BenchProcess
 
 __all__ = ("BlobPlan", "measure_blob")
 
-_ANSWER_S: Final = 600.0
+_REPLY_TIMEOUT_S: Final = 600.0
 _GIB: Final = 1024 * 1024 * 1024
-_WAYS: Final = {"frames": False, "shared": True}
+_MODES: Final = {"frames": False, "shared": True}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,22 +43,22 @@ def measure_blob(plan: BlobPlan) -> dict[str, Any]:
         maps it. With cuts, `cut` lists the number of connections that each cut closed, and `whole` says whether every
         fetch had the original's digest.
     """
-    return {"size": plan.size, **{way: _measure(plan, way) for way in _WAYS}}
+    return {"size": plan.size, **{mode: _measure(plan, mode) for mode in _MODES}}
 
 
-def _measure(plan: BlobPlan, way: str) -> dict[str, Any]:
-    shared = _WAYS[way]
+def _measure(plan: BlobPlan, mode: str) -> dict[str, Any]:
+    shared = _MODES[mode]
     endpoint = "tcp://127.0.0.1:0"
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))
         holder = stack.enter_context(BenchProcess("blob-holder", endpoint=endpoint, folder=folder, shared=shared))
         join = holder.ready["endpoint"]
-        taker = stack.enter_context(BenchProcess("blob-taker", endpoint=endpoint, join=join, shared=shared))
-        plan.say(f"{way}: making it")
-        taker.ask("make", _ANSWER_S, size=plan.size)
-        plan.say(f"{way}: fetching it")
-        with MemoryWatch({"holder": holder.pid, "taker": taker.pid}) as watch:
-            rounds = [taker.ask("take", _ANSWER_S, cuts=plan.cuts) for _ in range(plan.times)]
+        fetcher = stack.enter_context(BenchProcess("blob-taker", endpoint=endpoint, join=join, shared=shared))
+        plan.say(f"{mode}: making it")
+        fetcher.request("make", _REPLY_TIMEOUT_S, size=plan.size)
+        plan.say(f"{mode}: fetching it")
+        with MemoryWatch({"holder": holder.pid, "taker": fetcher.pid}) as watch:
+            rounds = [fetcher.request("take", _REPLY_TIMEOUT_S, cuts=plan.cuts) for _ in range(plan.times)]
     memory = watch.report()
     cut = {"cut": [one["cut"] for one in rounds], "whole": all(one["whole"] for one in rounds)} if plan.cuts else {}
     return cut | {

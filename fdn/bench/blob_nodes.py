@@ -13,9 +13,9 @@ import blake3
 
 import fdn
 from fdn.app import App
+from fdn.bench.node_routines import serve
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.serving import serve
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.worker import serve_commands_async
 from fdn.node import Node
 from fdn.settings import Settings, SharedSettings
 
@@ -43,15 +43,15 @@ def holder(endpoint: str, folder: str, shared: bool) -> None:
 
 
 def _fill(buffer: memoryview) -> None:
-    piece = os.urandom(_MIB)
+    chunk = os.urandom(_MIB)
     for start in range(0, len(buffer), _MIB):
-        buffer[start : start + _MIB] = piece[: len(buffer) - start]
+        buffer[start : start + _MIB] = chunk[: len(buffer) - start]
 
 
 def _write(path: Path, size: int) -> None:
-    piece = os.urandom(_MIB)
+    chunk = os.urandom(_MIB)
     with open(path, "wb") as file:
-        file.writelines(piece[: size - start] for start in range(0, size, _MIB))
+        file.writelines(chunk[: size - start] for start in range(0, size, _MIB))
 
 
 async def taker(endpoint: str, join: str, shared: bool) -> None:
@@ -60,32 +60,37 @@ async def taker(endpoint: str, join: str, shared: bool) -> None:
 
     async with Node(settings=_settings("taker", endpoint, shared, join)) as node:
 
-        async def carry_out(order: dict[str, Any]) -> dict[str, Any]:
-            if order["order"] == "make":
-                made.append(await node.call("bench.make", order["size"], returns=fdn.Blob, timeout=_TIMEOUT_S))
+        async def carry_out(command: dict[str, Any]) -> dict[str, Any]:
+            if command["order"] == "make":
+                made.append(await node.call("bench.make", command["size"], returns=fdn.Blob, timeout=_TIMEOUT_S))
                 return {"size": made[-1].size}
-            return await _take(made[-1], order["cuts"])
+            return await _fetch(made[-1], command["cuts"])
 
-        await orders_on_loop({}, carry_out)
+        await serve_commands_async({}, carry_out)
 
 
-async def _take(blob: fdn.Blob, cuts: int) -> dict[str, Any]:
+async def _fetch(blob: fdn.Blob, cuts: int) -> dict[str, Any]:
     """Fetch and verify the whole blob, but store nothing, so that the disk's speed is not measured.
 
     All connections are cut `cuts` times, evenly spread over the transfer. With cuts, the digest of all received bytes
     is also compared with the blob's id.
     """
-    taken, started = 0, time.perf_counter()
+    received, started = 0, time.perf_counter()
     cut: list[int] = []
     hasher = blake3.blake3()
-    async for piece in blob.pieces():
-        taken += len(piece)
+    async for chunk in blob.pieces():
+        received += len(chunk)
         if cuts:
-            hasher.update(piece)
-            if len(cut) < cuts and taken * (cuts + 1) >= blob.size * (len(cut) + 1):
+            hasher.update(chunk)
+            if len(cut) < cuts and received * (cuts + 1) >= blob.size * (len(cut) + 1):
                 cut.append(_cut_connections())
     elapsed_s = time.perf_counter() - started
-    return {"received": taken, "elapsed_s": elapsed_s, "cut": cut, "whole": not cuts or hasher.hexdigest() == blob.id}
+    return {
+        "received": received,
+        "elapsed_s": elapsed_s,
+        "cut": cut,
+        "whole": not cuts or hasher.hexdigest() == blob.id,
+    }
 
 
 def _cut_connections() -> int:

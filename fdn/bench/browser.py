@@ -94,7 +94,7 @@ class Browser:
         self._process.stdin.write(command.encode() + b"\0")
         self._process.stdin.flush()
         while (message := self._receive(method, ends_at)).get("id") != number:
-            self._note(message.get("method"), message.get("params"))
+            self._record_event(message.get("method"), message.get("params"))
         if "error" in message:
             raise Error(f"{method}: {message['error']['message']}")
         return message["result"]
@@ -146,7 +146,7 @@ class Browser:
         self.send("Input.dispatchMouseEvent", type="mouseMoved", x=0, y=0)
 
     def press(self, *keys: str, shift: bool = False) -> None:
-        """Press keys in turn. Each is one character, or a name such as `Enter`."""
+        """Press keys in turn. Each is one character, or a name such as `AddClaim`."""
         for key, kind in itertools.product(keys, ("keyDown", "keyUp")):
             text = key if len(key) == 1 else "\r" if key == "Enter" else ""
             fields = {"key": key, "text": text, "windowsVirtualKeyCode": _KEY_CODES.get(key, 0)}
@@ -173,7 +173,7 @@ class Browser:
         message, _, self._buffer = self._buffer.partition(b"\0")
         return json.loads(message)
 
-    def _note(self, event: str | None, params: Any) -> None:
+    def _record_event(self, event: str | None, params: Any) -> None:
         """Record a DevTools event in `requests` or `errors`, if it belongs there."""
         match event, params:
             case "Network.requestWillBeSent", {"request": {"url": url}}:

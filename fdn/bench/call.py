@@ -4,8 +4,8 @@ import functools
 from typing import Any
 
 from fdn.bench.comparison import compare_kinds
-from fdn.bench.figures import median_of
-from fdn.bench.plan import ANSWER_S, Pair, Plan
+from fdn.bench.plan import REPLY_TIMEOUT_S, Pair, Plan
+from fdn.bench.round_statistics import median_of
 
 __all__ = ("measure_call",)
 
@@ -24,17 +24,17 @@ def measure_call(plan: Plan) -> dict[str, Any]:
     return compare_kinds(plan, one_round, _summary, ("calls_per_s", "p50_us", "cpu_us")) | {"in_flight": plan.in_flight}
 
 
-def _one_round(kind: str, pair: Pair, amount: dict[str, Any], in_flight: int) -> dict[str, Any]:
+def _one_round(kind: str, pair: Pair, workload: dict[str, Any], in_flight: int) -> dict[str, Any]:
     if kind == "raw":
-        pair.receiver.tell("echo")
-        single = pair.sender.ask("latency", ANSWER_S, **amount)
-        pair.receiver.answer(ANSWER_S)
-        pair.receiver.tell("echo")
-        many = pair.sender.ask("calls", ANSWER_S, in_flight=in_flight, **amount)
-        pair.receiver.answer(ANSWER_S)
+        pair.receiver.send("echo")
+        single = pair.sender.request("latency", REPLY_TIMEOUT_S, **workload)
+        pair.receiver.read_reply(REPLY_TIMEOUT_S)
+        pair.receiver.send("echo")
+        many = pair.sender.request("calls", REPLY_TIMEOUT_S, in_flight=in_flight, **workload)
+        pair.receiver.read_reply(REPLY_TIMEOUT_S)
     else:
-        single = pair.sender.ask("latency", ANSWER_S, handler=kind, **amount)
-        many = pair.sender.ask("calls", ANSWER_S, handler=kind, in_flight=in_flight, **amount)
+        single = pair.sender.request("latency", REPLY_TIMEOUT_S, handler=kind, **workload)
+        many = pair.sender.request("calls", REPLY_TIMEOUT_S, handler=kind, in_flight=in_flight, **workload)
     return {
         "calls_per_s": round(many["calls"] / many["elapsed_s"]),
         "p50_us": round(single["p50_us"], 1),

@@ -3,8 +3,8 @@
 from typing import Any
 
 from fdn.bench.comparison import compare_kinds
-from fdn.bench.figures import median_of
-from fdn.bench.plan import ANSWER_S, Pair, Plan
+from fdn.bench.plan import REPLY_TIMEOUT_S, Pair, Plan
+from fdn.bench.round_statistics import median_of
 
 __all__ = ("measure_cast",)
 
@@ -24,11 +24,11 @@ def measure_cast(plan: Plan) -> dict[str, Any]:
     return report
 
 
-def _one_round(kind: str, pair: Pair, amount: dict[str, Any]) -> dict[str, Any]:
+def _one_round(kind: str, pair: Pair, workload: dict[str, Any]) -> dict[str, Any]:
     if kind == "raw":
-        result = pair.one_way("cast", "count", **amount)
+        result = pair.one_way("cast", "count", **workload)
     else:
-        result = pair.sender.ask("cast", ANSWER_S, handler=kind, **amount)
+        result = pair.sender.request("cast", REPLY_TIMEOUT_S, handler=kind, **workload)
         result["cpu_us"] = result["cpu_s"] / result["received"] * 1e6
     result["messages_per_s"] = result["received"] / result["elapsed_s"]
     return result

@@ -6,8 +6,8 @@ The contestants take turns in every round, so that a busy period of the machine 
 from collections.abc import Callable
 from typing import Any
 
-from fdn.bench.figures import ratios
 from fdn.bench.plan import ROUNDS, Pair, Plan, announced_rounds, pairs
+from fdn.bench.round_statistics import ratios
 
 __all__ = ("compare_kinds",)
 

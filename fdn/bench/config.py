@@ -18,27 +18,29 @@ import timeit
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.bench.kv_nodes import all_vote, settings_of
-from fdn.bench.worker import BenchProcess, orders_on_loop
+from fdn.bench.kv_nodes import settings_of, wait_for_voters
+from fdn.bench.worker import BenchProcess, serve_commands_async
 from fdn.errors import BadRequest, Error
 from fdn.node import Node
-from fdn.services.config.declaring import Config
+from fdn.services.config.declaration import Config
 
 __all__ = ("measure_config", "member")
 
-_ANSWER_S: Final = 90.0
+_REPLY_TIMEOUT_S: Final = 90.0
 _CALLS_PER_S: Final = 20
 _WORK_S: Final = 0.1
 _READS: Final = 50_000
 
 
-class _Bench(Config):
+class _BenchConfig(Config):
     mark: int = 0
     failing: float = 0.0
     work_s: float = _WORK_S
 
 
-def measure_config(nodes: int, changes: int, trials: int, watch_s: float, say: Callable[[str], None]) -> dict[str, Any]:
+def measure_config(
+    nodes: int, changes: int, trials: int, watch_s: float, on_progress: Callable[[str], None]
+) -> dict[str, Any]:
     """Start the nodes, release `changes` values through the nodes in turn, and run the trials.
 
     There are `trials` harmful and `trials` harmless trials, and each watches its value for `watch_s`.
@@ -47,34 +49,40 @@ def measure_config(nodes: int, changes: int, trials: int, watch_s: float, say: C
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))
         members: list[BenchProcess] = []
         for number in range(nodes):
-            say(f"node {number + 1} of {nodes} starts")
+            on_progress(f"node {number + 1} of {nodes} starts")
             join = members[0].ready["endpoint"] if members else ""
             given: dict[str, Any] = {"join": join, "voters": 3 if nodes > 2 else 1, "data_dir": f"{folder}/{number}"}
             members.append(stack.enter_context(BenchProcess("config-member", **given)))
         for each in members:
-            each.ask("warm_up", _ANSWER_S)
+            each.request("warm_up", _REPLY_TIMEOUT_S)
         spreads_ms = []
         for mark in range(1, changes + 1):
             if mark % 50 == 1:
-                say(f"change {mark} of {changes}")
-            began = members[mark % nodes].ask("set", _ANSWER_S, mark=mark)["at"]
-            spreads_ms.append(1000 * (max(it.ask("seen", _ANSWER_S, mark=mark)["at"] for it in members) - began))
+                on_progress(f"change {mark} of {changes}")
+            began = members[mark % nodes].request("set", _REPLY_TIMEOUT_S, mark=mark)["at"]
+            spreads_ms.append(
+                1000 * (max(it.request("seen", _REPLY_TIMEOUT_S, mark=mark)["at"] for it in members) - began)
+            )
         spreads_ms.sort()
         result: dict[str, Any] = {"nodes": nodes, "changes": changes}
         result |= {f"spread_p{q}_ms": round(spreads_ms[math.ceil(q * changes / 100) - 1], 2) for q in (50, 99)}
-        result |= members[0].ask("read", _ANSWER_S)
-        return result | _trials(members, trials, watch_s, say) if trials else result
+        result |= members[0].request("read", _REPLY_TIMEOUT_S)
+        return result | _trials(members, trials, watch_s, on_progress) if trials else result
 
 
-def _trials(members: list[BenchProcess], trials: int, watch_s: float, say: Callable[[str], None]) -> dict[str, Any]:
+def _trials(
+    members: list[BenchProcess], trials: int, watch_s: float, on_progress: Callable[[str], None]
+) -> dict[str, Any]:
     for each in members:
-        each.ask("load", _ANSWER_S)
+        each.request("load", _REPLY_TIMEOUT_S)
     harmful, harmless = [], []
     for number in range(trials):
         harm = {"work_s": 2 * _WORK_S} if number % 2 else {"failing": 0.05}
-        harmful.append(members[0].ask("trial", watch_s + _ANSWER_S, values=harm, watch_s=watch_s))
-        harmless.append(members[0].ask("trial", watch_s + _ANSWER_S, values={"mark": -number}, watch_s=watch_s))
-        say(f"trial {number + 1} of {trials}: harmful {harmful[-1]['state']}, harmless {harmless[-1]['state']}")
+        harmful.append(members[0].request("trial", watch_s + _REPLY_TIMEOUT_S, values=harm, watch_s=watch_s))
+        harmless.append(
+            members[0].request("trial", watch_s + _REPLY_TIMEOUT_S, values={"mark": -number}, watch_s=watch_s)
+        )
+        on_progress(f"trial {number + 1} of {trials}: harmful {harmful[-1]['state']}, harmless {harmless[-1]['state']}")
     reverted_s = [it["took_s"] for it in harmful if it["state"] == "reverted" and it["took_s"] <= watch_s]
     return {
         "trials": trials,
@@ -90,23 +98,23 @@ async def member(join: str, voters: int, data_dir: str) -> None:
     async with Node(
         settings=settings_of("tcp://127.0.0.1:0", join, voters, data_dir=data_dir, expect=voters if voters > 1 else 0)
     ) as node:
-        orders = _Orders(node)
-        await orders_on_loop({"endpoint": node.endpoint}, lambda it: getattr(orders, it.pop("order"))(**it))
+        commands = _Commands(node)
+        await serve_commands_async({"endpoint": node.endpoint}, lambda it: getattr(commands, it.pop("order"))(**it))
 
 
-class _Orders:
+class _Commands:
     """The commands of a worker. Each public method is the command of the same name."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._config = node.config(_Bench)
+        self._config = node.config(_BenchConfig)
         self._seen: dict[int, float] = {}
         self._tasks = [asyncio.create_task(self._follow())]
         node.serve("work", self._work, concurrency=64)
 
     async def warm_up(self) -> dict[str, Any]:
         await self._node.kv.put("bench", "", timeout=30)
-        await all_vote(self._node, self._node.settings.consensus.voters_target)
+        await wait_for_voters(self._node, self._node.settings.consensus.voters_target)
         return await self.set(0)
 
     async def set(self, mark: int) -> dict[str, Any]:
@@ -120,7 +128,7 @@ class _Orders:
         return {"at": self._seen.pop(mark)}
 
     async def read(self) -> dict[str, Any]:
-        names = {"node": self._node, "Shop": _Bench}
+        names = {"node": self._node, "Shop": _BenchConfig}
         runs = timeit.repeat("node.config(Shop).now.work_s", "", time.thread_time, 9, _READS, names)
         return {"read_ns": round(sorted(runs)[4] / _READS * 1e9, 1)}
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from fdn.bench.browser import Browser, find_chromium
 from fdn.bench.dashboard_nodes import SimulatedMembers
 from fdn.errors import Error
-from fdn.services.dashboard.admission import DashboardAdmission
+from fdn.services.dashboard.authentication import DashboardAuthenticator
 from fdn.services.dashboard.server import DashboardServer
 from fdn.services.dashboard.settings import DashboardSettings
 
@@ -44,23 +44,23 @@ def simulated_dashboard(nodes: int) -> Iterator[SimulatedDashboard]:
         held.callback(thread.join)
         held.callback(loop.call_soon_threadsafe, loop.stop)
         held.callback(run, members.collector.close)
-        server = run(lambda: DashboardServer(members, DashboardAdmission(), DashboardSettings("127.0.0.1:0")))
+        server = run(lambda: DashboardServer(members, DashboardAuthenticator(), DashboardSettings("127.0.0.1:0")))
         held.callback(run, server.close)
         run(server.open)
         yield SimulatedDashboard(server.url, members, lambda: run(time.thread_time))
 
 
-def measure_dashboard(nodes: int, seconds: float, say: Callable[[str], None], *, paint: bool) -> dict[str, Any]:
+def measure_dashboard(nodes: int, seconds: float, on_progress: Callable[[str], None], *, paint: bool) -> dict[str, Any]:
     """Return the figures. Each measurement starts with a server that has collected nothing."""
     first_paint_ms = None
     if paint and find_chromium() is not None:
-        say("opening the page in Chromium")
+        on_progress("opening the page in Chromium")
         with simulated_dashboard(nodes) as served, Browser() as browser:
             browser.open(served.url)
             first_paint_ms = round(browser.wait("performance.getEntriesByName('painted')[0].startTime"))
     elif paint:
-        say("note: first_paint_ms needs Chromium or Chrome on PATH")
-    say(f"watching {nodes:,} simulated nodes for {seconds:g} s")
+        on_progress("note: first_paint_ms needs Chromium or Chrome on PATH")
+    on_progress(f"watching {nodes:,} simulated nodes for {seconds:g} s")
     with simulated_dashboard(nodes) as served:
         address = urllib.parse.urlsplit(served.url).netloc
         with contextlib.closing(http.client.HTTPConnection(address, timeout=60)) as viewer:
@@ -79,5 +79,5 @@ def measure_dashboard(nodes: int, seconds: float, say: Callable[[str], None], *,
                 "server_cpu": round((served.cpu_s() - cpu_s) / elapsed_s, 3),
                 "first_paint_ms": first_paint_ms,
                 "first_update_bytes": sizes[1],
-                "member_bytes_per_s": round(served.members.answer_bytes / nodes / elapsed_s),
+                "member_bytes_per_s": round(served.members.reply_bytes / nodes / elapsed_s),
             }

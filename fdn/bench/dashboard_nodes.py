@@ -16,7 +16,6 @@ import msgspec
 from fdn import __version__
 from fdn.errors import NotFound
 from fdn.messages.offers import Offer, Offers, encode_offers
-from fdn.problems import Problem, ProblemList
 from fdn.runtime.control.ask_all import AskAll, ClusterAnswers
 from fdn.runtime.diagnostics.journal import Journal
 from fdn.runtime.loops.plane_thread import InlinePlane
@@ -25,6 +24,7 @@ from fdn.services.dashboard.collector import OverviewCollector
 from fdn.services.dashboard.samples import BUCKETS_JOINED, NodeSample, NodeUsage, SampleQuery, ServiceTraffic
 from fdn.services.dashboard.settings import DashboardSettings
 from fdn.settings import CallSettings
+from fdn.warnings.problems import Problem, ProblemList
 
 __all__ = ("SimulatedMembers",)
 
@@ -40,7 +40,7 @@ class SimulatedMembers:
     member that died before returns.
 
     Attributes:
-        answer_bytes: The total size of the members' replies so far.
+        reply_bytes: The total size of the members' replies so far.
     """
 
     def __init__(self, count: int) -> None:
@@ -61,7 +61,7 @@ class SimulatedMembers:
         self._view = View(self._members, self._offers)
         self._churned_at, self._dead = time.monotonic(), ""
         self.collector = OverviewCollector(self, "simulated", time.time, DashboardSettings())
-        self.answer_bytes = 0
+        self.reply_bytes = 0
 
     async def ask(self, request: str, payload: Any = None, *, node: str | None = None) -> Any:
         """Reply to a request for the overview or the members, encoded and decoded as for a real server."""
@@ -89,12 +89,12 @@ class SimulatedMembers:
     async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
         """Request a sample from each of `nodes`, through the real `AskAll`."""
 
-        async def answer(node: str, *_: object) -> msgspec.Raw:
+        async def reply(node: str, *_: object) -> msgspec.Raw:
             body = msgspec.msgpack.encode(msgspec.msgpack.encode(self._sample(node, query)))
-            self.answer_bytes += len(body)
+            self.reply_bytes += len(body)
             return msgspec.Raw(body)
 
-        requests = types.SimpleNamespace(request_encoded=answer, is_closed=False)
+        requests = types.SimpleNamespace(request_encoded=reply, is_closed=False)
         control: Any = types.SimpleNamespace(last_view=self._view, requests=requests)
         host = InlinePlane(asyncio.get_running_loop())
         return await AskAll(control, host, CallSettings(), "fdn.dashboard.sample", query, members=nodes).run()

@@ -21,16 +21,16 @@ from fdn.errors import Error
 from fdn.hosting.processes.launcher import launch
 from fdn.hosting.processes.ports import free_port
 
-__all__ = ("SCRIPT", "missing", "pair")
+__all__ = ("SCRIPT", "pair", "skip_reason")
 
 SCRIPT: Final = Path(__file__).with_name("erlang_peer.escript")
 _PROGRAMS: Final = ("escript", "epmd")
 _HOST: Final = "127.0.0.1"
-_START_S: Final = 10.0
-_LOOK_S: Final = 0.02
+_START_TIMEOUT_S: Final = 10.0
+_POLL_S: Final = 0.02
 
 
-def missing() -> str:
+def skip_reason() -> str:
     """Return the reason why Erlang cannot be measured on this machine, or "" if it can."""
     lacking = [name for name in _PROGRAMS if shutil.which(name) is None]
     return f"not installed: {', '.join(lacking)} (Debian: erlang-base)" if lacking else ""
@@ -46,7 +46,7 @@ def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[Ben
     Raises:
         Error: Erlang is not installed, or does not start.
     """
-    if reason := missing():
+    if reason := skip_reason():
         raise Error(f"Distributed Erlang cannot be measured: {reason}")
     cookie = secrets.token_hex(16)
     with contextlib.ExitStack() as stack:
@@ -56,9 +56,9 @@ def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[Ben
         if through is not None:
             # The sender looks the receiver up in epmd, so it gets a second epmd that lists the proxy's port.
             name = peer.partition("@")[0]
-            there = through(name, _registered(port, name))
+            proxy_port = through(name, _look_up_port(port, name))
             port = stack.enter_context(_name_server())
-            stack.enter_context(_register(port, name, there))
+            stack.enter_context(_register(port, name, proxy_port))
         sender = BenchProcess("sender", _program(port, cookie), peer=peer, python=sys.executable)
         yield receiver, stack.enter_context(sender)
 
@@ -74,14 +74,14 @@ def _program(port: int, cookie: str) -> tuple[str, ...]:
     )
 
 
-def _registered(epmd: int, name: str) -> int:
+def _look_up_port(epmd: int, name: str) -> int:
     """Return the port under which a node is registered (PORT_PLEASE2_REQ of the Erlang distribution protocol)."""
-    with socket.create_connection((_HOST, epmd), _START_S) as asking:
-        asking.sendall(struct.pack("!HB", 1 + len(name), 122) + name.encode())
-        answer = asking.recv(4)
-    if len(answer) < 4 or answer[1]:
+    with socket.create_connection((_HOST, epmd), _START_TIMEOUT_S) as connection:
+        connection.sendall(struct.pack("!HB", 1 + len(name), 122) + name.encode())
+        reply = connection.recv(4)
+    if len(reply) < 4 or reply[1]:
         raise Error(f"epmd does not know {name}")
-    port: int = struct.unpack("!H", answer[2:])[0]
+    port: int = struct.unpack("!H", reply[2:])[0]
     return port
 
 
@@ -90,10 +90,10 @@ def _register(epmd: int, name: str, port: int) -> Iterator[None]:
     """Register `port` under a node's name (ALIVE2_REQ) until the block exits."""
     # A visible node ("M"), TCP over IPv4, distribution versions 6 to 5.
     request = struct.pack("!BHBBHHH", 120, port, ord("M"), 0, 6, 5, len(name)) + name.encode() + b"\0\0"
-    with socket.create_connection((_HOST, epmd), _START_S) as registering:
-        registering.sendall(struct.pack("!H", len(request)) + request)
-        answer = registering.recv(8)
-        if len(answer) < 2 or answer[1]:
+    with socket.create_connection((_HOST, epmd), _START_TIMEOUT_S) as connection:
+        connection.sendall(struct.pack("!H", len(request)) + request)
+        reply = connection.recv(8)
+        if len(reply) < 2 or reply[1]:
             raise Error(f"epmd does not register {name}")
         yield
 
@@ -110,9 +110,9 @@ def _name_server() -> Iterator[int]:
 
 
 def _wait_listening(process: "subprocess.Popen[bytes]", port: int) -> None:
-    give_up_at = time.monotonic() + _START_S
+    give_up_at = time.monotonic() + _START_TIMEOUT_S
     while time.monotonic() < give_up_at and process.poll() is None:
-        with contextlib.suppress(OSError), socket.create_connection((_HOST, port), _START_S):
+        with contextlib.suppress(OSError), socket.create_connection((_HOST, port), _START_TIMEOUT_S):
             return
-        time.sleep(_LOOK_S)
-    raise Error(f"epmd does not listen on port {port} within {_START_S:g} s", hint="run it by hand to see why")
+        time.sleep(_POLL_S)
+    raise Error(f"epmd does not listen on port {port} within {_START_TIMEOUT_S:g} s", hint="run it by hand to see why")

@@ -13,17 +13,17 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.bench.figures import latency
-from fdn.bench.worker import orders
+from fdn.bench.round_statistics import latency
+from fdn.bench.worker import serve_commands
 from fdn.errors import Error
 from fdn.hosting.processes.launcher import launch
 from fdn.hosting.processes.ports import free_port
 
-__all__ = ("GrpcConnection", "cluster", "fields_of", "missing", "put_request", "varint", "writer")
+__all__ = ("GrpcConnection", "cluster", "decode_fields", "put_request", "skip_reason", "varint", "writer")
 
 _HOST: Final = "127.0.0.1"
-_START_S: Final = 30.0
-_LOOK_S: Final = 0.05
+_START_TIMEOUT_S: Final = 30.0
+_POLL_S: Final = 0.05
 _PUT: Final = "/etcdserverpb.KV/Put"
 _STATUS: Final = "/etcdserverpb.Maintenance/Status"
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
@@ -31,7 +31,7 @@ _END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
 _WINDOW_BYTES: Final = 1 << 20
 
 
-def missing() -> str:
+def skip_reason() -> str:
     """Return the reason why etcd cannot be measured on this machine, or "" if it can."""
     return "" if shutil.which("etcd") else "not installed: etcd (Debian: etcd-server)"
 
@@ -46,34 +46,34 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
     with contextlib.ExitStack() as stack:
         ports = [free_port() for _ in range(2 * members)]
         peers = {f"m{number}": f"http://{_HOST}:{ports[2 * number]}" for number in range(members)}
-        everybody = ",".join(f"{name}={url}" for name, url in peers.items())
+        initial_cluster = ",".join(f"{name}={url}" for name, url in peers.items())
         for number, (name, url) in enumerate(peers.items()):
             client = f"http://{_HOST}:{ports[2 * number + 1]}"
-            command = ["etcd", "--name", name, "--data-dir", str(folder / name), "--initial-cluster", everybody]
+            command = ["etcd", "--name", name, "--data-dir", str(folder / name), "--initial-cluster", initial_cluster]
             command += ["--listen-peer-urls", url, "--initial-advertise-peer-urls", url]
             command += ["--listen-client-urls", client, "--advertise-client-urls", client]
             stack.enter_context(launch(command, log=folder / f"{name}.log"))
-        give_up_at = time.monotonic() + _START_S
+        give_up_at = time.monotonic() + _START_TIMEOUT_S
         while True:
             for number in range(members):
                 with contextlib.suppress(OSError, Error), GrpcConnection(ports[2 * number + 1]) as connection:
-                    if connection.leads():
+                    if connection.is_leader():
                         yield ports[2 * number + 1]
                         return
             if time.monotonic() > give_up_at:
                 end = (folder / "m0.log").read_text(encoding="utf-8", errors="replace")[-2000:]
-                raise Error(f"etcd did not elect a leader within {_START_S:g} s; its log ends with\n{end}")
-            time.sleep(_LOOK_S)
+                raise Error(f"etcd did not elect a leader within {_START_TIMEOUT_S:g} s; its log ends with\n{end}")
+            time.sleep(_POLL_S)
 
 
 def writer(port: int) -> None:
     """In a worker: write to etcd on the controller's commands."""
     with GrpcConnection(port) as connection:
         work: dict[str, Callable[..., dict[str, Any]]] = {
-            "latency": connection.one_at_a_time,
-            "many": connection.many,
+            "latency": connection.put_sequentially,
+            "many": connection.put_concurrently,
         }
-        orders({}, lambda order: work[order.pop("order")](**order))
+        serve_commands({}, lambda command: work[command.pop("order")](**command))
 
 
 class GrpcConnection:
@@ -101,36 +101,36 @@ class GrpcConnection:
     def __exit__(self, *exception: object) -> None:
         self._socket.close()
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Return whether the connected etcd member is the leader."""
         self.call(_STATUS, b"")
-        answer = self.ended()[1]
-        fields = fields_of(answer)
-        return bool(fields.get(4)) and fields[4] == fields_of(fields[1])[2]
+        reply = self.next_reply()[1]
+        fields = decode_fields(reply)
+        return bool(fields.get(4)) and fields[4] == decode_fields(fields[1])[2]
 
-    def one_at_a_time(self, size: int, seconds: float) -> dict[str, Any]:
+    def put_sequentially(self, size: int, seconds: float) -> dict[str, Any]:
         """Put values one after the other for `seconds`, and return the latencies."""
         value, durations_s, clock = bytes(size), list[float](), time.perf_counter
         ends_at = clock() + seconds
         while (started := clock()) < ends_at:
             self.call(_PUT, put_request(f"bench/{len(durations_s) % 1000}", value))
-            self.ended()
+            self.next_reply()
             durations_s.append(clock() - started)
         return latency(durations_s)
 
-    def many(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
+    def put_concurrently(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
         """Keep `in_flight` puts in flight for `seconds`, and return their number and the elapsed time."""
         value, done, clock = bytes(size), 0, time.perf_counter
         started = clock()
         for number in range(in_flight):
             self.call(_PUT, put_request(f"bench/{number}", value))
         while clock() - started < seconds:
-            self.ended()
+            self.next_reply()
             self.call(_PUT, put_request(f"bench/{done % in_flight}", value))
             done += 1
         elapsed_s = clock() - started
         for _ in range(in_flight):
-            self.ended()
+            self.next_reply()
         return {"writes": done, "elapsed_s": elapsed_s}
 
     def call(self, path: str, message: bytes) -> int:
@@ -145,10 +145,10 @@ class GrpcConnection:
         )
         return self._stream
 
-    def ended(self) -> tuple[int, bytes]:
+    def next_reply(self) -> tuple[int, bytes]:
         """Block until any call has its complete reply. Return the call's stream id and the reply message."""
         while True:
-            kind, flags, stream, payload = self._frame()
+            kind, flags, stream, payload = self._read_frame()
             if kind == _DATA:
                 self._messages[stream] = self._messages.get(stream, b"") + payload
                 self._consumed += len(payload)
@@ -164,12 +164,12 @@ class GrpcConnection:
             if kind == _HEADERS and flags & _END_STREAM:
                 return stream, self._messages.pop(stream, b"")[5:]
 
-    def _frame(self) -> tuple[int, int, int, bytes]:
-        head = self._take(9)
+    def _read_frame(self) -> tuple[int, int, int, bytes]:
+        head = self._read_exactly(9)
         length, kind, flags = int.from_bytes(head[:3], "big"), head[3], head[4]
-        return kind, flags, int.from_bytes(head[5:9], "big"), self._take(length)
+        return kind, flags, int.from_bytes(head[5:9], "big"), self._read_exactly(length)
 
-    def _take(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         while len(self._received) < count:
             data = self._socket.recv(65536)
             if not data:
@@ -208,7 +208,7 @@ def varint(number: int) -> bytes:
     return bytes((*packed, number))
 
 
-def fields_of(message: bytes) -> dict[int, Any]:
+def decode_fields(message: bytes) -> dict[int, Any]:
     """Decode a protobuf message of varint and length-delimited fields into a dict by field number."""
     found: dict[int, Any] = {}
     at = 0

@@ -5,9 +5,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.bench.etcd import GrpcConnection, fields_of, varint
-from fdn.bench.figures import latency
-from fdn.bench.worker import orders
+from fdn.bench.etcd import GrpcConnection, decode_fields, varint
+from fdn.bench.round_statistics import latency
+from fdn.bench.worker import serve_commands
 from fdn.errors import Error
 
 __all__ = ("locker",)
@@ -21,21 +21,21 @@ _TTL_S: Final = 600  # longer than any measurement, so that no renewal is needed
 def locker(port: int) -> None:
     """In a worker: acquire etcd locks on the controller's commands."""
     with GrpcConnection(port) as connection:
-        work: dict[str, Callable[..., dict[str, Any]]] = {"alone": _alone, "contended": _contended}
-        orders({}, lambda order: work[order.pop("order")](connection, **order))
+        work: dict[str, Callable[..., dict[str, Any]]] = {"alone": _uncontended, "contended": _contended}
+        serve_commands({}, lambda command: work[command.pop("order")](connection, **command))
 
 
-def _alone(connection: GrpcConnection, seconds: float) -> dict[str, Any]:
+def _uncontended(connection: GrpcConnection, seconds: float) -> dict[str, Any]:
     """Acquire and release an uncontended lock in a loop, as `fdn.bench.lock_nodes` does with fdn's."""
-    clock, taken_s, lock = time.perf_counter, list[float](), _lock_request("alone", _lease(connection))
+    clock, durations_s, lock = time.perf_counter, list[float](), _lock_request("alone", _lease(connection))
     ends_at = clock() + seconds
     while (started := clock()) < ends_at:
         connection.call(_LOCK, lock)
-        key = _key(connection.ended()[1])
-        taken_s.append(clock() - started)
+        key = _key(connection.next_reply()[1])
+        durations_s.append(clock() - started)
         connection.call(_UNLOCK, _bytes_field(1, key))
-        connection.ended()
-    return latency(taken_s) | {"locks": len(taken_s)}
+        connection.next_reply()
+    return latency(durations_s) | {"locks": len(durations_s)}
 
 
 def _contended(connection: GrpcConnection, seconds: float, contenders: int) -> dict[str, Any]:
@@ -44,31 +44,31 @@ def _contended(connection: GrpcConnection, seconds: float, contenders: int) -> d
     The latencies are hand-over times, from a release to the next grant. `fairness` is the share of consecutive grants
     that follow the order of their requests.
     """
-    clock, handed_s, granted = time.perf_counter, list[float](), list[int]()
+    clock, hand_overs_s, granted = time.perf_counter, list[float](), list[int]()
     requests = [_lock_request("contended", _lease(connection)) for _ in range(contenders)]
     waiting = {connection.call(_LOCK, request): request for request in requests}
-    giving_back: dict[int, bytes] = {}
-    given_back_at, started = 0.0, clock()
-    while waiting or giving_back:
-        call, answer = connection.ended()
+    releasing: dict[int, bytes] = {}
+    released_at, started = 0.0, clock()
+    while waiting or releasing:
+        call, reply = connection.next_reply()
         if call in waiting:
-            if given_back_at:
-                handed_s.append(clock() - given_back_at)
+            if released_at:
+                hand_overs_s.append(clock() - released_at)
             granted.append(call)  # stream ids rise in the order of the requests
-            given_back_at = clock()
-            giving_back[connection.call(_UNLOCK, _bytes_field(1, _key(answer)))] = waiting.pop(call)
+            released_at = clock()
+            releasing[connection.call(_UNLOCK, _bytes_field(1, _key(reply)))] = waiting.pop(call)
         else:
-            request = giving_back.pop(call)
+            request = releasing.pop(call)
             if clock() - started < seconds:
                 waiting[connection.call(_LOCK, request)] = request
     in_order = sum(later > earlier for earlier, later in itertools.pairwise(granted))
     fairness = in_order / max(1, len(granted) - 1)
-    return {"locks": len(granted), "elapsed_s": clock() - started, "fairness": fairness, **latency(handed_s)}
+    return {"locks": len(granted), "elapsed_s": clock() - started, "fairness": fairness, **latency(hand_overs_s)}
 
 
 def _lease(connection: GrpcConnection) -> int:
     connection.call(_GRANT, b"\x08" + varint(_TTL_S))
-    lease: int = fields_of(connection.ended()[1])[2]
+    lease: int = decode_fields(connection.next_reply()[1])[2]
     return lease
 
 
@@ -77,9 +77,9 @@ def _lock_request(name: str, lease: int) -> bytes:
     return _bytes_field(1, name.encode()) + b"\x10" + varint(lease)
 
 
-def _key(answer: bytes) -> bytes:
+def _key(reply: bytes) -> bytes:
     """Return the ownership key of a LockResponse, which the Unlock call needs."""
-    key = fields_of(answer).get(2)
+    key = decode_fields(reply).get(2)
     if not isinstance(key, bytes):
         raise Error("etcd did not grant the lock")
     return key

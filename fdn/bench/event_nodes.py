@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.bench.nodes import joined
-from fdn.bench.serving import await_count
-from fdn.bench.worker import orders_on_loop, until
+from fdn.bench.node_routines import await_count
+from fdn.bench.nodes import node_or_client
+from fdn.bench.worker import serve_commands_async, timed_range
 from fdn.events.subscriptions import Subscription
 from fdn.node import Node
 
@@ -20,8 +20,8 @@ __all__ = ("FORMS", "EventTally", "publisher", "subscriber")
 
 FORMS: Final = ("iterator", "callback", "function")
 _SUBJECT: Final = "bench.events"
-_STILL_S: Final = 5.0  # after this long without a new event, the missing events count as lost
-_LOOK_S: Final = 0.0005
+_IDLE_TIMEOUT_S: Final = 5.0  # after this long without a new event, the missing events count as lost
+_POLL_S: Final = 0.0005
 
 
 class EventTally:
@@ -33,7 +33,7 @@ class EventTally:
 
     async def wait(self, expected: int) -> dict[str, Any]:
         """Wait until `expected` events have arrived, or no more arrive. Return the count, end time and CPU time."""
-        last_at = await await_count(lambda: self.count, expected, _LOOK_S, _STILL_S)
+        last_at = await await_count(lambda: self.count, expected, _POLL_S, _IDLE_TIMEOUT_S)
         return {
             "received": self.count,
             "ended_at": last_at if self.count < expected else time.monotonic(),
@@ -85,17 +85,17 @@ class _Readers:
 
 async def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
     """Join the publisher, and subscribe on the controller's commands."""
-    async with joined("", endpoint, join, key_file) as node:
+    async with node_or_client("", endpoint, join, key_file) as node:
         readers = _Readers(node)
-        await orders_on_loop({}, lambda order: getattr(readers, order.pop("order"))(**order))
+        await serve_commands_async({}, lambda command: getattr(readers, command.pop("order"))(**command))
         await readers.unsubscribe()
 
 
 async def publisher(endpoint: str, join: str = "", key_file: str = "") -> None:
     """Publish events on the controller's commands."""
-    async with joined("publisher", endpoint, join, key_file) as node:
+    async with node_or_client("publisher", endpoint, join, key_file) as node:
         source = _Source(node)
-        await orders_on_loop({"endpoint": node.endpoint}, lambda order: source.publish(**order))
+        await serve_commands_async({"endpoint": node.endpoint}, lambda command: source.publish(**command))
 
 
 class _Source:
@@ -106,6 +106,6 @@ class _Source:
         data, publish, number = bytes(size), self._node.publish, -1
         used_s = time.process_time()
         started_at = time.monotonic()
-        for number in until(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
+        for number in timed_range(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
             await publish(_SUBJECT, data)
         return {"sent": number + 1, "started_at": started_at, "used_s": time.process_time() - used_s}

@@ -15,10 +15,10 @@ from typing import Any
 
 from fdn.bench.event_nodes import FORMS
 from fdn.bench.nodes import BURST
-from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, announced_rounds, in_turn, start_cluster
+from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, Plan, announced_rounds, rotated, start_cluster
 from fdn.bench.worker import BenchProcess
 
-__all__ = ("EventContestant", "EventPlan", "Figure", "contestant", "measure_events", "one_round", "report", "rows")
+__all__ = ("EventContestant", "EventPlan", "EventRound", "contestant", "measure_events", "one_round", "report", "rows")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class EventPlan(Plan):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Figure:
+class EventRound:
     """The result of one round of one form with one number of subscribers.
 
     Attributes:
@@ -92,48 +92,48 @@ def measure_events(plan: EventPlan) -> dict[str, Any]:
             stack.enter_context(contestant(plan.transport, plan.processes, plan.clients, has_keys=has_keys))
             for has_keys in sorted({False, plan.keys})
         ]
-        figures: list[dict[tuple[int, str], list[Figure]]] = [{case: [] for case in cases} for _ in sides]
+        figures: list[dict[tuple[int, str], list[EventRound]]] = [{case: [] for case in cases} for _ in sides]
         plan.say("warming up")
         for side, case in itertools.product(sides, cases):
             one_round(side, *case, plan.warm_up())
         for number in announced_rounds(ROUNDS, plan.say):
-            for case in in_turn(cases, number):
+            for case in rotated(cases, number):
                 for side, found in zip(sides, figures, strict=True):
                     found[case].append(one_round(side, *case, plan.round()))
     shape = {"transport": plan.transport, "size": plan.size, "processes": plan.processes, "clients": plan.clients}
     return report(figures[0]) | shape | ({"keys": report(figures[1])} if plan.keys else {})
 
 
-def one_round(who: EventContestant, n: int, form: str, amount: dict[str, Any]) -> Figure:
-    """Start `n` subscribers, publish the workload `amount`, count the arrivals, and unsubscribe."""
-    crowd = [
+def one_round(side: EventContestant, n: int, form: str, workload: dict[str, Any]) -> EventRound:
+    """Start `n` subscribers, publish the workload `workload`, count the arrivals, and unsubscribe."""
+    assignments = [
         (worker, share)
-        for worker, share in zip(who.subscribers, _shares(n, len(who.subscribers)), strict=True)
+        for worker, share in zip(side.subscribers, _shares(n, len(side.subscribers)), strict=True)
         if share
     ]
-    for worker, share in crowd:
-        worker.ask("subscribe", ANSWER_S, form=form, count=share)
+    for worker, share in assignments:
+        worker.request("subscribe", REPLY_TIMEOUT_S, form=form, count=share)
     published: dict[str, Any] = {"sent": 0, "used_s": 0.0}
-    limit = amount.get("count") or sys.maxsize
+    limit = workload.get("count") or sys.maxsize
     while True:
-        if who.burst:
-            amount = amount | {"count": min(who.burst // n, limit - published["sent"])}
-        burst = who.publisher.ask("publish", ANSWER_S, **amount)
+        if side.burst:
+            workload = workload | {"count": min(side.burst // n, limit - published["sent"])}
+        burst = side.publisher.request("publish", REPLY_TIMEOUT_S, **workload)
         published = burst | published | {key: published[key] + burst[key] for key in ("sent", "used_s")}
-        for worker, share in crowd:
-            worker.tell("tally", expected=share * published["sent"])
-        tallies = [worker.answer(ANSWER_S) for worker, _ in crowd]
+        for worker, share in assignments:
+            worker.send("tally", expected=share * published["sent"])
+        tallies = [worker.read_reply(REPLY_TIMEOUT_S) for worker, _ in assignments]
         if (
-            not who.burst
+            not side.burst
             or published["sent"] >= limit
-            or time.monotonic() - published["started_at"] >= amount["seconds"]
+            or time.monotonic() - published["started_at"] >= workload["seconds"]
         ):
             break
-    for worker, _ in crowd:
-        worker.ask("unsubscribe", ANSWER_S)
+    for worker, _ in assignments:
+        worker.request("unsubscribe", REPLY_TIMEOUT_S)
     received = sum(tally["received"] for tally in tallies)
     elapsed_s = max(tally["ended_at"] for tally in tallies) - published["started_at"]
-    return Figure(
+    return EventRound(
         published["sent"],
         received,
         received / elapsed_s,
@@ -142,7 +142,7 @@ def one_round(who: EventContestant, n: int, form: str, amount: dict[str, Any]) -
     )
 
 
-def report(figures: dict[tuple[int, str], list[Figure]]) -> dict[str, Any]:
+def report(figures: dict[tuple[int, str], list[EventRound]]) -> dict[str, Any]:
     """Build the report from the rounds of each number of subscribers and form.
 
     Returns:
@@ -175,7 +175,7 @@ def report(figures: dict[tuple[int, str], list[Figure]]) -> dict[str, Any]:
     }
 
 
-def rows(figures: dict[tuple[int, str], list[Figure]]) -> list[dict[str, Any]]:
+def rows(figures: dict[tuple[int, str], list[EventRound]]) -> list[dict[str, Any]]:
     """Return one row for each form and number of subscribers: medians, and the lowest and highest round."""
     return [
         {
@@ -192,7 +192,7 @@ def rows(figures: dict[tuple[int, str], list[Figure]]) -> list[dict[str, Any]]:
     ]
 
 
-def _ratios(figures: dict[tuple[int, str], list[Figure]], other: str) -> dict[str, float]:
+def _ratios(figures: dict[tuple[int, str], list[EventRound]], other: str) -> dict[str, float]:
     """Return the iterator's rate divided by that of the form `other`, by number of subscribers.
 
     The result is empty if either form was not measured.
@@ -204,7 +204,7 @@ def _ratios(figures: dict[tuple[int, str], list[Figure]], other: str) -> dict[st
     }
 
 
-def _median(rounds: Sequence[Figure], name: str, digits: int | None = None) -> float:
+def _median(rounds: Sequence[EventRound], name: str, digits: int | None = None) -> float:
     middle: float = statistics.median(getattr(figure, name) for figure in rounds)
     return round(middle, digits)
 

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.bench.figures import percentile
-from fdn.bench.plan import ANSWER_S
+from fdn.bench.plan import REPLY_TIMEOUT_S
+from fdn.bench.round_statistics import percentile
 from fdn.bench.worker import BenchProcess
 from fdn.errors import Error
 from fdn.hosting.processes.launcher import launch
@@ -25,9 +25,9 @@ from fdn.hosting.processes.launcher import launch
 __all__ = ("FAULTS", "FailoverPlan", "measure_failover")
 
 FAULTS: Final = ("sigkill", "sigstop", "drop")
-_LOOK_S: Final = 0.05
-_LOST_S: Final = 30.0  # a trial fails if no leader is elected, or no write succeeds, within this time
-_AFTER_S: Final = 0.1  # keep watching this long after the election, so that a later, longer gap is not missed
+_POLL_S: Final = 0.05
+_FAILOVER_TIMEOUT_S: Final = 30.0  # a trial fails if no leader is elected, or no write succeeds, within this time
+_OBSERVE_AFTER_S: Final = 0.1  # keep watching this long after the election, so that a later, longer gap is not missed
 _SPIN: Final = "while True: pass"
 _Figures = dict[str, list[float]]
 
@@ -71,14 +71,14 @@ def _measure(plan: FailoverPlan, count: int) -> dict[str, Any]:
             for _ in range(plan.trials):
                 for name, value in cluster.lose_leader(fault).items():
                     figures[name].append(value * 1000)
-            result[fault] = {name: _spread(values) for name, values in figures.items()}
+            result[fault] = {name: _percentiles(values) for name, values in figures.items()}
         if plan.load_s:
             plan.say(f"{count} voters: all processors busy")
             result["spurious_elections_per_hour"] = cluster.elections_under_load(plan.load_s) * 3600 / plan.load_s
     return result
 
 
-def _spread(values: list[float]) -> dict[str, float]:
+def _percentiles(values: list[float]) -> dict[str, float]:
     ordered = sorted(values)
     return {name: round(percentile(ordered, of), 1) for name, of in {"p50": 0.5, "p99": 0.99, "max": 1.0}.items()}
 
@@ -91,7 +91,7 @@ class _Cluster:
         self._stack = contextlib.ExitStack()
         self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-")))
         self._voters: dict[int, BenchProcess] = {}
-        self._chance = random.Random(count)
+        self._rng = random.Random(count)
 
     def __enter__(self) -> "_Cluster":
         try:
@@ -116,33 +116,33 @@ class _Cluster:
 
         The returned values are in seconds, although their keys end in `_ms`: the caller converts them.
         """
-        leader = self._writer.ask("settle", ANSWER_S)["leader"]
+        leader = self._writer.request("settle", REPLY_TIMEOUT_S)["leader"]
         number = next(each for each, voter in self._voters.items() if voter.ready["node"] == leader)
         lost = self._voters[number]
-        time.sleep(self._chance.uniform(0.2, 0.3))  # a random moment between two heartbeats
+        time.sleep(self._rng.uniform(0.2, 0.3))  # a random moment between two heartbeats
         since = time.monotonic()
         if fault == "drop":
-            lost.tell("shut", shut=True)
+            lost.send("shut", shut=True)
             since = time.monotonic()
         else:
             lost.signal(signal.SIGKILL if fault == "sigkill" else signal.SIGSTOP)
         others = [voter for each, voter in self._voters.items() if each != number]
         known_at = self._known_at(others, leader, since)
-        time.sleep(_AFTER_S)
-        gap = self._writer.ask("gap", ANSWER_S, since=since)
-        while gap["ended_at"] is None or gap["ended_at"] < known_at - _AFTER_S:
-            if time.monotonic() > since + _LOST_S:
-                raise Error(f"nothing was written within {_LOST_S:g} s of a {fault}")
-            time.sleep(_LOOK_S)
-            gap = self._writer.ask("gap", ANSWER_S, since=since)
+        time.sleep(_OBSERVE_AFTER_S)
+        gap = self._writer.request("gap", REPLY_TIMEOUT_S, since=since)
+        while gap["ended_at"] is None or gap["ended_at"] < known_at - _OBSERVE_AFTER_S:
+            if time.monotonic() > since + _FAILOVER_TIMEOUT_S:
+                raise Error(f"nothing was written within {_FAILOVER_TIMEOUT_S:g} s of a {fault}")
+            time.sleep(_POLL_S)
+            gap = self._writer.request("gap", REPLY_TIMEOUT_S, since=since)
         if fault == "sigkill":
             lost.close(at_once=True)
             self._start(number)
         elif fault == "sigstop":
             lost.signal(signal.SIGCONT)
         else:
-            lost.answer(ANSWER_S)
-            lost.ask("shut", ANSWER_S, shut=False)
+            lost.read_reply(REPLY_TIMEOUT_S)
+            lost.request("shut", REPLY_TIMEOUT_S, shut=False)
         return {
             "new_leader_ms": known_at - since,
             "first_commit_ms": gap["ended_at"] - since,
@@ -151,7 +151,7 @@ class _Cluster:
 
     def elections_under_load(self, seconds: float) -> int:
         """Overload every processor for `seconds`, and return the number of leader changes meanwhile."""
-        self._writer.ask("settle", ANSWER_S)
+        self._writer.request("settle", REPLY_TIMEOUT_S)
         since = time.monotonic()
         with contextlib.ExitStack() as spinning:
             for _ in range(os.cpu_count() or 1):
@@ -160,7 +160,7 @@ class _Cluster:
         terms = {
             term
             for voter in self._voters.values()
-            for _, leader, term in voter.ask("changes", ANSWER_S, since=since)["changes"]
+            for _, leader, term in voter.request("changes", REPLY_TIMEOUT_S, since=since)["changes"]
             if leader
         }
         return len(terms)
@@ -174,14 +174,14 @@ class _Cluster:
 
     def _known_at(self, others: Sequence[BenchProcess], former: str, since: float) -> float:
         """Return the time at which a majority of all voters knew the leader of one new term."""
-        while time.monotonic() < since + _LOST_S:
-            told: dict[int, list[float]] = {}
+        while time.monotonic() < since + _FAILOVER_TIMEOUT_S:
+            learned_at: dict[int, list[float]] = {}
             for voter in others:
-                for at, leader, term in voter.ask("changes", ANSWER_S, since=since)["changes"]:
+                for at, leader, term in voter.request("changes", REPLY_TIMEOUT_S, since=since)["changes"]:
                     if leader and leader != former:
-                        told.setdefault(term, []).append(at)
-            for _, times in sorted(told.items(), reverse=True):
+                        learned_at.setdefault(term, []).append(at)
+            for _, times in sorted(learned_at.items(), reverse=True):
                 if 2 * len(times) > self._count:
                     return sorted(times)[self._count // 2]
-            time.sleep(_LOOK_S)
-        raise Error(f"no leader was elected within {_LOST_S:g} s")
+            time.sleep(_POLL_S)
+        raise Error(f"no leader was elected within {_FAILOVER_TIMEOUT_S:g} s")

@@ -7,12 +7,12 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.background import cancel
-from fdn.bench.kv_nodes import all_vote, settings_of
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.kv_nodes import settings_of, wait_for_voters
+from fdn.bench.worker import serve_commands_async
 from fdn.errors import Error
 from fdn.node import Node
 from fdn.runtime.diagnostics.facts import LeaderChanged
+from fdn.scopes.background import cancel
 from fdn.transports.channel import Channel
 from fdn.transports.limits import Limits
 from fdn.transports.transport import Batch, Connection, OnEvent, Receive
@@ -77,54 +77,54 @@ async def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
                 if isinstance(fact, LeaderChanged):
                     changes.append(fact)  # noqa: PERF401  # a comprehension would publish the changes only at the end
 
-        async def carry_out(order: dict[str, Any]) -> Mapping[str, Any]:
-            if order["order"] == "shut":
-                gate.is_shut = order["shut"]
-            return {"changes": [(it.at, it.leader, it.term) for it in changes if it.at > order.get("since", 0.0)]}
+        async def execute(command: dict[str, Any]) -> Mapping[str, Any]:
+            if command["order"] == "shut":
+                gate.is_shut = command["shut"]
+            return {"changes": [(it.at, it.leader, it.term) for it in changes if it.at > command.get("since", 0.0)]}
 
         listening = asyncio.create_task(listen())
-        await orders_on_loop({"endpoint": node.endpoint, "node": node.id}, carry_out)
+        await serve_commands_async({"endpoint": node.endpoint, "node": node.id}, execute)
         listening.cancel()
 
 
 async def writer(endpoint: str, join: str, voters: int) -> None:
     """Write continuously, and report on command how long no write was acknowledged."""
     async with Node(settings=settings_of(endpoint, join, voters)) as node:
-        await all_vote(node, voters)
-        answered: list[float] = []
+        await wait_for_voters(node, voters)
+        acked_at: list[float] = []
 
         async def write(number: int) -> None:
             while True:
                 with contextlib.suppress(Error):
                     await node.kv.put(f"bench/{number}", b"x" * 100, timeout=_TIMEOUT_S)
-                    answered.append(time.monotonic())
+                    acked_at.append(time.monotonic())
 
-        async def carry_out(order: dict[str, Any]) -> Mapping[str, Any]:
-            match order["order"]:
+        async def execute(command: dict[str, Any]) -> Mapping[str, Any]:
+            match command["order"]:
                 case "settle":
-                    await all_vote(node, voters)
-                    answered.clear()
-                    return {"leader": next(it.node for it in node.members() if _leads(it))}
+                    await wait_for_voters(node, voters)
+                    acked_at.clear()
+                    return {"leader": next(it.node for it in node.members() if _is_leader(it))}
                 case "gap":
-                    return gap_after(answered, order["since"])
+                    return gap_after(acked_at, command["since"])
             return {}
 
         writing = [asyncio.create_task(write(number)) for number in range(_WRITERS)]
-        await orders_on_loop({}, carry_out)
+        await serve_commands_async({}, execute)
         cancel(*writing)
 
 
-def _leads(member: Any) -> bool:
+def _is_leader(member: Any) -> bool:
     return member.status == "alive" and member.standing is not None and member.standing.role == "leader"
 
 
-def gap_after(answered: list[float], since: float) -> dict[str, Any]:
+def gap_after(acked_at: list[float], since: float) -> dict[str, Any]:
     """Return the longest gap between acknowledgements after `since`, and the time at which it ended.
 
     Gaps are compared by their part after `since`. Both values are None until a write has been acknowledged after
     `since`.
     """
-    around = [at for at in answered if at > since - 1.0]
+    around = [at for at in acked_at if at > since - 1.0]
     gaps = [(before, after) for before, after in itertools.pairwise(around) if after > since]
     if not gaps:
         return {"gap_s": None, "ended_at": None}

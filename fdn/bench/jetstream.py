@@ -102,15 +102,15 @@ async def _publisher(urls: dict[str, str]) -> None:
                     info = await clients["s0"].jetstream().add_stream(name=name, subjects=[name], num_replicas=copies)
                     leaders[name] = clients[info.cluster.leader].jetstream(timeout=_START_S)
     version = clients["s0"].connected_server_version
-    answer: dict[str, Any] = {"version": f"{version.major}.{version.minor}.{version.patch}"}
+    reply: dict[str, Any] = {"version": f"{version.major}.{version.minor}.{version.patch}"}
     while True:
-        sys.stdout.write(json.dumps(answer) + "\n")
+        sys.stdout.write(json.dumps(reply) + "\n")
         sys.stdout.flush()
         if not (line := await asyncio.to_thread(sys.stdin.readline)):
             break
-        order = json.loads(line)
-        del order["order"]
-        answer = await timed_publishing(leaders[order["subject"]].publish, **order)
+        command = json.loads(line)
+        del command["order"]
+        reply = await timed_publishing(leaders[command["subject"]].publish, **command)
     for client in clients.values():
         await client.close()
 

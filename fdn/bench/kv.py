@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench import etcd
-from fdn.bench.figures import median_of, to_etcd
 from fdn.bench.load import LoadPlan, LoadRun
-from fdn.bench.plan import ANSWER_S, in_turn, start_members
+from fdn.bench.plan import REPLY_TIMEOUT_S, rotated, start_members
+from fdn.bench.round_statistics import median_of, ratio_to_etcd
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("KvPlan", "measure_kv")
@@ -56,12 +56,14 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         writes while the voters make `calls_per_s` calls, which use the share `busy` of the processor time. It is None
         with one voter.
     """
-    reason = etcd.missing()
+    reason = etcd.skip_reason()
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-", dir=plan.folder)))
         plan.say(f"{plan.voters} voters begin")
-        own = [{"name": name, "seed": seed, "data_dir": str(folder / name)} for seed, name in enumerate(_names(plan))]
-        voters = start_members(stack, "load-member", own, voters=plan.voters)
+        per_member = [
+            {"name": name, "seed": seed, "data_dir": str(folder / name)} for seed, name in enumerate(_names(plan))
+        ]
+        voters = start_members(stack, "load-member", per_member, voters=plan.voters)
         join = voters[0].ready["endpoint"]
         writer = stack.enter_context(BenchProcess("kv-writer", endpoint=_ENDPOINT, join=join, voters=plan.voters))
         writers = {"fdn": writer}
@@ -73,9 +75,9 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         rounds: dict[str, list[dict[str, Any]]] = {name: [] for name in writers}
         for number in range(_ROUNDS):
             plan.say(f"round {number + 1} of {_ROUNDS}")
-            for name, worker in in_turn(writers.items(), number):
+            for name, worker in rotated(writers.items(), number):
                 rounds[name].append(_round(plan, worker))
-        at_half_load = _beside_calls(plan, voters, writer) if plan.voters > 1 else None
+        at_half_load = _at_half_load(plan, voters, writer) if plan.voters > 1 else None
     ours = _summary(rounds["fdn"])
     return {
         "voters": plan.voters,
@@ -83,7 +85,7 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         "in_flight": plan.in_flight,
         "fsync": True,
         **ours,
-        "p50_to_etcd": to_etcd(rounds["fdn"], rounds.get("etcd", ())),
+        "p50_to_etcd": ratio_to_etcd(rounds["fdn"], rounds.get("etcd", ())),
         "at_half_load": at_half_load,
         "etcd": _summary(rounds["etcd"]) if "etcd" in rounds else None,
         "skipped": {"etcd": reason} if reason else {},
@@ -94,17 +96,17 @@ def _names(plan: KvPlan) -> list[str]:
     return [f"node-{number}" for number in range(1, plan.voters + 1)]
 
 
-def _beside_calls(plan: KvPlan, voters: list[BenchProcess], writer: BenchProcess) -> dict[str, Any]:
+def _at_half_load(plan: KvPlan, voters: list[BenchProcess], writer: BenchProcess) -> dict[str, Any]:
     """Measure sequential writes while calls among the voters use half of the processor time."""
     plan.say("half of the processor time goes to calls")
     for voter in voters:
-        voter.ask("ready", ANSWER_S, names=_names(plan))
+        voter.request("ready", REPLY_TIMEOUT_S, names=_names(plan))
     run, step_s = LoadRun(LoadPlan(nodes=plan.voters), voters), min(_STEP_S, plan.duration_s)
     rate = run.rate(run.capacity(run.closed_loop(step_s), step_s), step_s)
     one: dict[str, Any] = {}
 
     def write() -> None:
-        one.update(writer.ask("latency", ANSWER_S, size=plan.size, seconds=plan.duration_s))
+        one.update(writer.request("latency", REPLY_TIMEOUT_S, size=plan.size, seconds=plan.duration_s))
 
     calls = run.calls("quiet", rate, plan.duration_s, write)
     return {**_in_ms(one), "calls_per_s": round(calls["offered_per_s"]), "busy": round(calls["busy"], 3)}
@@ -116,8 +118,8 @@ def _in_ms(one: dict[str, Any]) -> dict[str, float]:
 
 def _round(plan: KvPlan, worker: BenchProcess) -> dict[str, Any]:
     seconds = plan.duration_s / _ROUNDS
-    one = worker.ask("latency", ANSWER_S, size=plan.size, seconds=seconds)
-    many = worker.ask("many", ANSWER_S, size=plan.size, seconds=seconds, in_flight=plan.in_flight)
+    one = worker.request("latency", REPLY_TIMEOUT_S, size=plan.size, seconds=seconds)
+    many = worker.request("many", REPLY_TIMEOUT_S, size=plan.size, seconds=seconds, in_flight=plan.in_flight)
     return {
         **_in_ms(one),
         "writes_per_s": round(many["writes"] / many["elapsed_s"]),

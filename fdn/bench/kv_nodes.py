@@ -5,17 +5,17 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.bench.figures import latency
+from fdn.bench.node_routines import serve
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.serving import serve
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.round_statistics import latency
+from fdn.bench.worker import serve_commands_async
 from fdn.node import Node
 from fdn.settings import ConsensusSettings, Settings
 
-__all__ = ("all_vote", "settings_of", "voter", "writer")
+__all__ = ("settings_of", "voter", "wait_for_voters", "writer")
 
-_FORMED_S: Final = 30.0
-_LOOK_S: Final = 0.05
+_FORMATION_TIMEOUT_S: Final = 30.0
+_POLL_S: Final = 0.05
 
 
 def settings_of(endpoint: str, join: str, voters: int, **given: Any) -> Settings:
@@ -33,21 +33,21 @@ def voter(endpoint: str, join: str, voters: int, data_dir: str) -> None:
 async def writer(endpoint: str, join: str, voters: int) -> None:
     """Join the cluster, wait until all voters vote, and write on the controller's commands."""
     async with Node(settings=settings_of(endpoint, join, voters)) as node:
-        await all_vote(node, voters)
-        await orders_on_loop({}, lambda order: _WORK[order.pop("order")](node, **order))
+        await wait_for_voters(node, voters)
+        await serve_commands_async({}, lambda command: _COMMANDS[command.pop("order")](node, **command))
 
 
-async def all_vote(node: Node, voters: int) -> None:
+async def wait_for_voters(node: Node, voters: int) -> None:
     """Return when this node sees the given number of live voters, one of them the leader."""
-    async with asyncio.timeout(_FORMED_S):
+    async with asyncio.timeout(_FORMATION_TIMEOUT_S):
         while True:
             roles = [it.standing.role for it in node.members() if it.standing is not None and it.status == "alive"]
             if roles.count("leader") == 1 and roles.count("voter") == voters - 1:
                 return
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
 
-async def _one_at_a_time(node: Node, size: int, seconds: float) -> dict[str, Any]:
+async def _sequential_writes(node: Node, size: int, seconds: float) -> dict[str, Any]:
     value, put, clock = bytes(size), node.kv.put, time.perf_counter
     durations_s: list[float] = []
     ends_at = clock() + seconds
@@ -57,7 +57,7 @@ async def _one_at_a_time(node: Node, size: int, seconds: float) -> dict[str, Any
     return latency(durations_s)
 
 
-async def _many(node: Node, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
+async def _concurrent_writes(node: Node, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
     value, put, clock = bytes(size), node.kv.put, time.perf_counter
     done = 0
     started = clock()
@@ -72,4 +72,4 @@ async def _many(node: Node, size: int, seconds: float, in_flight: int) -> dict[s
     return {"writes": done, "elapsed_s": clock() - started}
 
 
-_WORK: Final[Mapping[str, Any]] = {"latency": _one_at_a_time, "many": _many}
+_COMMANDS: Final[Mapping[str, Any]] = {"latency": _sequential_writes, "many": _concurrent_writes}

@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, announced_rounds, endpoints, in_turn, start_raw_pair
+from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, Pair, Plan, announced_rounds, endpoints, rotated, start_raw_pair
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("KINDS", "SIZES", "LargePlan", "measure_large", "node_pair", "one_round", "rate_row", "rows")
@@ -48,9 +48,9 @@ def measure_large(plan: LargePlan) -> dict[str, Any]:
         for size, kind in rounds:
             one_round(kind, nodes, raw, {**plan.warm_up(), "size": size, "seconds": 0.05}, plan.in_flight)
         for number in announced_rounds(plan.rounds, plan.say):
-            for size, kind in in_turn(rounds, number):
-                amount = {**plan.round(plan.rounds), "size": size}
-                rounds[size, kind].append(one_round(kind, nodes, raw, amount, plan.in_flight))
+            for size, kind in rotated(rounds, number):
+                workload = {**plan.round(plan.rounds), "size": size}
+                rounds[size, kind].append(one_round(kind, nodes, raw, workload, plan.in_flight))
     every = [one for of in rounds.values() for one in of]
     return {
         "transport": plan.transport,
@@ -75,12 +75,12 @@ def node_pair(endpoint: Any, shared: bool = True) -> Iterator[Pair]:
         yield Pair(receiver, sender)
 
 
-def one_round(kind: str, nodes: Pair, raw: Pair, amount: dict[str, Any], in_flight: int) -> dict[str, Any]:
+def one_round(kind: str, nodes: Pair, raw: Pair, workload: dict[str, Any], in_flight: int) -> dict[str, Any]:
     """Run one round of one size and kind. Return `sent`, `received`, `bytes`, `elapsed_s` and `mb_s`."""
     if kind == "raw":
-        result = raw.one_way("bulk", "bulk-count", **amount)
+        result = raw.one_way("bulk", "bulk-count", **workload)
     else:
-        result = nodes.sender.ask(kind, ANSWER_S, in_flight=in_flight, **amount)
+        result = nodes.sender.request(kind, REPLY_TIMEOUT_S, in_flight=in_flight, **workload)
     return {**result, "mb_s": result["bytes"] / result["elapsed_s"] / 1e6}
 
 

@@ -5,16 +5,16 @@ import sys
 from typing import Any, Final
 
 from fdn.app import App
+from fdn.bench.node_routines import await_count, serve
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.serving import await_count, serve
-from fdn.bench.worker import orders_on_loop, until
+from fdn.bench.worker import serve_commands_async, timed_range
 from fdn.node import Node
 from fdn.settings import DataSettings, Settings, SharedSettings
 
 __all__ = ("receiver", "sender")
 
-_STILL_S: Final = 5.0
-_LOOK_S: Final = 0.0005
+_IDLE_TIMEOUT_S: Final = 5.0
+_POLL_S: Final = 0.0005
 _TIMEOUT_S: Final = 60.0
 _BODY_BYTES_MAX: Final = 1024 * 1024 * 1024  # the default limit would refuse 16 MiB of data plus its encoding
 
@@ -33,7 +33,7 @@ def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
     @app.service("bench.arrived")
     async def arrived(expected: int) -> tuple[int, int, float]:
         """Wait for `expected` messages. Return the totals of messages and bytes, and the last arrival's time."""
-        last_at = await await_count(lambda: received["count"], expected, _LOOK_S, _STILL_S)
+        last_at = await await_count(lambda: received["count"], expected, _POLL_S, _IDLE_TIMEOUT_S)
         return received["count"], received["bytes"], last_at
 
     serve(app, settings=_settings("receiver", endpoint, advertise, lanes))
@@ -42,7 +42,7 @@ def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
 async def sender(endpoint: str, join: str, advertise: str = "", lanes: int = 1, shared: bool = True) -> None:
     """Join the receiver, and send to it on the controller's commands: through shared memory if `shared`."""
     async with Node(settings=_settings("sender", endpoint, advertise, lanes, join, shared=shared)) as node:
-        await orders_on_loop({}, lambda order: _send(node, **order))
+        await serve_commands_async({}, lambda command: _send(node, **command))
 
 
 def _settings(name: str, endpoint: str, advertise: str, lanes: int, *join: str, shared: bool = True) -> Settings:
@@ -65,7 +65,7 @@ async def _send(
 
     With `keyed`, each calling task has its own partition key, which spreads the calls over the lanes.
     """
-    data, numbers = bytes(size), until(count or sys.maxsize, seconds, 1)
+    data, numbers = bytes(size), timed_range(count or sys.maxsize, seconds, 1)
     before, bytes_before, started_at = await _arrived(node, 0)
     sent = 0
 

@@ -18,8 +18,8 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from fdn.bench.figures import percentile, tail
-from fdn.bench.plan import ANSWER_S, ROUNDS, announced_rounds, in_turn, start_members
+from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, announced_rounds, rotated, start_members
+from fdn.bench.round_statistics import percentile, tail
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("LoadPlan", "LoadRun", "measure_load")
@@ -29,9 +29,9 @@ _IN_FLIGHT: Final = 32  # concurrent calls per node in the closed loop
 # cost more. The capacity is the highest rate that the cluster sustains.
 _STEPS: Final = (0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 _STEP_S: Final = 0.7
-_KEPT_UP: Final = 0.95  # a rate is sustained if this share of the calls has its reply when the step ends
-_SEARCHED: Final = 32  # the search for the planned load's rate starts at the capacity divided by this
-_HALVINGS: Final = 5  # geometric bisection steps; the last interval is about a tenth of the rate
+_SUSTAINED_SHARE: Final = 0.95  # a rate is sustained if this share of the calls has its reply when the step ends
+_SEARCH_RANGE: Final = 32  # the search for the planned load's rate starts at the capacity divided by this
+_BISECTION_STEPS: Final = 5  # geometric bisection steps; the last interval is about a tenth of the rate
 _STATES: Final = ("quiet", "bulk", "by_rate")
 
 
@@ -81,7 +81,7 @@ def measure_load(plan: LoadPlan) -> dict[str, Any]:
         rates = {"quiet": rate, "bulk": rate, "by_rate": plan.load * capacity}
         rounds: dict[str, list[dict[str, Any]]] = {state: [] for state in _STATES}
         for number in announced_rounds(plan.rounds, plan.say):
-            for state in in_turn(_STATES, number):
+            for state in rotated(_STATES, number):
                 rounds[state].append(run.calls(state, rates[state], plan.duration_s / plan.rounds))
     return {
         "nodes": plan.nodes,
@@ -112,18 +112,18 @@ class LoadRun:
         `closed` is the closed-loop rate, and `seconds` the duration of each step.
         """
         rates = [closed * step for step in _STEPS]
-        kept_up = rates[0]
+        sustained = rates[0]
         for rate in rates:
             one = self.calls("quiet", rate, seconds)
-            if one["in_time"] < _KEPT_UP * one["outcomes"].total():
+            if one["in_time"] < _SUSTAINED_SHARE * one["outcomes"].total():
                 break
-            kept_up = rate
-        return kept_up
+            sustained = rate
+        return sustained
 
     def rate(self, capacity: float, seconds: float) -> float:
         """Find by bisection the call rate that uses the planned share of the CPU time."""
-        low, high = capacity / _SEARCHED, capacity
-        for _ in range(_HALVINGS):
+        low, high = capacity / _SEARCH_RANGE, capacity
+        for _ in range(_BISECTION_STEPS):
             middle = math.sqrt(low * high)
             if self.calls("quiet", middle, seconds)["busy"] < self._plan.load:
                 low = middle
@@ -134,9 +134,9 @@ class LoadRun:
     def closed_loop(self, seconds: float) -> float:
         """Return the calls a second of all members together, with a constant number in flight."""
         for member in self._members:
-            member.tell("capacity", size=self._plan.size, seconds=seconds, in_flight=_IN_FLIGHT)
-        answers = [member.answer(ANSWER_S) for member in self._members]
-        return sum(float(one["answered"] / one["elapsed_s"]) for one in answers)
+            member.send("capacity", size=self._plan.size, seconds=seconds, in_flight=_IN_FLIGHT)
+        replies = [member.read_reply(REPLY_TIMEOUT_S) for member in self._members]
+        return sum(float(one["answered"] / one["elapsed_s"]) for one in replies)
 
     def calls(
         self, state: str, rate: float, seconds: float, meanwhile: Callable[[], None] = lambda: None
@@ -148,20 +148,20 @@ class LoadRun:
         plan = self._plan
         bulk = {"bulk_to": "node-2", "bulk_size": plan.bulk_size, "bulk_mb_s": plan.bulk_mb_s}
         for number, member in enumerate(self._members):
-            beside = bulk if state == "bulk" and number == 0 else {}
-            member.tell("calls", size=plan.size, rate=rate / plan.nodes, seconds=seconds, **beside)
+            bulk_arguments = bulk if state == "bulk" and number == 0 else {}
+            member.send("calls", size=plan.size, rate=rate / plan.nodes, seconds=seconds, **bulk_arguments)
         meanwhile()
-        answers = [member.answer(ANSWER_S + seconds) for member in self._members]
+        replies = [member.read_reply(REPLY_TIMEOUT_S + seconds) for member in self._members]
         outcomes: collections.Counter[str] = collections.Counter()
-        for one in answers:
+        for one in replies:
             outcomes.update(one["outcomes"])
         return {
             "outcomes": outcomes,
-            "durations_s": sorted(us / 1e6 for one in answers for us in one["durations_us"]),
-            "in_time": sum(one["in_time"] for one in answers),
+            "durations_s": sorted(us / 1e6 for one in replies for us in one["durations_us"]),
+            "in_time": sum(one["in_time"] for one in replies),
             "offered_per_s": outcomes.total() / seconds,
-            "busy": sum(one["cpu_s"] / one["elapsed_s"] for one in answers) / _processors(),
-            "bulk_mb_s": sum(one["bulk_bytes"] for one in answers) / seconds / 1e6,
+            "busy": sum(one["cpu_s"] / one["elapsed_s"] for one in replies) / _processors(),
+            "bulk_mb_s": sum(one["bulk_bytes"] for one in replies) / seconds / 1e6,
         }
 
 
@@ -199,5 +199,5 @@ def _members(plan: LoadPlan) -> Iterator[list[BenchProcess]]:
         names = [f"node-{number}" for number in range(1, plan.nodes + 1)]
         members = start_members(stack, "load-member", [{"name": name, "seed": seed} for seed, name in enumerate(names)])
         for member in members:
-            member.ask("ready", ANSWER_S, names=names)
+            member.request("ready", REPLY_TIMEOUT_S, names=names)
         yield members

@@ -8,20 +8,20 @@ import time
 from typing import Any, Final
 
 from fdn.app import App
-from fdn.background import cancel_all
 from fdn.bench.kv_nodes import settings_of
+from fdn.bench.node_routines import closed_loop
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.open_loop import offer, poisson
-from fdn.bench.serving import closed_loop
-from fdn.bench.worker import orders_on_loop, until
+from fdn.bench.open_loop import poisson, run_open_loop
+from fdn.bench.worker import serve_commands_async, timed_range
 from fdn.errors import NotFound, Unreachable
 from fdn.node import Node
-from fdn.repetition import repeat
+from fdn.scopes.background import cancel_all
 from fdn.settings import Settings
+from fdn.system_requests.retry import with_retries
 
 __all__ = ("member",)
 
-_LOOK_S: Final = 0.01
+_RETRY_S: Final = 0.01
 
 
 async def member(endpoint: str, name: str, seed: int, join: str = "", voters: int = 0, data_dir: str = "") -> None:
@@ -42,7 +42,9 @@ async def member(endpoint: str, name: str, seed: int, join: str = "", voters: in
         settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else ())
     async with Node(app, settings=settings) as node:
         calls = _Calls(node, random.Random(seed))
-        await orders_on_loop({"endpoint": node.endpoint}, lambda order: getattr(calls, order.pop("order"))(**order))
+        await serve_commands_async(
+            {"endpoint": node.endpoint}, lambda command: getattr(calls, command.pop("order"))(**command)
+        )
 
 
 class _Calls:
@@ -58,13 +60,13 @@ class _Calls:
         self._targets = [f"bench.echo@{name}" for name in names if name != self._node.name]
         for target in self._targets:
             call = functools.partial(self._node.call, target, b"", returns=bytes)
-            await repeat(call, _LOOK_S, when=lambda error: isinstance(error, NotFound | Unreachable))
+            await with_retries(call, _RETRY_S, when=lambda error: isinstance(error, NotFound | Unreachable))
         return {}
 
     async def capacity(self, size: int, seconds: float, in_flight: int) -> dict[str, Any]:
         """Run a closed loop, with a constant number of calls in flight."""
         data = bytes(size)
-        return await closed_loop(lambda _: self._call(data), until(sys.maxsize, seconds, 1), in_flight)
+        return await closed_loop(lambda _: self._call(data), timed_range(sys.maxsize, seconds, 1), in_flight)
 
     async def calls(
         self, size: int, rate: float, seconds: float, bulk_to: str = "", bulk_size: int = 0, bulk_mb_s: float = 0.0
@@ -89,7 +91,7 @@ class _Calls:
                 await asyncio.sleep(max(0.0, due_at - time.monotonic()))
 
         bulk = asyncio.create_task(send_bulk()) if bulk_to else None
-        offered = await offer(request, poisson(rate, seconds, self._rng))
+        offered = await run_open_loop(request, poisson(rate, seconds, self._rng))
         await cancel_all(bulk)
         return {
             "cpu_s": time.process_time() - cpu_s,  # of all threads

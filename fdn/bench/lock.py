@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench import etcd
-from fdn.bench.figures import median_of, to_etcd
-from fdn.bench.plan import ANSWER_S, announced_rounds, start_members
+from fdn.bench.plan import REPLY_TIMEOUT_S, announced_rounds, start_members
+from fdn.bench.round_statistics import median_of, ratio_to_etcd
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("LockPlan", "measure_lock")
 
 _ROUNDS: Final = 3
-_MEETINGS: Final = 10  # barrier passes of each size in each round
-_PAUSE_S: Final = 0.2  # time for the waiter to join the lock's queue
+_BARRIER_PASSES: Final = 10  # barrier passes of each size in each round
+_ENQUEUE_WAIT_S: Final = 0.2  # time for the waiter to join the lock's queue
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,31 +59,31 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
         contended figures; without etcd it is None, and `skipped` has the reason. `p50_to_etcd` is the ratio of the
         uncontended latencies, or None without etcd.
     """
-    reason = etcd.missing()
+    reason = etcd.skip_reason()
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-", dir=plan.folder)))
         plan.say(f"{plan.voters} voters begin")
-        own = [{"data_dir": str(folder / f"n{number}")} for number in range(plan.voters)]
-        join = start_members(stack, "kv-voter", own, voters=plan.voters)[0].ready["endpoint"]
+        per_member = [{"data_dir": str(folder / f"n{number}")} for number in range(plan.voters)]
+        join = start_members(stack, "kv-voter", per_member, voters=plan.voters)[0].ready["endpoint"]
         member = stack.enter_context(BenchProcess("lock-member", join=join, voters=plan.voters))
-        beside = None
+        etcd_locker = None
         if not reason:
             plan.say("so does etcd")
             (folder / "etcd").mkdir()
             port = stack.enter_context(etcd.cluster(folder / "etcd", plan.voters))
-            beside = stack.enter_context(BenchProcess("etcd-locker", port=port))
+            etcd_locker = stack.enter_context(BenchProcess("etcd-locker", port=port))
         rounds, theirs = list[dict[str, Any]](), list[dict[str, Any]]()
         for _ in announced_rounds(_ROUNDS, plan.say):
             rounds.append(_locks(plan, member) | {"barriers": _barriers(plan, member)})
-            if beside is not None:
-                theirs.append(_locks(plan, beside))
+            if etcd_locker is not None:
+                theirs.append(_locks(plan, etcd_locker))
         plan.say("a holder is killed")
         after_death_s = _after_death(plan, member, join)
     return {
         "voters": plan.voters,
         "fsync": True,
         **_summary(plan, rounds),
-        "p50_to_etcd": to_etcd(rounds, theirs),
+        "p50_to_etcd": ratio_to_etcd(rounds, theirs),
         "barriers": {
             str(size): {
                 key: median_of([it["barriers"][str(size)] for it in rounds], key, 3) for key in ("p50_ms", "p99_ms")
@@ -109,13 +109,16 @@ def _summary(plan: LockPlan, rounds: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _barriers(plan: LockPlan, member: BenchProcess) -> dict[str, Any]:
-    return {str(size): _in_ms(member.ask("meet", ANSWER_S, times=_MEETINGS, parties=size)) for size in plan.parties}
+    return {
+        str(size): _in_ms(member.request("meet", REPLY_TIMEOUT_S, times=_BARRIER_PASSES, parties=size))
+        for size in plan.parties
+    }
 
 
 def _locks(plan: LockPlan, worker: BenchProcess) -> dict[str, Any]:
     seconds = plan.duration_s / _ROUNDS
-    alone = worker.ask("alone", ANSWER_S, seconds=seconds)
-    many = worker.ask("contended", ANSWER_S, seconds=seconds, contenders=plan.contenders)
+    alone = worker.request("alone", REPLY_TIMEOUT_S, seconds=seconds)
+    many = worker.request("contended", REPLY_TIMEOUT_S, seconds=seconds, contenders=plan.contenders)
     return {
         "locks_per_s": alone["locks"] / seconds,
         **_in_ms(alone),
@@ -130,11 +133,11 @@ def _locks(plan: LockPlan, worker: BenchProcess) -> dict[str, Any]:
 def _after_death(plan: LockPlan, member: BenchProcess, join: str) -> float:
     """Kill a lock's holder while `member` waits for the lock, and return the seconds until the grant."""
     with BenchProcess("lock-holder", join=join, ttl=plan.ttl_s) as holder:
-        member.tell("inherit")
-        time.sleep(_PAUSE_S)
+        member.send("inherit")
+        time.sleep(_ENQUEUE_WAIT_S)
         killed_at = time.monotonic()
         holder.signal(signal.SIGKILL)
-        got_at: float = member.answer(ANSWER_S)["got_at"]
+        got_at: float = member.read_reply(REPLY_TIMEOUT_S)["got_at"]
     return round(got_at - killed_at, 3)
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.bench.figures import tail
+from fdn.bench.round_statistics import tail
 from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.registry.directory import RegistryDirectory
 from fdn.runtime.membership.cluster_view import DecodedRecords, make_view
@@ -28,7 +28,7 @@ __all__ = ("LookupPlan", "measure_lookups")
 
 _CAPABILITIES: Final = 20
 _ZONES: Final = ("eu", "us", "asia")
-_LOOKUPS_AT_ONCE: Final = 50  # look-ups of each kind between two yields to the event loop
+_LOOKUP_BATCH: Final = 50  # look-ups of each kind between two yields to the event loop
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,15 +106,15 @@ def measure_lookups(plan: LookupPlan) -> dict[str, Any]:
 async def _measure(plan: LookupPlan) -> dict[str, Any]:
     loop, directory = asyncio.get_running_loop(), RegistryDirectory()
     queries = directory.queries
-    changing: list[float] = []
+    apply_times_s: list[float] = []
     fresh: dict[str, list[float]] = {"fresh_name": [], "fresh_capability": []}
     changed = 0
 
-    def take_in(view: View) -> None:
+    def apply_view(view: View) -> None:
         nonlocal changed
         began = time.perf_counter()
         changes = directory.on_view(view)
-        changing.append(time.perf_counter() - began)
+        apply_times_s.append(time.perf_counter() - began)
         changed += len(changes)
         for change in changes[:1]:  # a look-up of what has just changed is the slowest
             began = time.perf_counter()
@@ -125,8 +125,8 @@ async def _measure(plan: LookupPlan) -> dict[str, Any]:
             fresh["fresh_capability"].append(time.perf_counter() - middle)
 
     cluster = _Cluster(plan)
-    take_in(cluster.view())
-    for took_so_far in (changing, *fresh.values()):
+    apply_view(cluster.view())
+    for took_so_far in (apply_times_s, *fresh.values()):
         took_so_far.clear()
     changed = 0
     ended = threading.Event()
@@ -136,14 +136,14 @@ async def _measure(plan: LookupPlan) -> dict[str, Any]:
         while not ended.wait(max(0.0, began + number / plan.changes_per_s - time.perf_counter())):
             number += 1
             cluster.change(number)
-            loop.call_soon_threadsafe(take_in, cluster.view())
+            loop.call_soon_threadsafe(apply_view, cluster.view())
 
     rng = random.Random(2)
-    names = [_name(rng.randrange(plan.services)) for _ in range(_LOOKUPS_AT_ONCE)]
-    words = [f"can-{rng.randrange(_CAPABILITIES)}" for _ in range(_LOOKUPS_AT_ONCE)]
+    names = [_name(rng.randrange(plan.services)) for _ in range(_LOOKUP_BATCH)]
+    capabilities = [f"can-{rng.randrange(_CAPABILITIES)}" for _ in range(_LOOKUP_BATCH)]
     kinds: dict[str, tuple[Callable[[str], object], list[str], list[float]]] = {
         "name": (directory.index.instances, names, []),
-        "capability": (queries.find, words, []),
+        "capability": (queries.find, capabilities, []),
         "route": (directory.route, [f"{name}.get" for name in names], []),
     }
     feeder = threading.Thread(target=feed, name="feeder")
@@ -165,7 +165,7 @@ async def _measure(plan: LookupPlan) -> dict[str, Any]:
         "changed": changed,
         **{kind: tail(took) for kind, (_, _, took) in kinds.items()},
         **{kind: tail(took) for kind, took in fresh.items()},
-        "change": tail(changing),
+        "change": tail(apply_times_s),
     }
 
 

@@ -24,7 +24,7 @@ class MemoryWatch:
     def __init__(self, pids: Mapping[str, int]) -> None:
         self._processes = {name: psutil.Process(pid) for name, pid in pids.items()}
         self._samples: dict[str, list[tuple[float, int]]] = {name: [] for name in pids}
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="fdn-bench-memory", daemon=True)
 
     def __enter__(self) -> "MemoryWatch":
@@ -33,7 +33,7 @@ class MemoryWatch:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
         self._read()
 
@@ -42,7 +42,7 @@ class MemoryWatch:
         return {name: _report([one for one in of if one[0] >= since] or of) for name, of in self._samples.items()}
 
     def _watch(self) -> None:
-        while not self._over.wait(_INTERVAL_S):
+        while not self._stopped.wait(_INTERVAL_S):
             self._read()
 
     def _read(self) -> None:

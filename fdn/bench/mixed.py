@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from fdn.bench import erlang
-from fdn.bench.figures import incidents, percentile, tail
-from fdn.bench.pauses import Pause, Pauses, within
-from fdn.bench.plan import ANSWER_S, ROUNDS, announced_rounds, in_turn
+from fdn.bench.pauses import Pause, PauseDetector, paused_seconds
+from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, announced_rounds, rotated
+from fdn.bench.round_statistics import incidents, percentile, tail
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("PEERS", "SCENARIOS", "Contestant", "MixedPlan", "measure_mixed")
@@ -82,9 +82,9 @@ def measure_mixed(plan: MixedPlan) -> dict[str, Any]:
         `scenarios` has latencies and incidents too. `machine` says whether pauses were watched, their total and the
         longest. `skipped` names the systems that were not measured, with the reason.
     """
-    skipped = {"erlang": reason} if "erlang" in plan.peers and (reason := erlang.missing()) else {}
+    skipped = {"erlang": reason} if "erlang" in plan.peers and (reason := erlang.skip_reason()) else {}
     rounds: dict[str, dict[str, list[dict[str, Any]]]] = {}
-    with Pauses() as pauses, contextlib.ExitStack() as stack:
+    with PauseDetector() as pauses, contextlib.ExitStack() as stack:
         contestants = {"fdn": stack.enter_context(_fdn())}
         if "b0" in plan.peers:
             contestants["b0"] = stack.enter_context(_b0())
@@ -96,9 +96,9 @@ def measure_mixed(plan: MixedPlan) -> dict[str, Any]:
             _one_round(contestants[name], state, plan, _WARM_UP_S)
             rounds.setdefault(name, {})[state] = []
         for number in announced_rounds(plan.rounds, plan.say):
-            for name, state in in_turn(work, number):
+            for name, state in rotated(work, number):
                 rounds[name][state].append(_one_round(contestants[name], state, plan, plan.duration_s / plan.rounds))
-        scenarios = {name: _scenarios(who, plan) for name, who in contestants.items()}
+        scenarios = {name: _scenarios(contestant, plan) for name, contestant in contestants.items()}
     reports = {name: _report(rounds[name], scenarios[name], pauses.found) for name in rounds}
     paused_ms = [(ended - began) * 1e3 for began, ended in pauses.found]
     return {
@@ -114,23 +114,23 @@ def measure_mixed(plan: MixedPlan) -> dict[str, Any]:
     }
 
 
-def _one_round(who: Contestant, state: str, plan: MixedPlan, seconds: float) -> dict[str, Any]:
+def _one_round(contestant: Contestant, state: str, plan: MixedPlan, seconds: float) -> dict[str, Any]:
     load = {"senders": plan.senders, "size": plan.size} if state == "saturated" else {}
-    return who.run(state, rate=plan.rate, seconds=seconds, **load)
+    return contestant.run(state, rate=plan.rate, seconds=seconds, **load)
 
 
-def _scenarios(who: Contestant, plan: MixedPlan) -> dict[str, dict[str, Any]]:
+def _scenarios(contestant: Contestant, plan: MixedPlan) -> dict[str, dict[str, Any]]:
     results = {}
-    for name in who.scenarios if plan.scenario_s else ():
+    for name in contestant.scenarios if plan.scenario_s else ():
         plan.say(name.replace("_", " "))
         if name == "peer_stopped":
-            assert who.stopped is not None
-            who.stopped.signal(signal.SIGSTOP)
+            assert contestant.stopped is not None
+            contestant.stopped.signal(signal.SIGSTOP)
         try:
-            results[name] = who.run(name, rate=plan.rate, seconds=plan.scenario_s, senders=plan.senders)
+            results[name] = contestant.run(name, rate=plan.rate, seconds=plan.scenario_s, senders=plan.senders)
         finally:
-            if name == "peer_stopped" and who.stopped is not None:
-                who.stopped.signal(signal.SIGCONT)
+            if name == "peer_stopped" and contestant.stopped is not None:
+                contestant.stopped.signal(signal.SIGCONT)
     return results
 
 
@@ -168,7 +168,9 @@ def _durations_s(result: dict[str, Any]) -> list[float]:
 
 def _incidents(results: Sequence[dict[str, Any]], limit_us: float, pauses: Sequence[Pause]) -> dict[str, int]:
     round_trips = [each for result in results for each in result["round_trips"]]
-    own = incidents((took_s - within(pauses, due_at, due_at + took_s) for due_at, took_s in round_trips), limit_us)
+    own = incidents(
+        (took_s - paused_seconds(pauses, due_at, due_at + took_s) for due_at, took_s in round_trips), limit_us
+    )
     return {"incidents": own, "excused": incidents((took_s for _, took_s in round_trips), limit_us) - own}
 
 
@@ -191,8 +193,8 @@ def _fdn() -> Iterator[Contestant]:
         stopped = stack.enter_context(BenchProcess("mixed-receiver", endpoint=endpoint, name="stopped", join=join))
         sender = stack.enter_context(BenchProcess("mixed-sender", endpoint=endpoint, join=join))
 
-        def run(order: str, **arguments: Any) -> dict[str, Any]:
-            return sender.ask(order, ANSWER_S, **arguments)
+        def run(command: str, **arguments: Any) -> dict[str, Any]:
+            return sender.request(command, REPLY_TIMEOUT_S, **arguments)
 
         # `peer_stopped` comes last, because the stopped member may be declared dead.
         yield Contestant(run, stopped, ("reader_stopped", "loop_blocked", "peer_stopped"))
@@ -205,10 +207,10 @@ def _b0() -> Iterator[Contestant]:
         BenchProcess("b0-sender", **receiver.ready) as sender,
     ):
 
-        def run(order: str, **arguments: Any) -> dict[str, Any]:
-            receiver.tell("serve")
-            result = sender.ask(order, ANSWER_S, **arguments)
-            receiver.answer(ANSWER_S)
+        def run(command: str, **arguments: Any) -> dict[str, Any]:
+            receiver.send("serve")
+            result = sender.request(command, REPLY_TIMEOUT_S, **arguments)
+            receiver.read_reply(REPLY_TIMEOUT_S)
             return result
 
         # B0 skips `peer_stopped`: each pair has its own connection, so a stopped third process delays no other pair.
@@ -219,10 +221,10 @@ def _b0() -> Iterator[Contestant]:
 def _erlang() -> Iterator[Contestant]:
     with erlang.pair() as (receiver, sender):
 
-        def run(order: str, **arguments: Any) -> dict[str, Any]:
-            before = receiver.ask("tally", ANSWER_S, expected=0)
-            result = sender.ask(order, ANSWER_S, **arguments)
-            after = receiver.ask("tally", ANSWER_S, expected=before["received"] + result["sent"])
+        def run(command: str, **arguments: Any) -> dict[str, Any]:
+            before = receiver.request("tally", REPLY_TIMEOUT_S, expected=0)
+            result = sender.request(command, REPLY_TIMEOUT_S, **arguments)
+            after = receiver.request("tally", REPLY_TIMEOUT_S, expected=before["received"] + result["sent"])
             result["received"] = after["received"] - before["received"]
             elapsed_s = after["ended_at"] - result["started_at"]
             result["bulk_mb_s"] = (after["bytes"] - before["bytes"]) / elapsed_s / 1e6

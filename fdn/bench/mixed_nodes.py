@@ -10,22 +10,22 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fdn.app import App
-from fdn.background import TaskSet
 from fdn.bench.metronome import Metronome
+from fdn.bench.node_routines import await_count, serve
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.serving import await_count, serve
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.worker import serve_commands_async
 from fdn.errors import Error
 from fdn.node import Node
+from fdn.scopes.background import TaskSet
 from fdn.settings import Settings, SharedSettings
 from fdn.transports.channel import Channel
 
-__all__ = ("ANSWER_TIMEOUT_S", "receiver", "sender")
+__all__ = ("PING_TIMEOUT_S", "receiver", "sender")
 
 _OVER_TCP: Final = SharedSettings(staging_bytes_max=0)  # the bulk traffic must saturate the connection
-ANSWER_TIMEOUT_S: Final = 10.0  # a round trip without a reply counts with this latency
-_STILL_S: Final = 5.0
-_LOOK_S: Final = 0.002
+PING_TIMEOUT_S: Final = 10.0  # a round trip without a reply counts with this latency
+_IDLE_TIMEOUT_S: Final = 5.0
+_POLL_S: Final = 0.002
 _TALLY_TIMEOUT_S: Final = 60.0
 _STUCK_BYTES: Final = 1024 * 1024
 
@@ -43,7 +43,7 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
     @app.service("bench.bulk-tally")
     async def bulk_tally(expected: int) -> tuple[int, int, float]:
         """Wait for `expected` objects. Return the totals of objects and bytes, and the last arrival's time."""
-        last_at = await await_count(lambda: received["count"], expected, _LOOK_S, _STILL_S)
+        last_at = await await_count(lambda: received["count"], expected, _POLL_S, _IDLE_TIMEOUT_S)
         return received["count"], received["bytes"], last_at
 
     @app.service("bench.stuck", concurrency=1)
@@ -74,7 +74,7 @@ async def sender(endpoint: str, join: str) -> None:
     settings = Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,), shared=_OVER_TCP)
     async with Node(settings=settings) as node:
         source = _Source(node)
-        await orders_on_loop({}, lambda order: source.run(**order))
+        await serve_commands_async({}, lambda command: source.run(**command))
 
 
 class _Source:
@@ -103,8 +103,8 @@ class _Source:
         metronome = await asyncio.to_thread(Metronome, rate, seconds)
         try:
             probing = asyncio.create_task(self._node._host.run(_round_trips(self._node, peer, metronome)))
-            said = await self._loads[order](metronome.begins_at + seconds, senders, size)
-            return {**await probing, **said}
+            load_figures = await self._loads[order](metronome.begins_at + seconds, senders, size)
+            return {**await probing, **load_figures}
         finally:
             metronome.close()
 
@@ -123,10 +123,10 @@ class _Source:
 
     async def _reader_stopped(self, ends_at: float, senders: int, size: int) -> dict[str, Any]:
         message = {"seconds": ends_at - time.monotonic(), "padding": bytes(size)}
-        return await self._held_up("bench.stuck.take@receiver", message, ends_at, senders)
+        return await self._cast_until_blocked("bench.stuck.take@receiver", message, ends_at, senders)
 
     async def _peer_stopped(self, ends_at: float, senders: int, size: int) -> dict[str, Any]:
-        return await self._held_up("bench.bulk@stopped", bytes(size), ends_at, senders)
+        return await self._cast_until_blocked("bench.bulk@stopped", bytes(size), ends_at, senders)
 
     async def _loop_blocked(self, ends_at: float, senders: int, size: int) -> dict[str, Any]:
         await self._node.cast("bench.block@receiver", ends_at - time.monotonic())
@@ -143,7 +143,7 @@ class _Source:
                     await self._node.cast(target, payload)
                     sent += 1
                 except Error:  # the stopped peer has been declared dead, and its name is unknown
-                    await asyncio.sleep(_LOOK_S)
+                    await asyncio.sleep(_POLL_S)
                 if time.monotonic() >= ends_at:
                     return
 
@@ -152,10 +152,10 @@ class _Source:
                 group.create_task(keep_sending())
         return sent
 
-    async def _held_up(self, target: str, payload: Any, ends_at: float, senders: int) -> dict[str, Any]:
+    async def _cast_until_blocked(self, target: str, payload: Any, ends_at: float, senders: int) -> dict[str, Any]:
         """Cast to a receiver that has stopped reading, and report whether back-pressure blocked the senders."""
         try:
-            async with asyncio.timeout_at(ends_at + _LOOK_S):
+            async with asyncio.timeout_at(ends_at + _POLL_S):
                 await self._casts(target, payload, ends_at, senders)
         except TimeoutError:
             return {"held_up": True}
@@ -172,12 +172,12 @@ async def _round_trips(node: Node, peer: str, metronome: Metronome) -> dict[str,
     round_trips: list[tuple[float, float]] = []
     unanswered = 0
     ended = asyncio.Event()
-    under_way = TaskSet()
+    in_flight = TaskSet()
 
     async def one(due_at: float) -> None:
         nonlocal unanswered
         try:
-            await node._control.ping(peer, Channel.COORDINATION, ANSWER_TIMEOUT_S)
+            await node._control.ping(peer, Channel.COORDINATION, PING_TIMEOUT_S)
         except Error:
             unanswered += 1
         round_trips.append((due_at, time.monotonic() - due_at))
@@ -189,9 +189,9 @@ async def _round_trips(node: Node, peer: str, metronome: Metronome) -> dict[str,
             ended.set()
             return
         for due_at in ticks:
-            under_way.keep(loop.create_task(one(due_at)))
+            in_flight.keep(loop.create_task(one(due_at)))
 
     loop.add_reader(metronome.fileno(), on_ticks)
     await ended.wait()
-    await asyncio.gather(*under_way)
+    await asyncio.gather(*in_flight)
     return {"round_trips": round_trips, "unanswered": unanswered}

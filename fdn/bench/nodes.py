@@ -15,20 +15,20 @@ from typing import Any, Final
 import msgspec
 
 from fdn.app import App
-from fdn.bench.figures import latency
-from fdn.bench.serving import await_count, closed_loop
-from fdn.bench.worker import exchange, orders_on_loop, until
+from fdn.bench.node_routines import await_count, closed_loop
+from fdn.bench.round_statistics import latency
+from fdn.bench.worker import reply_and_receive, serve_commands_async, timed_range
 from fdn.client.client import Client
 from fdn.node import Node
 from fdn.settings import DataSettings, Settings
 
-__all__ = ("BURST", "CLUSTER", "Sample", "hub", "joined", "receiver", "sender", "service_app")
+__all__ = ("BURST", "CLUSTER", "Sample", "hub", "node_or_client", "receiver", "sender", "service_app")
 
 CLUSTER: Final = "fdn-bench"
 BURST: Final = 4096  # one-way messages between two tallies; a receiving client exerts no back-pressure
-_STILL_S: Final = 5.0  # after this long without a new message, the missing messages count as lost
+_IDLE_TIMEOUT_S: Final = 5.0  # after this long without a new message, the missing messages count as lost
 _BULK: Final = 1000  # payloads of one `cast_many`
-_LOOK_S: Final = 0.0005
+_POLL_S: Final = 0.0005
 _TALLY_TIMEOUT_S: Final = 60.0
 
 
@@ -70,7 +70,7 @@ def _handlers() -> dict[str, Callable[..., Any]]:
             process's CPU time in seconds.
         """
         loop = asyncio.get_running_loop()
-        last_at = await await_count(lambda: received[handler], expected, _LOOK_S, _STILL_S, loop.time)
+        last_at = await await_count(lambda: received[handler], expected, _POLL_S, _IDLE_TIMEOUT_S, loop.time)
         missing = received[handler] < expected
         return received[handler], loop.time() - last_at if missing else 0.0, time.process_time()
 
@@ -84,7 +84,9 @@ def _handlers() -> dict[str, Callable[..., Any]]:
     return {f"bench.{name}": handler for name, handler in named.items()}
 
 
-def joined(name: str, endpoint: str, join: str, key_file: str, app: App | None = None, latency: str = "sleep") -> Any:
+def node_or_client(
+    name: str, endpoint: str, join: str, key_file: str, app: App | None = None, latency: str = "sleep"
+) -> Any:
     """Return a node that listens at `endpoint`, or a client if that is empty."""
     if not endpoint:
         return Client(join, cluster=CLUSTER, key_file=key_file)
@@ -97,24 +99,24 @@ async def hub(endpoint: str, key_file: str = "") -> None:
     """Run the node to which the clients connect, until stdin closes."""
     app = App("hub")
     app.service("bench.hub-cpu")(lambda: time.process_time())
-    async with joined("hub", endpoint, "", key_file, app) as node:
-        await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
+    async with node_or_client("hub", endpoint, "", key_file, app) as node:
+        await asyncio.to_thread(reply_and_receive, {"endpoint": node.endpoint})
 
 
 async def receiver(endpoint: str, latency: str = "sleep", key_file: str = "", join: str = "") -> None:
     """Serve the handlers until stdin closes. `latency` is the value of the setting `data.latency`."""
-    async with joined("receiver", endpoint, join, key_file, service_app(), latency) as side:
+    async with node_or_client("receiver", endpoint, join, key_file, service_app(), latency) as side:
         if isinstance(side, Client):
             for name, handler in _handlers().items():
                 await side.serve(name, handler)
-        await asyncio.to_thread(exchange, {"endpoint": side.endpoint})
+        await asyncio.to_thread(reply_and_receive, {"endpoint": side.endpoint})
 
 
 async def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "") -> None:
     """Join the receiver's cluster, and cast or call on the controller's commands."""
-    async with joined("sender", endpoint, join, key_file, None, latency) as side:
-        work = _WORK if endpoint else {**_WORK, "cast": _cast_in_bursts}
-        await orders_on_loop({}, lambda order: work[order.pop("order")](side, **order))
+    async with node_or_client("sender", endpoint, join, key_file, None, latency) as side:
+        work = _COMMANDS if endpoint else {**_COMMANDS, "cast": _cast_in_bursts}
+        await serve_commands_async({}, lambda command: work[command.pop("order")](side, **command))
 
 
 async def _cast(node: Node, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
@@ -122,25 +124,25 @@ async def _cast(node: Node, handler: str, size: int, seconds: float, count: int 
     data = bytes(size)
     cast, number = node.cast, -1
     is_bulk, handler = handler == "many", handler.replace("many", "def")
-    before, _, cpu_there = await node.call("bench.tally", {"handler": handler, "expected": 0})
+    before, _, receiver_cpu_s = await node.call("bench.tally", {"handler": handler, "expected": 0})
     bytes_before = await _bytes_sent(node)
-    started, cpu_here = time.perf_counter(), time.process_time()
+    started, sender_cpu_s = time.perf_counter(), time.process_time()
     if is_bulk:
         limit, number = count or sys.maxsize, -1
-        for batch in until(-(-limit // _BULK), seconds, 1):
+        for batch in timed_range(-(-limit // _BULK), seconds, 1):
             number = min(limit, (batch + 1) * _BULK) - 1
             await node.cast_many("bench.take", [data] * (number + 1 - batch * _BULK))
     elif handler == "def":
-        for number in until(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
+        for number in timed_range(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
             await cast("bench.take", data)
     else:
-        for number in until(count or sys.maxsize, seconds, 256):
+        for number in timed_range(count or sys.maxsize, seconds, 256):
             await cast("bench.take-async", Sample(number, data))
     sent = number + 1
     wanted = {"handler": handler, "expected": before + sent}
     total, idle_s, cpu = await node.call("bench.tally", wanted, timeout=_TALLY_TIMEOUT_S)
     elapsed_s = time.perf_counter() - started - idle_s
-    cpu_s = cpu - cpu_there + time.process_time() - cpu_here
+    cpu_s = cpu - receiver_cpu_s + time.process_time() - sender_cpu_s
     return {
         "sent": sent,
         "received": total - before,
@@ -157,7 +159,7 @@ async def _cast_in_bursts(client: Client, handler: str, size: int, seconds: floa
     before, _, _ = await client.call("bench.tally", {"handler": handler, "expected": 0})
     total, cpu_s = before, -await _cpu_s(client)
     started = time.perf_counter()
-    for _ in until(-(-limit // BURST), seconds, 1):
+    for _ in timed_range(-(-limit // BURST), seconds, 1):
         burst = min(BURST, limit - sent)
         for number in range(burst):
             await client.cast(target, data if handler == "def" else Sample(number, data))
@@ -169,22 +171,22 @@ async def _cast_in_bursts(client: Client, handler: str, size: int, seconds: floa
     return {"sent": sent, "received": total - before, "elapsed_s": elapsed_s, "cpu_s": cpu_s + await _cpu_s(client)}
 
 
-async def _one_at_a_time(
+async def _sequential_calls(
     node: Node | Client, handler: str, size: int, seconds: float, count: int | None
 ) -> dict[str, Any]:
     call, clock = _call_of(node, handler, size), time.perf_counter
     durations_s: list[float] = []
-    for number in until(count or sys.maxsize, seconds, 16):
+    for number in timed_range(count or sys.maxsize, seconds, 16):
         started = clock()
         await call(number)
         durations_s.append(clock() - started)
     return latency(durations_s)
 
 
-async def _many(
+async def _concurrent_calls(
     node: Node | Client, handler: str, size: int, seconds: float, count: int | None, in_flight: int
 ) -> dict[str, Any]:
-    call, numbers = _call_of(node, handler, size), until(count or sys.maxsize, seconds, 64)
+    call, numbers = _call_of(node, handler, size), timed_range(count or sys.maxsize, seconds, 64)
     cpu_s = -await _cpu_s(node)
     run = await closed_loop(call, numbers, in_flight)
     return {"calls": run["answered"], "elapsed_s": run["elapsed_s"], "cpu_s": cpu_s + await _cpu_s(node)}
@@ -198,19 +200,19 @@ def _call_of(node: Node | Client, handler: str, size: int) -> Callable[[int], Aw
     return lambda number: node.call("bench.echo-async", Sample(number, data), returns=Sample)
 
 
-_WORK: Final[Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]] = {
+_COMMANDS: Final[Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]] = {
     "cast": _cast,
-    "latency": _one_at_a_time,
-    "calls": _many,
+    "latency": _sequential_calls,
+    "calls": _concurrent_calls,
 }
 
 
 async def _cpu_s(node: Node | Client) -> float:
     """Return the total CPU time of the sender, the receiver and, if the sender is a client, the hub."""
-    _, _, there = await node.call("bench.tally", {"handler": "def", "expected": 0})
+    _, _, remote_s = await node.call("bench.tally", {"handler": "def", "expected": 0})
     if isinstance(node, Client):
-        there += await node.call("bench.hub-cpu")
-    return float(there) + time.process_time()
+        remote_s += await node.call("bench.hub-cpu")
+    return float(remote_s) + time.process_time()
 
 
 async def _bytes_sent(node: Node) -> int:

@@ -13,14 +13,14 @@ import msgspec
 import zmq
 
 from fdn.bench.metronome import Metronome
-from fdn.bench.worker import orders
+from fdn.bench.worker import serve_commands
 from fdn.transports.wire.batch import decode_batch, encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("receiver", "sender")
 
 _LINGER_MS: Final = 0
-_ANSWER_TIMEOUT_S: Final = 10.0
+_REPLY_TIMEOUT_S: Final = 10.0
 _BULK, _STUCK, _BLOCK, _PING, _END = "bench.bulk", "bench.stuck", "bench.block", "fdn.node.ping", "bench.end"
 
 
@@ -28,10 +28,10 @@ def receiver(endpoint: str) -> None:
     """Bind, and serve one round for each command."""
     context = zmq.Context()
     dealer = context.socket(zmq.DEALER)
-    dealer.linger = _LINGER_MS
+    dealer.before_race_decision = _LINGER_MS
     dealer.bind(endpoint)
 
-    def serve(order: dict[str, Any]) -> dict[str, Any]:
+    def serve(command: dict[str, Any]) -> dict[str, Any]:
         bytes_ = count = 0
         begun = False
         while True:
@@ -44,12 +44,12 @@ def receiver(endpoint: str) -> None:
                 else:
                     if envelope.to != _BULK and not begun:
                         begun = True
-                        _hold(msgspec.msgpack.decode(envelope.body, type=float), busy=envelope.to == _BLOCK)
+                        _block_consumer(msgspec.msgpack.decode(envelope.body, type=float), busy=envelope.to == _BLOCK)
                     bytes_ += sum(len(attachment) for attachment in attachments)
                     count += 1
                     dealer.send(encode_batch([Envelope(Kind.ACK, "", envelope.id)]))
 
-    orders({"endpoint": dealer.getsockopt_string(zmq.LAST_ENDPOINT)}, serve)
+    serve_commands({"endpoint": dealer.getsockopt_string(zmq.LAST_ENDPOINT)}, serve)
     context.destroy(_LINGER_MS)
 
 
@@ -57,14 +57,14 @@ def sender(endpoint: str) -> None:
     """Connect, and run rounds on the controller's commands, which are those of `fdn.bench.mixed_nodes`."""
     context = zmq.Context()
     dealer = context.socket(zmq.DEALER)
-    dealer.linger = _LINGER_MS
+    dealer.before_race_decision = _LINGER_MS
     dealer.connect(endpoint)
 
-    def carry_out(order: dict[str, Any]) -> dict[str, Any]:
-        with Metronome(order["rate"], order["seconds"]) as metronome:
-            return _Round(dealer, metronome, **order).run()
+    def execute(command: dict[str, Any]) -> dict[str, Any]:
+        with Metronome(command["rate"], command["seconds"]) as metronome:
+            return _Round(dealer, metronome, **command).run()
 
-    orders({}, carry_out)
+    serve_commands({}, execute)
     context.destroy(_LINGER_MS)
 
 
@@ -102,10 +102,10 @@ class _Round:
         started_at = self._metronome.begins_at
         time.sleep(max(0.0, started_at - time.monotonic()))  # bytes sent before the start would inflate the rate
         ends_at = started_at + self._seconds
-        give_up_at = ends_at + _ANSWER_TIMEOUT_S
+        give_up_at = ends_at + _REPLY_TIMEOUT_S
         ticking, last_at = True, started_at
         while (ticking or self._due or self._acknowledged < self._sent) and time.monotonic() < give_up_at:
-            while self._to and self._sent - self._acknowledged < self._window and self._goes_on(ends_at):
+            while self._to and self._sent - self._acknowledged < self._window and self._should_send(ends_at):
                 self._send_object(max(0.0, ends_at - time.monotonic()))
             ready = dict(poller.poll(100))
             if self._metronome.fileno() in ready:
@@ -124,7 +124,7 @@ class _Round:
             result |= {"received": self._acknowledged, "bulk_mb_s": bytes_ / (last_at - started_at) / 1e6}
         return result
 
-    def _goes_on(self, ends_at: float) -> bool:
+    def _should_send(self, ends_at: float) -> bool:
         return self._sent == 0 or time.monotonic() < ends_at  # at least one object, even if the round is over
 
     def _send_object(self, hold_s: float) -> None:
@@ -154,7 +154,7 @@ class _Round:
                     self._acknowledged += 1
 
 
-def _hold(seconds: float, *, busy: bool) -> None:
+def _block_consumer(seconds: float, *, busy: bool) -> None:
     """Keep the consumer from reading for `seconds`: by sleeping, or by computing if `busy`."""
     ends_at = time.monotonic() + seconds
     if not busy:

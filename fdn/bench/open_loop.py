@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, Error, Overloaded
 
-__all__ = ("Offered", "offer", "poisson", "steady")
+__all__ = ("OpenLoopResult", "poisson", "run_open_loop", "steady")
 
-_AT_ONCE_MAX: Final = 32  # a generator that is behind schedule yields to the loop after this many requests
+_BURST_MAX: Final = 32  # a generator that is behind schedule yields to the loop after this many requests
 
 
 @dataclasses.dataclass(slots=True)
-class Offered:
+class OpenLoopResult:
     """The latencies and outcomes of one open-loop run.
 
     Attributes:
@@ -53,33 +53,33 @@ def poisson(rate: float, seconds: float, rng: random.Random) -> Iterator[float]:
         at += rng.expovariate(rate)
 
 
-async def offer(
+async def run_open_loop(
     request: Callable[[], Awaitable[Any]],
     times: Iterator[float],
-    under_way_max: int = 1_000_000,
+    in_flight_max: int = 1_000_000,
     window: tuple[float, float] = (0.0, math.inf),
-) -> Offered:
+) -> OpenLoopResult:
     """Start a request at each of `times`, without waiting for earlier requests. Return when all have finished.
 
     Args:
         request: Makes one request. An `fdn.Error` is counted; any other exception is a bug, and ends the run.
         times: The due times in ascending order, in seconds from now.
-        under_way_max: The limit on requests in flight. At the limit, a request is not sent, and counts as turned away.
+        in_flight_max: The limit on requests in flight. At the limit, a request is not sent, and counts as turned away.
         window: The start and end of the period in which latencies are recorded, in seconds from now. Choose it to begin
             after the queues have filled, and to end before they drain.
     """
     loop = asyncio.get_running_loop()
-    offered, under_way = Offered(), 0
+    result, in_flight = OpenLoopResult(), 0
     started = loop.time()
     begins_at, ends_at = started + window[0], started + window[1]
 
     async def one(due_at: float) -> None:
-        nonlocal under_way
+        nonlocal in_flight
         try:
             await request()
-            answered_at = loop.time()
-            if begins_at <= answered_at <= ends_at:
-                offered.durations_s.append(answered_at - due_at)
+            replied_at = loop.time()
+            if begins_at <= replied_at <= ends_at:
+                result.durations_s.append(replied_at - due_at)
             outcome = "answered"
         except DeadlineExceeded:
             outcome = "expired"
@@ -88,18 +88,18 @@ async def offer(
         except Error:
             outcome = "failed"
         finally:
-            under_way -= 1
-        offered.outcomes[outcome] += 1
+            in_flight -= 1
+        result.outcomes[outcome] += 1
 
     async with asyncio.TaskGroup() as group:
         for number, at in enumerate(times):
-            if number % _AT_ONCE_MAX == 0:
+            if number % _BURST_MAX == 0:
                 await asyncio.sleep(0)
             if (left_s := started + at - loop.time()) > 0:
                 await asyncio.sleep(left_s)
-            if under_way >= under_way_max:
-                offered.outcomes["turned_away"] += 1
+            if in_flight >= in_flight_max:
+                result.outcomes["turned_away"] += 1
                 continue
-            under_way += 1
+            in_flight += 1
             group.create_task(one(started + at))
-    return offered
+    return result

@@ -13,16 +13,16 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from fdn.bench.figures import tail
 from fdn.bench.memory import MemoryWatch
-from fdn.bench.plan import ANSWER_S
+from fdn.bench.plan import REPLY_TIMEOUT_S
+from fdn.bench.round_statistics import tail
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("OverloadPlan", "measure_overload")
 
 _IN_FLIGHT: Final = 64  # concurrent calls of all clients together, in the measurement of the capacity
 _ROUNDS: Final = 3
-_FILLING: Final = (
+_WARM_UP_FACTOR: Final = (
     1.5  # the warm-up's rate relative to a round's; deadlines bound the backlog, so it grows with the rate
 )
 _RATES: Final = ("capacity_per_s", "offered_per_s", "goodput_per_s")
@@ -86,13 +86,13 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
     run.fill(seconds)
     rounds: list[dict[str, Any]] = []
     before = run.settled()
-    asked = 0
+    replied = 0
     with MemoryWatch(processes) as watch:
         started = time.monotonic()
         for number in range(1, _ROUNDS + 1):
             plan.say(f"{handler}: capacity, then {plan.factor:g} times that; round {number} of {_ROUNDS}")
             rounds.append(run.round(seconds))
-            asked += rounds[-1]["answered"]
+            replied += rounds[-1]["answered"]
     executed = run.settled() - before
 
     report = {
@@ -102,7 +102,7 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
         ),
         "outcomes": _outcomes(rounds),
         **tail([duration_s for one in rounds for duration_s in one["durations_s"]]),
-        "wasted": max(0, executed - asked),
+        "wasted": max(0, executed - replied),
         "memory": watch.report(started + plan.deadline_s),
         "rounds": [{key: round(one[key]) for key in _RATES} for one in rounds],
     }
@@ -115,9 +115,9 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
     with MemoryWatch(processes) as casting:
         cast_at = time.monotonic()
         # Run twice as long, and report memory for the second half only: by then every queue on the path is full.
-        outcomes = _outcomes(run.all_clients("casts", rate=rate / len(clients), seconds=2 * plan.duration_s))
+        outcomes = _outcomes(run.request_all("casts", rate=rate / len(clients), seconds=2 * plan.duration_s))
     accepted = outcomes.get("answered", 0)
-    handled = run.done(before + accepted) - before
+    handled = run.executed(before + accepted) - before
     report["casts"] = {
         "offered": sum(outcomes.values()),
         "accepted": accepted,
@@ -136,54 +136,54 @@ class _Run:
         self._plan = plan
         self._clients = clients
 
-    def all_clients(self, order: str, **arguments: Any) -> list[dict[str, Any]]:
+    def request_all(self, command: str, **arguments: Any) -> list[dict[str, Any]]:
         for client in self._clients:
-            client.tell(order, handler=self._handler, **arguments)
-        return [client.answer(2 * self._plan.duration_s + ANSWER_S) for client in self._clients]
+            client.send(command, handler=self._handler, **arguments)
+        return [client.read_reply(2 * self._plan.duration_s + REPLY_TIMEOUT_S) for client in self._clients]
 
     def capacity(self, seconds: float) -> tuple[float, int]:
         """Run a closed loop, and return the replies a second and their number."""
         each = max(1, _IN_FLIGHT // len(self._clients))
-        closed = self.all_clients("capacity", seconds=seconds, in_flight=each)
+        closed = self.request_all("capacity", seconds=seconds, in_flight=each)
         return sum(one["answered"] / one["elapsed_s"] for one in closed), sum(one["answered"] for one in closed)
 
     def fill(self, seconds: float) -> None:
         """Warm up with a larger backlog than any round builds, so that memory must stay flat afterwards."""
         capacity, _ = self.capacity(seconds)
-        rate = _FILLING * self._plan.factor * capacity / len(self._clients)
-        self.all_clients("calls", rate=rate, seconds=seconds, deadline_s=self._plan.deadline_s)
+        rate = _WARM_UP_FACTOR * self._plan.factor * capacity / len(self._clients)
+        self.request_all("calls", rate=rate, seconds=seconds, deadline_s=self._plan.deadline_s)
 
     def round(self, seconds: float) -> dict[str, Any]:
         """Measure the capacity, then offer `factor` times that rate, and return the round's figures."""
         plan = self._plan
         self.settled()  # the last round's backlog still runs, although its callers are gone
-        capacity, asked = self.capacity(max(0.2, seconds / 2))
+        capacity, replied = self.capacity(max(0.2, seconds / 2))
         rate = plan.factor * capacity
-        answers = self.all_clients("calls", rate=rate / len(self._clients), seconds=seconds, deadline_s=plan.deadline_s)
-        outcomes = _outcomes(answers)
-        durations_s = [duration_s for one in answers for duration_s in one["durations_s"]]
+        replies = self.request_all("calls", rate=rate / len(self._clients), seconds=seconds, deadline_s=plan.deadline_s)
+        outcomes = _outcomes(replies)
+        durations_s = [duration_s for one in replies for duration_s in one["durations_s"]]
         return {
             "capacity_per_s": capacity,
             "offered_per_s": sum(outcomes.values()) / (plan.deadline_s + seconds),
             "goodput_per_s": sum(duration_s <= plan.deadline_s for duration_s in durations_s) / seconds,
-            "answered": asked + outcomes.get("answered", 0),
+            "answered": replied + outcomes.get("answered", 0),
             "outcomes": outcomes,
             "durations_s": durations_s,
         }
 
-    def done(self, expected: int) -> int:
+    def executed(self, expected: int) -> int:
         """Return the number of executed requests, once it has reached `expected` or stopped growing."""
-        count: int = self._clients[0].ask("done", ANSWER_S, handler=self._handler, expected=expected)["done"]
+        count: int = self._clients[0].request("done", REPLY_TIMEOUT_S, handler=self._handler, expected=expected)["done"]
         return count
 
     def settled(self) -> int:
         """Return the number of executed requests, once it has stopped growing."""
-        return self.done(_NEVER)
+        return self.executed(_NEVER)
 
 
-def _outcomes(answers: Sequence[dict[str, Any]]) -> dict[str, int]:
+def _outcomes(replies: Sequence[dict[str, Any]]) -> dict[str, int]:
     total: collections.Counter[str] = collections.Counter()
-    for one in answers:
+    for one in replies:
         total.update(one["outcomes"])
     return dict(total)
 

@@ -10,18 +10,18 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fdn.app import App
+from fdn.bench.node_routines import await_count, closed_loop, serve
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.open_loop import offer, poisson
-from fdn.bench.serving import await_count, closed_loop, serve
-from fdn.bench.worker import orders_on_loop, run_loop, until
+from fdn.bench.open_loop import poisson, run_open_loop
+from fdn.bench.worker import run_loop, serve_commands_async, timed_range
 from fdn.node import Node
 from fdn.settings import Settings
 
 __all__ = ("client", "server", "spin")
 
 _WORKERS: Final = 4  # the concurrency of the `async def` handler
-_STILL_S: Final = 1.0
-_LOOK_S: Final = 0.002
+_IDLE_TIMEOUT_S: Final = 1.0
+_POLL_S: Final = 0.002
 _TALLY_TIMEOUT_S: Final = 60.0
 _WAITING_CASTS_MAX: Final = 4096  # with this many casts blocked, a client drops further casts without sending them
 
@@ -35,7 +35,7 @@ def spin(seconds: float) -> None:
 
 def server(endpoint: str, work_s: float) -> None:
     """Serve at `endpoint` until stdin closes. Each request costs `work_s` of CPU time."""
-    _keep_apart(is_server=True)
+    _pin_cores(is_server=True)
     app = App("bench")
     done: collections.Counter[str] = collections.Counter()
 
@@ -61,7 +61,7 @@ def server(endpoint: str, work_s: float) -> None:
     @app.service("bench.done")
     async def tally(handler: str, expected: int) -> int:
         """Return the number of executed requests, once it has reached `expected` or stopped growing."""
-        await await_count(lambda: done[handler], expected, _LOOK_S, _STILL_S)
+        await await_count(lambda: done[handler], expected, _POLL_S, _IDLE_TIMEOUT_S)
         return done[handler]
 
     serve(app, settings=Settings(name="server", cluster=CLUSTER, bind=endpoint))
@@ -69,7 +69,7 @@ def server(endpoint: str, work_s: float) -> None:
 
 def client(endpoint: str, join: str, seed: int) -> None:
     """Join the server, and generate load on the controller's commands."""
-    _keep_apart(is_server=False)
+    _pin_cores(is_server=False)
 
     async def main() -> None:
         settings = Settings(name=f"client-{seed}", cluster=CLUSTER, bind=endpoint, join=(join,))
@@ -80,12 +80,12 @@ def client(endpoint: str, join: str, seed: int) -> None:
                 "casts": functools.partial(_casts, rng=random.Random(seed)),
                 "done": _done,
             }
-            await orders_on_loop({}, lambda order: work[order.pop("order")](node, **order))
+            await serve_commands_async({}, lambda command: work[command.pop("order")](node, **command))
 
     run_loop(main)
 
 
-def _keep_apart(*, is_server: bool) -> None:
+def _pin_cores(*, is_server: bool) -> None:
     """Pin the server to one half of the cores, and the clients to the other.
 
     Otherwise the clients' doubled load would take CPU time from the server, and lower its capacity.
@@ -104,7 +104,7 @@ def _caller(node: Node, handler: str, timeout_s: float | None) -> Callable[[int]
 
 async def _capacity(node: Node, handler: str, seconds: float, in_flight: int) -> dict[str, Any]:
     """Run a closed loop, with a constant number of calls in flight."""
-    return await closed_loop(_caller(node, handler, None), until(sys.maxsize, seconds, 1), in_flight)
+    return await closed_loop(_caller(node, handler, None), timed_range(sys.maxsize, seconds, 1), in_flight)
 
 
 async def _calls(
@@ -112,7 +112,9 @@ async def _calls(
 ) -> dict[str, Any]:
     """Run an open loop of calls. The first `deadline_s` is not measured, because the queues are still filling."""
     request = functools.partial(_caller(node, handler, deadline_s), 1)
-    offered = await offer(request, poisson(rate, deadline_s + seconds, rng), window=(deadline_s, deadline_s + seconds))
+    offered = await run_open_loop(
+        request, poisson(rate, deadline_s + seconds, rng), window=(deadline_s, deadline_s + seconds)
+    )
     return {"outcomes": dict(offered.outcomes), "durations_s": offered.durations_s}
 
 
@@ -122,7 +124,7 @@ async def _casts(node: Node, handler: str, rate: float, seconds: float, rng: ran
     fdn promises to deliver a cast only once `await cast(...)` has returned, and only while its link stays up.
     """
     request = functools.partial(node.cast, f"bench.{handler}", 1)
-    offered = await offer(request, poisson(rate, seconds, rng), _WAITING_CASTS_MAX)
+    offered = await run_open_loop(request, poisson(rate, seconds, rng), _WAITING_CASTS_MAX)
     return {"outcomes": dict(offered.outcomes)}
 
 

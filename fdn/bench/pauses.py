@@ -24,7 +24,7 @@ from typing import Final
 
 from fdn.hosting.processes.launcher import launch
 
-__all__ = ("Pause", "Pauses", "main", "merged", "within")
+__all__ = ("Pause", "PauseDetector", "main", "merged", "paused_seconds")
 
 Pause = tuple[float, float]  # start and end, in `time.monotonic` seconds
 
@@ -33,7 +33,7 @@ _PAUSE_S: Final = 0.001  # a shorter delay is the normal overhead of the kernel 
 _PRIORITY: Final = 50
 
 
-class Pauses:
+class PauseDetector:
     """A context manager that records the machine's pauses during its block.
 
     Attributes:
@@ -44,37 +44,37 @@ class Pauses:
     def __init__(self) -> None:
         self.watched = False
         self.found: list[Pause] = []
-        self._witnesses: list[subprocess.Popen[bytes]] = []
+        self._probes: list[subprocess.Popen[bytes]] = []
 
-    def __enter__(self) -> "Pauses":
+    def __enter__(self) -> "PauseDetector":
         processors = os.sched_getaffinity(0) if sys.platform == "linux" else ()
         commands = ([sys.executable, "-m", "fdn.bench.pauses", str(processor)] for processor in processors)
-        self._witnesses = [launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) for command in commands]
-        said = [witness.stdout.readline() for witness in self._witnesses if witness.stdout is not None]
-        self.watched = bool(said) and all(said)  # a probe without the permission prints nothing
+        self._probes = [launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) for command in commands]
+        outputs = [probe.stdout.readline() for probe in self._probes if probe.stdout is not None]
+        self.watched = bool(outputs) and all(outputs)  # a probe without the permission prints nothing
         return self
 
     def __exit__(self, *exception: object) -> None:
         with contextlib.ExitStack() as ending:
-            for witness in self._witnesses:
-                ending.enter_context(witness)
-            said = [witness.communicate()[0] for witness in self._witnesses]
+            for probe in self._probes:
+                ending.enter_context(probe)
+            outputs = [probe.communicate()[0] for probe in self._probes]
         if self.watched:
-            self.found = merged((began, ended) for each in said for began, ended in json.loads(each))
+            self.found = merged((began, ended) for each in outputs for began, ended in json.loads(each))
 
 
 def merged(pauses: Iterable[Pause]) -> list[Pause]:
     """Return the pauses in order, with overlapping ones merged."""
-    apart: list[Pause] = []
+    disjoint: list[Pause] = []
     for began, ended in sorted(pauses):
-        if apart and began <= apart[-1][1]:
-            apart[-1] = (apart[-1][0], max(apart[-1][1], ended))
+        if disjoint and began <= disjoint[-1][1]:
+            disjoint[-1] = (disjoint[-1][0], max(disjoint[-1][1], ended))
         else:
-            apart.append((began, ended))
-    return apart
+            disjoint.append((began, ended))
+    return disjoint
 
 
-def within(pauses: Sequence[Pause], began: float, ended: float) -> float:
+def paused_seconds(pauses: Sequence[Pause], began: float, ended: float) -> float:
     """Return the seconds of `pauses` that lie between two times. The pauses must not overlap: see `merged`."""
     return sum(max(0.0, min(until, ended) - max(since, began)) for since, until in pauses)
 

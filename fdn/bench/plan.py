@@ -9,19 +9,19 @@ from typing import Any, Final, TypeVar
 
 from fdn.bench.worker import BenchProcess
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import EVERYTHING, Rule
 from fdn.transports.zmq.keypair import new_keypair
 
 __all__ = (
-    "ANSWER_S",
+    "REPLY_TIMEOUT_S",
     "ROUNDS",
     "Pair",
     "Plan",
     "announced_rounds",
     "endpoints",
-    "in_turn",
     "pairs",
+    "rotated",
     "start_cluster",
     "start_members",
     "start_raw_pair",
@@ -31,7 +31,7 @@ _T = TypeVar("_T")
 ROUNDS: Final = 5
 # How long a worker's reply may take beyond the command's own duration. The slowest machine still finishes, and a hung
 # worker is noticed.
-ANSWER_S: Final = 90.0
+REPLY_TIMEOUT_S: Final = 90.0
 _WARM_UP_S: Final = 0.3
 
 
@@ -74,21 +74,21 @@ class Plan:
         """Return the workload of one of `rounds` rounds, as arguments of a worker command."""
         if self.count is None:
             return {"size": self.size, "seconds": self.duration_s / rounds, "count": None}
-        return {"size": self.size, "seconds": ANSWER_S / 2, "count": -(-self.count // rounds)}
+        return {"size": self.size, "seconds": REPLY_TIMEOUT_S / 2, "count": -(-self.count // rounds)}
 
     def warm_up(self) -> dict[str, Any]:
         """Return the workload of the unmeasured warm-up, which opens connections and warms code paths and caches."""
         return {"size": self.size, "seconds": min(_WARM_UP_S, self.duration_s), "count": None}
 
 
-def announced_rounds(count: int, say: Callable[[str], None]) -> Iterator[int]:
+def announced_rounds(count: int, on_progress: Callable[[str], None]) -> Iterator[int]:
     """Yield the numbers from 1 to `count`, and announce each round."""
     for number in range(1, count + 1):
-        say(f"round {number} of {count}")
+        on_progress(f"round {number} of {count}")
         yield number
 
 
-def in_turn(kinds: Iterable[_T], number: int) -> list[_T]:
+def rotated(kinds: Iterable[_T], number: int) -> list[_T]:
     """Return `kinds` rotated by the round's `number`, so that no contestant always runs first."""
     kinds = list(kinds)
     first = number % len(kinds) if kinds else 0
@@ -102,17 +102,17 @@ class Pair:
     receiver: BenchProcess
     sender: BenchProcess
 
-    def one_way(self, sending: str, counting: str, **amount: Any) -> dict[str, Any]:
+    def one_way(self, sending: str, counting: str, **workload: Any) -> dict[str, Any]:
         """Run a one-way round on a bare pyzmq pair. Return the receiver's counts, with `sent` and `elapsed_s`.
 
         Args:
             sending: The sender's command.
             counting: The receiver's command.
-            **amount: The workload, as arguments of the sender's command.
+            **workload: The workload, as arguments of the sender's command.
         """
-        self.receiver.tell(counting)
-        sent = self.sender.ask(sending, ANSWER_S, **amount)
-        counted = self.receiver.answer(ANSWER_S)
+        self.receiver.send(counting)
+        sent = self.sender.request(sending, REPLY_TIMEOUT_S, **workload)
+        counted = self.receiver.read_reply(REPLY_TIMEOUT_S)
         # Both processes read the machine's one monotonic clock.
         return {**counted, "sent": sent["sent"], "elapsed_s": counted["ended_at"] - sent["started_at"]}
 
@@ -142,11 +142,11 @@ def start_raw_pair(stack: contextlib.ExitStack, endpoint: str) -> Pair:
 
 
 def start_members(
-    stack: contextlib.ExitStack, role: str, own: Iterable[Mapping[str, Any]], **common: Any
+    stack: contextlib.ExitStack, role: str, per_member: Iterable[Mapping[str, Any]], **common: Any
 ) -> list[BenchProcess]:
-    """Start one node on loopback for each map of arguments in `own`. All nodes join the first."""
+    """Start one node on loopback for each map of arguments in `per_member`. All nodes join the first."""
     members: list[BenchProcess] = []
-    for arguments in own:
+    for arguments in per_member:
         join = members[0].ready["endpoint"] if members else ""
         member = BenchProcess(role, endpoint="tcp://127.0.0.1:0", join=join, **arguments, **common)
         members.append(stack.enter_context(member))
@@ -167,7 +167,7 @@ def start_cluster(
     if has_keys:
         folder = KeyFolder(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))) / "keys")
         folder.init()
-        folder.rule(Rule("allow", "@client", EVERYTHING, ">"))
+        folder.set_rule(Rule("allow", "@client", EVERYTHING, ">"))
         for name in roles:
             public, secret = new_keypair()
             key = AuthorizedKey("client" if name in clients else "node", name, public)

@@ -15,8 +15,8 @@ from typing import Any
 
 import zmq
 
-from fdn.bench.figures import latency
-from fdn.bench.worker import orders, until
+from fdn.bench.round_statistics import latency
+from fdn.bench.worker import serve_commands, timed_range
 
 __all__ = ("receiver", "sender")
 
@@ -33,7 +33,7 @@ def receiver(endpoint: str) -> None:
     large.rcvhwm = _BULK_HWM
     sockets = {"pull": pull, "dealer": dealer, "bulk": large}
     for name, socket in sockets.items():
-        socket.linger = _LINGER_MS
+        socket.before_race_decision = _LINGER_MS
         socket.bind(f"{endpoint}.{name}" if endpoint.startswith("ipc") else endpoint)
 
     def count() -> dict[str, Any]:
@@ -66,7 +66,7 @@ def receiver(endpoint: str) -> None:
 
     ready = {name: socket.getsockopt_string(zmq.LAST_ENDPOINT) for name, socket in sockets.items()}
     work = {"count": count, "echo": echo, "bulk-count": count_bulk, "bulk-read": read_bulk}
-    orders(ready, lambda order: work[order["order"]]())
+    serve_commands(ready, lambda command: work[command["order"]]())
     context.destroy(_LINGER_MS)
 
 
@@ -74,7 +74,7 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
     """Connect to the receiver's three endpoints, and send on the controller's commands."""
     context = zmq.Context()
     push, peer, large = context.socket(zmq.PUSH), context.socket(zmq.DEALER), context.socket(zmq.PUSH)
-    push.linger = peer.linger = large.linger = _LINGER_MS
+    push.before_race_decision = peer.before_race_decision = large.before_race_decision = _LINGER_MS
     large.sndhwm = _BULK_HWM
     push.connect(pull)
     peer.connect(dealer)
@@ -83,7 +83,7 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
     def cast(size: int, seconds: float, count: int | None) -> dict[str, Any]:
         payload, send, number = bytes(size), push.send, -1
         started_at = time.monotonic()
-        for number in until(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
+        for number in timed_range(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
             send(payload)
         send(_END)
         return {"sent": number + 1, "started_at": started_at}
@@ -91,7 +91,7 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
     def send_bulk(size: int, seconds: float, count: int | None) -> dict[str, Any]:
         payload, number = bytes(size), -1
         started_at = time.monotonic()
-        for number in until(count or sys.maxsize, seconds, 1):  # noqa: B007 - read after the loop
+        for number in timed_range(count or sys.maxsize, seconds, 1):  # noqa: B007 - read after the loop
             large.send(payload, copy=False)
         large.send(_END)
         return {"sent": number + 1, "started_at": started_at}
@@ -112,10 +112,10 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
         large.send(_END)
         return {"sent": count, "started_at": started_at}
 
-    def one_at_a_time(size: int, seconds: float, count: int | None) -> dict[str, Any]:
+    def sequential_calls(size: int, seconds: float, count: int | None) -> dict[str, Any]:
         payload, send, receive, clock = bytes(size), peer.send, peer.recv, time.perf_counter
         durations_s: list[float] = []
-        for _ in until(count or sys.maxsize, seconds, 16):
+        for _ in timed_range(count or sys.maxsize, seconds, 16):
             started = clock()
             send(payload)
             receive()
@@ -123,11 +123,11 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
         send(_END)
         return latency(durations_s)
 
-    def many(size: int, seconds: float, count: int | None, in_flight: int) -> dict[str, Any]:
+    def concurrent_calls(size: int, seconds: float, count: int | None, in_flight: int) -> dict[str, Any]:
         payload, send, receive = bytes(size), peer.send, peer.recv
         started = time.perf_counter()
         waiting = done = 0
-        for _ in until(count or sys.maxsize, seconds, 256):
+        for _ in timed_range(count or sys.maxsize, seconds, 256):
             send(payload)
             if waiting < in_flight:
                 waiting += 1
@@ -144,12 +144,12 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
         "cast": cast,
         "bulk": send_bulk,
         "bulk-fresh": fill_and_send,
-        "latency": one_at_a_time,
-        "calls": many,
+        "latency": sequential_calls,
+        "calls": concurrent_calls,
     }
 
-    def carry_out(order: dict[str, Any]) -> dict[str, Any]:
-        return work[order.pop("order")](**order)
+    def execute(command: dict[str, Any]) -> dict[str, Any]:
+        return work[command.pop("order")](**command)
 
-    orders({}, carry_out)
+    serve_commands({}, execute)
     context.destroy(_LINGER_MS)

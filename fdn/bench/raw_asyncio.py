@@ -11,8 +11,8 @@ from typing import Any
 import zmq
 import zmq.asyncio
 
-from fdn.bench.figures import latency
-from fdn.bench.worker import exchange, orders_on_loop, until
+from fdn.bench.round_statistics import latency
+from fdn.bench.worker import reply_and_receive, serve_commands_async, timed_range
 
 __all__ = ("receiver", "sender")
 
@@ -27,10 +27,10 @@ def receiver(endpoint: str) -> None:
 
     async def run() -> None:
         with zmq.asyncio.Context() as context, context.socket(zmq.DEALER) as socket:
-            socket.linger = 0
+            socket.before_race_decision = 0
             socket.bind(endpoint)
             echoing = asyncio.create_task(echo(socket))
-            await asyncio.to_thread(exchange, {"endpoint": socket.getsockopt_string(zmq.LAST_ENDPOINT)})
+            await asyncio.to_thread(reply_and_receive, {"endpoint": socket.getsockopt_string(zmq.LAST_ENDPOINT)})
             echoing.cancel()
 
     asyncio.run(run())
@@ -39,10 +39,10 @@ def receiver(endpoint: str) -> None:
 def sender(endpoint: str) -> None:
     """Time sequential round trips to `endpoint`, one round for each command."""
 
-    async def one_at_a_time(socket: zmq.asyncio.Socket, order: dict[str, Any]) -> dict[str, Any]:
-        payload, send, receive, clock = bytes(order["size"]), socket.send, socket.recv, time.perf_counter
+    async def sequential_calls(socket: zmq.asyncio.Socket, command: dict[str, Any]) -> dict[str, Any]:
+        payload, send, receive, clock = bytes(command["size"]), socket.send, socket.recv, time.perf_counter
         durations_s: list[float] = []
-        for _ in until(order["count"] or sys.maxsize, order["seconds"], 16):
+        for _ in timed_range(command["count"] or sys.maxsize, command["seconds"], 16):
             started = clock()
             await send(payload)
             await receive()
@@ -51,8 +51,8 @@ def sender(endpoint: str) -> None:
 
     async def run() -> None:
         with zmq.asyncio.Context() as context, context.socket(zmq.DEALER) as socket:
-            socket.linger = 0
+            socket.before_race_decision = 0
             socket.connect(endpoint)
-            await orders_on_loop({}, lambda order: one_at_a_time(socket, order))
+            await serve_commands_async({}, lambda command: sequential_calls(socket, command))
 
     asyncio.run(run())

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from fdn.app import App
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.open_loop import offer, poisson
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.open_loop import poisson, run_open_loop
+from fdn.bench.worker import serve_commands_async
 from fdn.handlers.services import idempotent
 from fdn.node import Node
 from fdn.settings import Settings
@@ -40,18 +40,18 @@ async def instance(endpoint: str, name: str, work_s: float, workers: int, join: 
         await asyncio.sleep(now["work_s"])
         return name
 
-    async def on_order(order: dict[str, Any]) -> Mapping[str, Any]:
-        now["work_s"] = order["work_s"]
+    async def on_command(command: dict[str, Any]) -> Mapping[str, Any]:
+        now["work_s"] = command["work_s"]
         return {"begun": begun}
 
     async with Node(app, settings=_settings(name, endpoint, join)) as node:
-        await orders_on_loop({"endpoint": node.endpoint}, on_order)
+        await serve_commands_async({"endpoint": node.endpoint}, on_command)
 
 
 async def caller(endpoint: str, join: str) -> None:
     """Join the instances, and call them on the controller's commands."""
     async with Node(settings=_settings("caller", endpoint, join)) as node:
-        await orders_on_loop({}, lambda order: _calls(node, **order))
+        await serve_commands_async({}, lambda command: _calls(node, **command))
 
 
 def _settings(name: str, endpoint: str, join: str) -> Settings:
@@ -65,20 +65,20 @@ async def _calls(
     """Make calls in an open loop. Return their outcomes, latencies, and replies per instance and time slice."""
     loop = asyncio.get_running_loop()
     call = functools.partial(node.call, _WORK, returns=str, timeout=deadline_s, policy=Policy(**policy))
-    answered_by: collections.Counter[str] = collections.Counter()
+    replied_by: collections.Counter[str] = collections.Counter()
     slices = [0] * math.ceil((seconds + deadline_s) / SLICE_S + 1)
     began_at = loop.time()
 
     async def request() -> None:
-        answered_by[await call()] += 1
+        replied_by[await call()] += 1
         index = int((loop.time() - began_at) / SLICE_S)
         slices.extend([0] * (index + 1 - len(slices)))  # a stalled process ends its calls later than planned
         slices[index] += 1
 
-    offered = await offer(request, poisson(rate, seconds, random.Random(seed)))
+    offered = await run_open_loop(request, poisson(rate, seconds, random.Random(seed)))
     return {
         "outcomes": dict(offered.outcomes),
         "durations_s": offered.durations_s,
-        "answered_by": dict(answered_by),
+        "answered_by": dict(replied_by),
         "slices": slices,
     }

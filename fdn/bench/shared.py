@@ -13,13 +13,13 @@ from typing import Any, Final
 
 from fdn.bench.large import rate_row
 from fdn.bench.plan import (
-    ANSWER_S,
+    REPLY_TIMEOUT_S,
     ROUNDS,
     Pair,
     Plan,
     announced_rounds,
     endpoints,
-    in_turn,
+    rotated,
     start_cluster,
     start_raw_pair,
 )
@@ -70,13 +70,13 @@ def measure_shared(plan: SharedPlan) -> dict[str, Any]:
         endpoint = stack.enter_context(endpoints("ipc"))
         raw = start_raw_pair(stack, endpoint("z"))
         plan.say("warming up")
-        counts = {one: _calibrated(one, nodes, raw, plan.duration_s / plan.rounds) for one in rounds}
+        counts = {one: _calibrate_count(one, nodes, raw, plan.duration_s / plan.rounds) for one in rounds}
         for number in announced_rounds(plan.rounds, plan.say):
-            for one in in_turn(rounds, number):
+            for one in rotated(rounds, number):
                 rounds[one].append(_one_round(one, nodes, raw, counts[one]))
-            for size in in_turn(passes, number):
-                amount = {"size": size, "count": max(1, plan.handle_calls // plan.rounds)}
-                passes[size].append(nodes.sender.ask("handles", ANSWER_S, **amount))
+            for size in rotated(passes, number):
+                workload = {"size": size, "count": max(1, plan.handle_calls // plan.rounds)}
+                passes[size].append(nodes.sender.request("handles", REPLY_TIMEOUT_S, **workload))
     return {
         "rows": [_row(size, kind, of, rounds[size, "raw"]) for (size, kind), of in rounds.items()],
         "handles": [
@@ -88,7 +88,7 @@ def measure_shared(plan: SharedPlan) -> dict[str, Any]:
     }
 
 
-def _calibrated(one: tuple[int, str], nodes: Pair, raw: Pair, seconds: float) -> int:
+def _calibrate_count(one: tuple[int, str], nodes: Pair, raw: Pair, seconds: float) -> int:
     """Return the number of buffers that makes a round of this size and kind last about `seconds`."""
     count = _FIRST_COUNT
     for _ in range(3):
@@ -101,7 +101,7 @@ def _calibrated(one: tuple[int, str], nodes: Pair, raw: Pair, seconds: float) ->
 def _one_round(one: tuple[int, str], nodes: Pair, raw: Pair, count: int) -> dict[str, Any]:
     size, kind = one
     if kind != "raw":
-        result = nodes.sender.ask("pass", ANSWER_S, size=size, count=count, again=kind == "again")
+        result = nodes.sender.request("pass", REPLY_TIMEOUT_S, size=size, count=count, again=kind == "again")
     else:
         result = raw.one_way("bulk-fresh", "bulk-read", size=size, count=count)
     return {**result, "mb_s": result["received"] * size / result["elapsed_s"] / 1e6}

@@ -12,17 +12,17 @@ from typing import Any, Final
 import numpy as np
 
 from fdn.app import App
-from fdn.bench.figures import latency
+from fdn.bench.node_routines import serve
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.serving import serve
-from fdn.bench.worker import orders_on_loop
+from fdn.bench.round_statistics import latency
+from fdn.bench.worker import serve_commands_async
 from fdn.node import Node
 from fdn.settings import Settings
 
 __all__ = ("fill", "read", "receiver", "sender")
 
 _TIMEOUT_S: Final = 60.0
-_UNDER_WAY: Final = 4  # equal to the number of buffers that bare pyzmq may have in flight
+_IN_FLIGHT: Final = 4  # equal to the number of buffers that bare pyzmq may have in flight
 
 
 def fill(buffer: Any, number: int) -> None:
@@ -53,12 +53,12 @@ def receiver(endpoint: str) -> None:
 async def sender(endpoint: str, join: str) -> None:
     """Join the receiver, and pass buffers on the controller's commands."""
     async with Node(settings=Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
-        work: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {"pass": _pass, "handles": _handles}
-        await orders_on_loop({}, lambda order: work[order.pop("order")](node, **order))
+        work: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {"pass": _pass_buffers, "handles": _handles}
+        await serve_commands_async({}, lambda command: work[command.pop("order")](node, **command))
 
 
-async def _pass(node: Node, size: int, count: int, again: bool) -> dict[str, Any]:
-    """Fill buffers, and call the receiver to read each. Up to `_UNDER_WAY` calls are in flight.
+async def _pass_buffers(node: Node, size: int, count: int, again: bool) -> dict[str, Any]:
+    """Fill buffers, and call the receiver to read each. Up to `_IN_FLIGHT` calls are in flight.
 
     Args:
         node: The sender.
@@ -68,27 +68,27 @@ async def _pass(node: Node, size: int, count: int, again: bool) -> dict[str, Any
             kernel must allocate and zero.
     """
     passed_before = (await node.stats()).shared.passed
-    under_way: deque[tuple[Any, asyncio.Task[int]]] = deque()
+    in_flight: deque[tuple[Any, asyncio.Task[int]]] = deque()
     received = 0
 
     async def oldest() -> Any:
         nonlocal received
-        buffer, answered = under_way.popleft()
-        await answered
+        buffer, reply = in_flight.popleft()
+        await reply
         received += 1
         return buffer
 
     started = time.perf_counter()
     for number in range(count):
-        buffer = await oldest() if len(under_way) == _UNDER_WAY else None
+        buffer = await oldest() if len(in_flight) == _IN_FLIGHT else None
         if buffer is None or not again:
             buffer = node.shared_buffer(size)
         fill(buffer, number)
         call = node.call("bench.read", buffer, returns=int, timeout=_TIMEOUT_S)
-        under_way.append((buffer, asyncio.create_task(call)))
+        in_flight.append((buffer, asyncio.create_task(call)))
         del buffer
         await asyncio.sleep(0)
-    while under_way:
+    while in_flight:
         await oldest()
     elapsed_s = time.perf_counter() - started
     passed = (await node.stats()).shared.passed - passed_before

@@ -17,18 +17,18 @@ from pathlib import Path
 from typing import Any
 
 from fdn.app import App
-from fdn.background import cancel
 from fdn.calls.retry import Retry
 from fdn.errors import Error, Unreachable
-from fdn.hosting.processes.cluster import ClusterPlan, LocalCluster
+from fdn.hosting.processes.child_cluster import ClusterPlan, LocalCluster
 from fdn.node import Node
+from fdn.scopes.background import cancel
 from fdn.scopes.context import Context
 
 __all__ = ("SCENARIOS", "ScenarioResult", "app", "measure")
 
 app = App("stall")
-_CALL_PAUSE_S = 0.01
-_PING_PAUSE_S = 0.02
+_CALL_INTERVAL_S = 0.01
+_PING_INTERVAL_S = 0.02
 _CALL_TIMEOUT_S = 1.0
 _BLOCK_TIMEOUT_S = 120.0
 _QUIET_S = 1.0  # measuring continues this long after the victim is back, so that late effects count
@@ -63,8 +63,8 @@ class Stall:
 
     def sort(self, count: float) -> float:
         """Block in C code that never releases the GIL. Building the list is not timed."""
-        chance = random.Random(1)
-        floats = [chance.random() for _ in range(int(count))]
+        rng = random.Random(1)
+        floats = [rng.random() for _ in range(int(count))]
         return _timed(floats.sort)
 
     def collect(self, count: float) -> float:
@@ -117,13 +117,13 @@ class ScenarioResult:
     control_max_ms: float = 0.0
 
 
-async def measure(folder: Path, names: Sequence[str], say: Callable[[str], None]) -> dict[str, Any]:
+async def measure(folder: Path, names: Sequence[str], on_progress: Callable[[str], None]) -> dict[str, Any]:
     """Run the scenarios in sequence on a new cluster. Return each `ScenarioResult` as a dict, by name.
 
     Args:
         folder: The folder for the nodes' data and logs.
         names: The scenarios to run, out of `SCENARIOS`.
-        say: Called with a progress message when a scenario begins.
+        on_progress: Called with a progress message when a scenario begins.
     """
     cluster = LocalCluster(ClusterPlan(folder, cluster="fdn-stall", base_port=0, apps=("fdn.bench.stall:app",)))
     try:
@@ -131,7 +131,7 @@ async def measure(folder: Path, names: Sequence[str], say: Callable[[str], None]
         async with Node(name="driver", cluster="fdn-stall", join=[node.endpoint for node in cluster.nodes]) as driver:
             results = {}
             for name in names:
-                say(f"{name}: {SCENARIOS[name][0]}({SCENARIOS[name][1]:g})")
+                on_progress(f"{name}: {SCENARIOS[name][0]}({SCENARIOS[name][1]:g})")
                 results[name] = dataclasses.asdict(await _run(driver, *SCENARIOS[name]))
             return results
     finally:
@@ -140,7 +140,7 @@ async def measure(folder: Path, names: Sequence[str], say: Callable[[str], None]
 
 async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:
     outcome = ScenarioResult()
-    before = await _accusations(driver)
+    before = await _failure_detector_counts(driver)
     call_s: list[float] = []
     ping_s: list[float] = []
     async with asyncio.TaskGroup() as group:
@@ -154,16 +154,16 @@ async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:
         except Unreachable:  # the victim was declared dead while it blocked, so its reply cannot arrive
             outcome.blocked_s = None
         await _until_alive(driver)
-        await _pause(_QUIET_S)
+        await _sleep(_QUIET_S)
         cancel(*side)
-    after = await _accusations(driver)
+    after = await _failure_detector_counts(driver)
     outcome.suspicions, outcome.deaths = after[0] - before[0], after[1] - before[1]
-    outcome.call_p50_ms, outcome.call_p99_ms, outcome.call_max_ms = _spread_ms(call_s)
-    outcome.control_p50_ms, outcome.control_p99_ms, outcome.control_max_ms = _spread_ms(ping_s)
+    outcome.call_p50_ms, outcome.call_p99_ms, outcome.call_max_ms = _percentiles_ms(call_s)
+    outcome.control_p50_ms, outcome.control_p99_ms, outcome.control_max_ms = _percentiles_ms(ping_s)
     return outcome
 
 
-async def _call(driver: Node, outcome: ScenarioResult, taken_s: list[float]) -> None:
+async def _call(driver: Node, outcome: ScenarioResult, durations_s: list[float]) -> None:
     loop = asyncio.get_running_loop()
     while True:
         started = loop.time()
@@ -173,17 +173,17 @@ async def _call(driver: Node, outcome: ScenarioResult, taken_s: list[float]) -> 
             outcome.calls_to_victim += node == "n1"
         except Error:
             outcome.calls_failed += 1
-        taken_s.append(loop.time() - started)
-        await _pause(_CALL_PAUSE_S)
+        durations_s.append(loop.time() - started)
+        await _sleep(_CALL_INTERVAL_S)
 
 
-async def _ping(driver: Node, taken_s: list[float]) -> None:
+async def _ping(driver: Node, durations_s: list[float]) -> None:
     while True:
         started = asyncio.get_running_loop().time()
         with contextlib.suppress(Error):  # a failed ping counts with the time that it took
             await driver.ping("n1", "coordination", timeout=60.0)
-        taken_s.append(asyncio.get_running_loop().time() - started)
-        await _pause(_PING_PAUSE_S)
+        durations_s.append(asyncio.get_running_loop().time() - started)
+        await _sleep(_PING_INTERVAL_S)
 
 
 async def _watch(driver: Node, outcome: ScenarioResult) -> None:
@@ -192,15 +192,15 @@ async def _watch(driver: Node, outcome: ScenarioResult) -> None:
     while outcome.avoided_after_ms is None:
         if any(member.name == "n1" and member.state == "stalled" for member in driver.members()):
             outcome.avoided_after_ms = (loop.time() - started) * 1000
-        await _pause(_PING_PAUSE_S / 4)
+        await _sleep(_PING_INTERVAL_S / 4)
 
 
 async def _until_alive(driver: Node) -> None:
     while not any(member.name == "n1" and member.reachable for member in driver.members()):
-        await _pause(_PING_PAUSE_S)
+        await _sleep(_PING_INTERVAL_S)
 
 
-async def _accusations(driver: Node) -> tuple[int, int]:
+async def _failure_detector_counts(driver: Node) -> tuple[int, int]:
     """Return the totals of suspicions and declared deaths over all live members, the driver included."""
     suspicions = deaths = 0
     for member in driver.members():
@@ -211,7 +211,7 @@ async def _accusations(driver: Node) -> tuple[int, int]:
     return suspicions, deaths
 
 
-def _pause(seconds: float) -> Coroutine[Any, Any, None]:
+def _sleep(seconds: float) -> Coroutine[Any, Any, None]:
     return asyncio.sleep(seconds)
 
 
@@ -221,9 +221,9 @@ def _timed(work: Callable[[], object]) -> float:
     return time.monotonic() - started
 
 
-def _spread_ms(taken_s: list[float]) -> tuple[float, float, float]:
+def _percentiles_ms(durations_s: list[float]) -> tuple[float, float, float]:
     """Return the median, the p99 and the maximum, in milliseconds."""
-    ordered = sorted(taken_s)
+    ordered = sorted(durations_s)
     if not ordered:
         return 0.0, 0.0, 0.0
     return tuple(

@@ -4,8 +4,8 @@ import contextlib
 import statistics
 from typing import Any, Final
 
-from fdn.bench.figures import median_of
-from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, announced_rounds, in_turn, start_cluster
+from fdn.bench.plan import REPLY_TIMEOUT_S, ROUNDS, Plan, announced_rounds, rotated, start_cluster
+from fdn.bench.round_statistics import median_of
 from fdn.bench.stream_nodes import KINDS
 from fdn.bench.worker import BenchProcess
 
@@ -31,7 +31,7 @@ def measure_stream(plan: Plan) -> dict[str, Any]:
         for kind in results:
             _one_round(client, kind, plan.warm_up())
         for number in announced_rounds(_ROUNDS, plan.say):
-            for kind in in_turn(results, number):
+            for kind in rotated(results, number):
                 results[kind].append(_one_round(client, kind, plan.round(_ROUNDS)))
     summaries = {kind: _summary(rounds) for kind, rounds in results.items()}
     return {
@@ -45,8 +45,8 @@ def measure_stream(plan: Plan) -> dict[str, Any]:
     }
 
 
-def _one_round(client: BenchProcess, kind: str, amount: dict[str, Any]) -> dict[str, Any]:
-    result = client.ask(kind, ANSWER_S, **amount)
+def _one_round(client: BenchProcess, kind: str, workload: dict[str, Any]) -> dict[str, Any]:
+    result = client.request(kind, REPLY_TIMEOUT_S, **workload)
     return {
         "items_per_s": round(result["items"] / result["elapsed_s"]),
         "client_us": round(result["used_s"] / result["items"] * 1e6, 2),

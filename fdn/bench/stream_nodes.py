@@ -17,11 +17,11 @@ from typing import Any, Final
 import msgspec
 
 from fdn.app import App
+from fdn.bench.node_routines import serve
 from fdn.bench.nodes import CLUSTER
-from fdn.bench.serving import serve
-from fdn.bench.worker import orders_on_loop, until
-from fdn.handlers.handler_tasks import loop_pass
-from fdn.handlers.stream_flow import StreamReceiver, Window
+from fdn.bench.worker import serve_commands_async, timed_range
+from fdn.handlers.stream_flow_control import StreamReceiver, Window
+from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.node import Node
 from fdn.settings import Settings
 from fdn.transports.parcel import Body
@@ -40,7 +40,7 @@ def server(endpoint: str) -> None:
     @app.service("bench.items")
     async def items(size: int, seconds: float, count: int) -> AsyncIterator[bytes]:
         data = bytes(size)
-        for _ in until(count, seconds, 256):
+        for _ in timed_range(count, seconds, 256):
             yield data
 
     @app.service("bench.sink")
@@ -59,22 +59,24 @@ async def client(endpoint: str, join: str) -> None:
     async with Node(settings=settings) as node:
         work = {"iterator": _by_iterator, "callback": _by_callback, "function": _by_function, "request": _request}
 
-        async def carry_out(order: dict[str, Any]) -> dict[str, Any]:
-            kind = order.pop("order")
+        async def execute(command: dict[str, Any]) -> dict[str, Any]:
+            kind = command.pop("order")
             used_s, started = time.process_time(), time.perf_counter()
-            count = await work[kind](node, **order)
+            count = await work[kind](node, **command)
             return {
                 "items": count,
                 "elapsed_s": time.perf_counter() - started,
                 "used_s": time.process_time() - used_s,
             }
 
-        await orders_on_loop({}, carry_out)
+        await serve_commands_async({}, execute)
 
 
 async def _by_iterator(node: Node, size: int, seconds: float, count: int | None) -> int:
     received = 0
-    async for _ in node.stream("bench.items", _wanted(size, seconds, count), returns=bytes, timeout=_TIMEOUT_S):
+    async for _ in node.stream(
+        "bench.items", _stream_arguments(size, seconds, count), returns=bytes, timeout=_TIMEOUT_S
+    ):
         received += 1
     return received
 
@@ -87,14 +89,14 @@ async def _by_callback(node: Node, size: int, seconds: float, count: int | None)
         received += 1
 
     decode: Callable[[Any], bytes] = msgspec.msgpack.Decoder(bytes).decode
-    call = await node._streams.open("bench.items", _wanted(size, seconds, count), None, _TIMEOUT_S)
+    call = await node._streams.open("bench.items", _stream_arguments(size, seconds, count), None, _TIMEOUT_S)
     while True:
         for _ in range(_ITEMS_PER_PASS_MAX):
             body = call.received.take() or await call.next_body(_TIMEOUT_S)
             if body is None:
                 return received
             await callback(decode(body))
-        await loop_pass()
+        await yield_to_loop()
 
 
 async def _by_function(node: Node, size: int, seconds: float, count: int | None) -> int:
@@ -105,10 +107,10 @@ async def _by_function(node: Node, size: int, seconds: float, count: int | None)
         received += 1
 
     # `open` does not yield after it has sent the call, so no item can arrive before the receiver is replaced.
-    call = await node._streams.open("bench.items", _wanted(size, seconds, count), None, _TIMEOUT_S)
+    call = await node._streams.open("bench.items", _stream_arguments(size, seconds, count), None, _TIMEOUT_S)
     calls = node.settings.calls
     window = (calls.stream_window_items, calls.stream_window_bytes)
-    call.received = _Called(window, call.received._grant, asyncio.get_running_loop(), bytes, function)
+    call.received = _CallbackReceiver(window, call.received._grant, asyncio.get_running_loop(), bytes, function)
     await call.received.wait()
     return received
 
@@ -119,7 +121,7 @@ async def _request(node: Node, size: int, seconds: float, count: int | None) -> 
 
     async def items() -> AsyncIterator[bytes]:
         nonlocal sent
-        for sent in until(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
+        for sent in timed_range(count or sys.maxsize, seconds, 256):  # noqa: B007 - read after the loop
             yield data
 
     received: int = await node.call("bench.sink", items=items(), timeout=_TIMEOUT_S)
@@ -127,11 +129,11 @@ async def _request(node: Node, size: int, seconds: float, count: int | None) -> 
     return received
 
 
-def _wanted(size: int, seconds: float, count: int | None) -> dict[str, Any]:
+def _stream_arguments(size: int, seconds: float, count: int | None) -> dict[str, Any]:
     return {"size": size, "seconds": seconds, "count": count or sys.maxsize}
 
 
-class _Called(StreamReceiver):
+class _CallbackReceiver(StreamReceiver):
     """A stream receiver that calls a function for each item, instead of queueing the item."""
 
     __slots__ = ("_decode", "_function")
@@ -149,14 +151,17 @@ class _Called(StreamReceiver):
         self._function = function
 
     def put(self, body: Body) -> bool:
-        if self.items_came >= self._items_granted or self.bytes_came >= self._bytes_granted:
+        if self.items_received >= self._items_granted or self.bytes_received >= self._bytes_granted:
             return False
-        self.items_came += 1
-        self.bytes_came += len(body)
+        self.items_received += 1
+        self.bytes_received += len(body)
         items, size = self._window
-        if self._items_granted - self.items_came <= items // 2 or self._bytes_granted - self.bytes_came <= size // 2:
-            self._items_granted = self.items_came + items
-            self._bytes_granted = self.bytes_came + size
+        if (
+            self._items_granted - self.items_received <= items // 2
+            or self._bytes_granted - self.bytes_received <= size // 2
+        ):
+            self._items_granted = self.items_received + items
+            self._bytes_granted = self.bytes_received + size
             self._grant((self._items_granted, self._bytes_granted))
         self._function(self._decode(body))
         return True

@@ -15,14 +15,14 @@ from typing import Any, Final
 import psutil
 
 import fdn
-from fdn.background import cancel_all
 from fdn.node import Node
+from fdn.scopes.background import cancel_all
 from fdn.settings import OverlaySettings
 
-__all__ = ("SequenceLedger", "SwitchPlan", "measure_switches", "switch_under_traffic")
+__all__ = ("SequenceChecker", "SwitchPlan", "measure_switches", "switch_under_traffic")
 
-_ROUND: Final = ("hyparview", "client-server", "full-mesh")
-_STILL_S: Final = 5.0  # after this long without a new message, the missing messages count as lost
+_TOPOLOGY_CYCLE: Final = ("hyparview", "client-server", "full-mesh")
+_IDLE_TIMEOUT_S: Final = 5.0  # after this long without a new message, the missing messages count as lost
 _SINK, _SUBJECT = "bench.sink", "bench.numbers"
 
 
@@ -43,7 +43,7 @@ class SwitchPlan:
     say: Callable[[str], None] = lambda text: None
 
 
-class SequenceLedger:
+class SequenceChecker:
     """Detects lost, duplicated and reordered messages by their sequence numbers.
 
     A route is a tuple of kind, sender and receiver. Each route numbers its messages from 0.
@@ -54,14 +54,14 @@ class SequenceLedger:
         self._missing: dict[tuple[str, ...], set[int]] = {}
         self.received = self.duplicated = self.reordered = 0
 
-    def add(self, way: tuple[str, ...], number: int) -> None:
-        """Record the arrival of message `number` on the route `way`."""
+    def add(self, route: tuple[str, ...], number: int) -> None:
+        """Record the arrival of message `number` on the route `route`."""
         self.received += 1
-        expected = self._next.get(way, 0)
-        missing = self._missing.setdefault(way, set())
+        expected = self._next.get(route, 0)
+        missing = self._missing.setdefault(route, set())
         if number >= expected:
             missing.update(range(expected, number))
-            self._next[way] = number + 1
+            self._next[route] = number + 1
         elif number in missing:
             missing.discard(number)
             self.reordered += 1
@@ -70,14 +70,16 @@ class SequenceLedger:
 
     def lost(self, sent: dict[tuple[str, ...], int]) -> int:
         """Return the number of messages that have not arrived, given the number sent on each route."""
-        return sum(count - self._next.get(way, 0) + len(self._missing.get(way, ())) for way, count in sent.items())
+        return sum(
+            count - self._next.get(route, 0) + len(self._missing.get(route, ())) for route, count in sent.items()
+        )
 
 
 @dataclasses.dataclass(slots=True)
 class _Traffic:
     """The test traffic: the counts of sent messages by route, their arrivals, and the senders' errors."""
 
-    ledger: SequenceLedger = dataclasses.field(default_factory=SequenceLedger)
+    ledger: SequenceChecker = dataclasses.field(default_factory=SequenceChecker)
     sent: dict[tuple[str, ...], int] = dataclasses.field(default_factory=dict)
     faults: list[str] = dataclasses.field(default_factory=list)
 
@@ -86,11 +88,11 @@ class _Traffic:
         loop = asyncio.get_running_loop()
         began = loop.time()
         for number, other in zip(itertools.count(), itertools.cycle(others), strict=False):
-            way = ("cast", node.name, other)
-            count = self.sent.get(way, 0)
+            route = ("cast", node.name, other)
+            count = self.sent.get(route, 0)
             try:
                 await node.cast(f"{_SINK}@{other}", [node.name, count])
-                self.sent[way] = count + 1
+                self.sent[route] = count + 1
                 await node.publish(_SUBJECT, [node.name, number])
                 for each in others:
                     self.sent["event", node.name, each] = number + 1
@@ -98,11 +100,11 @@ class _Traffic:
                 self.faults.append(f"{node.name} to {other}: {error}")
             await asyncio.sleep(max(0.0, began + (number + 1) / rate - loop.time()))
 
-    async def come_to_rest(self) -> None:
-        """Wait until no message has arrived for `_STILL_S`."""
+    async def wait_until_idle(self) -> None:
+        """Wait until no message has arrived for `_IDLE_TIMEOUT_S`."""
         loop = asyncio.get_running_loop()
         seen, since = -1, loop.time()
-        while seen != self.ledger.received or loop.time() - since < _STILL_S:
+        while seen != self.ledger.received or loop.time() - since < _IDLE_TIMEOUT_S:
             if seen != self.ledger.received:
                 seen, since = self.ledger.received, loop.time()
             await asyncio.sleep(0.02)
@@ -113,28 +115,28 @@ async def _until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.01)
 
 
-def _who_takes(node: Node) -> list[str]:
+def _sink_nodes(node: Node) -> list[str]:
     """Return the nodes that, in the view of `node`, serve the sink for casts."""
     return [other for other, offers in node.offers().items() if any(offer.name == _SINK for offer in offers)]
 
 
-async def _listen(node: Node, ledger: SequenceLedger) -> None:
+async def _listen(node: Node, ledger: SequenceChecker) -> None:
     """Serve the sink and subscribe to the events on `node`, and record every arrival in `ledger`."""
     me = node.name
 
-    def take(sender: str, number: int) -> None:
+    def on_cast(sender: str, number: int) -> None:
         ledger.add(("cast", sender, me), number)
 
-    def hear(said: list[Any]) -> None:
-        if said[0] != me:
-            ledger.add(("event", said[0], me), said[1])
+    def on_event(payload: list[Any]) -> None:
+        if payload[0] != me:
+            ledger.add(("event", payload[0], me), payload[1])
 
-    node.serve(_SINK, take)
-    await node.subscribe(_SUBJECT, hear)
+    node.serve(_SINK, on_cast)
+    await node.subscribe(_SUBJECT, on_event)
 
 
 async def switch_under_traffic(
-    nodes: list[Node], rounds: int, rate: float, say: Callable[[str], None] = lambda text: None
+    nodes: list[Node], rounds: int, rate: float, on_progress: Callable[[str], None] = lambda text: None
 ) -> dict[str, Any]:
     """Switch the topology of running nodes repeatedly, while they exchange casts and events.
 
@@ -146,15 +148,15 @@ async def switch_under_traffic(
     for node in nodes:
         await _listen(node, traffic.ledger)
     names = [node.name for node in nodes]
-    await _until(lambda: all(len(_who_takes(node)) == len(nodes) for node in nodes))
+    await _until(lambda: all(len(_sink_nodes(node)) == len(nodes) for node in nodes))
     senders = [
         asyncio.create_task(traffic.send(node, [name for name in names if name != node.name], rate)) for node in nodes
     ]
     switches = []
     try:
         for number in range(rounds):
-            for topology in _ROUND:
-                say(f"round {number + 1} of {rounds}: {topology}")
+            for topology in _TOPOLOGY_CYCLE:
+                on_progress(f"round {number + 1} of {rounds}: {topology}")
                 began = time.monotonic()
                 ended = await nodes[number % len(nodes)].topology.set(topology)
                 took_s = time.monotonic() - began
@@ -164,7 +166,7 @@ async def switch_under_traffic(
                 switches.append({"asked": topology, **found, "neighbours": neighbours})
     finally:
         await cancel_all(*senders)
-    await traffic.come_to_rest()
+    await traffic.wait_until_idle()
     return {
         "sent": sum(traffic.sent.values()),
         "received": traffic.ledger.received,

@@ -23,7 +23,16 @@ from typing import Any, Final
 from fdn.errors import Error
 from fdn.hosting.processes.launcher import launch
 
-__all__ = ("ROLES", "BenchProcess", "exchange", "main", "orders", "orders_on_loop", "run_loop", "until")
+__all__ = (
+    "ROLES",
+    "BenchProcess",
+    "main",
+    "reply_and_receive",
+    "run_loop",
+    "serve_commands",
+    "serve_commands_async",
+    "timed_range",
+)
 
 # Role -> "module:function". The worker calls the function with the role's arguments as keywords.
 ROLES: Final[Mapping[str, str]] = {
@@ -31,7 +40,7 @@ ROLES: Final[Mapping[str, str]] = {
     "b0-sender": "fdn.bench.one_connection:sender",
     "blob-holder": "fdn.bench.blob_nodes:holder",
     "blob-taker": "fdn.bench.blob_nodes:taker",
-    "durable-publisher": "fdn.bench.durable_nodes:publisher",
+    "durable-publisher": "fdn.bench.durable_stream_nodes:publisher",
     "config-member": "fdn.bench.config:member",
     "etcd-locker": "fdn.bench.etcd_lock:locker",
     "etcd-writer": "fdn.bench.etcd:writer",
@@ -61,12 +70,12 @@ ROLES: Final[Mapping[str, str]] = {
     "service-instance": "fdn.bench.service_nodes:instance",
     "shared-receiver": "fdn.bench.shared_nodes:receiver",
     "shared-sender": "fdn.bench.shared_nodes:sender",
-    "soak-host": "fdn.bench.soak_nodes:host",
+    "soak-host": "fdn.bench.scale_nodes:host",
     "stream-client": "fdn.bench.stream_nodes:client",
     "stream-server": "fdn.bench.stream_nodes:server",
 }
-_READY_S: Final = 90.0  # a busy machine starts processes slowly
-_END_S: Final = 3.0
+_READY_TIMEOUT_S: Final = 90.0  # a busy machine starts processes slowly
+_EXIT_TIMEOUT_S: Final = 3.0
 
 Exchange = Callable[[Mapping[str, Any]], dict[str, Any] | None]
 
@@ -88,7 +97,7 @@ class BenchProcess:
         command = [*(program or (sys.executable, "-m", "fdn.bench.worker")), role, json.dumps(arguments)]
         self._process = launch(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:
-            self.ready = self._answer(_READY_S)
+            self.ready = self._read_reply(_READY_TIMEOUT_S)
         except BaseException:
             self.close(at_once=True)
             raise
@@ -100,32 +109,32 @@ class BenchProcess:
         # After a failure or Ctrl-C, do not wait for the round to end.
         self.close(at_once=kind is not None)
 
-    def tell(self, order: str, **arguments: Any) -> None:
-        """Send a command without waiting. Read its reply with `answer`."""
+    def send(self, order: str, **arguments: Any) -> None:
+        """Send a command without waiting. Read its reply with `read_reply`."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(json.dumps({"order": order, **arguments}).encode() + b"\n")
             self._process.stdin.flush()
         except BrokenPipeError:
-            raise self._ended() from None
+            raise self._exit_error() from None
 
-    def answer(self, timeout_s: float) -> dict[str, Any]:
+    def read_reply(self, timeout_s: float) -> dict[str, Any]:
         """Wait for the reply to the last command, and return it.
 
         Raises:
             Error: The worker has exited, or does not reply within `timeout_s`.
         """
-        return self._answer(timeout_s)
+        return self._read_reply(timeout_s)
 
     @property
     def pid(self) -> int:
         """The worker's process id."""
         return self._process.pid
 
-    def ask(self, order: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
+    def request(self, order: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
         """Send a command, and return its reply."""
-        self.tell(order, **arguments)
-        return self._answer(timeout_s)
+        self.send(order, **arguments)
+        return self._read_reply(timeout_s)
 
     def signal(self, number: int) -> None:
         """Send a signal to the worker. After SIGSTOP, send SIGCONT before `close`."""
@@ -137,48 +146,48 @@ class BenchProcess:
         with self._process, contextlib.suppress(BrokenPipeError, subprocess.TimeoutExpired):
             if not at_once:
                 self._process.stdin.close()
-                self._process.wait(_END_S)
+                self._process.wait(_EXIT_TIMEOUT_S)
 
-    def _answer(self, timeout_s: float) -> dict[str, Any]:
+    def _read_reply(self, timeout_s: float) -> dict[str, Any]:
         assert self._process.stdout is not None
         if not select.select([self._process.stdout], [], [], timeout_s)[0]:
             raise Error(f"the {self.role} process did not answer within {timeout_s:g} s", hint="is the machine busy?")
         line = self._process.stdout.readline()
         if not line:
-            raise self._ended()
-        answer: dict[str, Any] = json.loads(line)
-        return answer
+            raise self._exit_error()
+        reply: dict[str, Any] = json.loads(line)
+        return reply
 
-    def _ended(self) -> Error:
+    def _exit_error(self) -> Error:
         status = self._process.wait()
         return Error(f"the {self.role} process ended with status {status}", hint="see its output above")
 
 
-def exchange(answer: Mapping[str, Any]) -> dict[str, Any] | None:
+def reply_and_receive(reply: Mapping[str, Any]) -> dict[str, Any] | None:
     """In a worker: write a reply, and block for the next command. Return None when stdin has closed."""
-    sys.stdout.write(json.dumps(answer) + "\n")
+    sys.stdout.write(json.dumps(reply) + "\n")
     sys.stdout.flush()
     line = sys.stdin.readline()
     return json.loads(line) if line else None
 
 
-def orders(first_answer: Mapping[str, Any], carry_out: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+def serve_commands(ready: Mapping[str, Any], execute: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
     """In a worker: write the ready message, then execute commands and reply to each until stdin closes."""
-    answer: Mapping[str, Any] = first_answer
-    while (order := exchange(answer)) is not None:
-        answer = carry_out(order)
+    reply: Mapping[str, Any] = ready
+    while (command := reply_and_receive(reply)) is not None:
+        reply = execute(command)
 
 
-async def orders_on_loop(
-    first_answer: Mapping[str, Any], carry_out: Callable[[dict[str, Any]], Awaitable[Mapping[str, Any]]]
+async def serve_commands_async(
+    ready: Mapping[str, Any], execute: Callable[[dict[str, Any]], Awaitable[Mapping[str, Any]]]
 ) -> None:
-    """Execute commands as `orders` does, but on an event loop, which keeps running between commands."""
-    answer = first_answer
-    while (order := await asyncio.to_thread(exchange, answer)) is not None:
-        answer = await carry_out(order)
+    """Execute commands as `serve_commands` does, but on an event loop, which keeps running between commands."""
+    reply = ready
+    while (command := await asyncio.to_thread(reply_and_receive, reply)) is not None:
+        reply = await execute(command)
 
 
-def until(limit: int, seconds: float, step: int) -> Iterator[int]:
+def timed_range(limit: int, seconds: float, step: int) -> Iterator[int]:
     """Yield the numbers below `limit` until `seconds` have passed. Read the clock once per `step` numbers."""
     # Chained ranges: a Python generator in the measured loop would cost as much as a tenth of a cast.
     return itertools.chain.from_iterable(_spans(limit, seconds, step))
@@ -194,7 +203,7 @@ def _spans(limit: int, seconds: float, step: int) -> Iterator[range]:
 
 def run_loop(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run a worker's coroutine with the process settings and event loop of `fdn node run`."""
-    from fdn.hosting.own_process import settle_process  # imported late: bare pyzmq roles must not load it
+    from fdn.hosting.process_tuning import settle_process  # imported late: bare pyzmq roles must not load it
 
     settle_process()
     asyncio.run(work())

@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
 from fdn.errors import Conflict
-from fdn.messages.blob_outline import Buffer, Outline, OutlineHasher
+from fdn.messages.blob_outline import BlobOutline, Buffer, OutlineHasher
 
-__all__ = ("Content", "FileContent", "MemoryContent", "Spool")
+__all__ = ("BlobContent", "FileContent", "MemoryContent", "Spool")
 
-_PART: Final = 1024 * 1024
+_HASH_BUFFER_BYTES: Final = 1024 * 1024
 
 
-class Content(Protocol):
+class BlobContent(Protocol):
     """The bytes of one blob.
 
     Attributes:
@@ -48,11 +48,11 @@ class MemoryContent:
         self._view = memoryview(data).cast("B").toreadonly()
         self.memory = self._view.nbytes
 
-    def outline(self, piece_bytes: int) -> Outline:
+    def outline(self, chunk_bytes: int) -> BlobOutline:
         """Hash the content, and return its outline."""
-        hasher = OutlineHasher(piece_bytes)
-        for offset in range(0, len(self._view), _PART):
-            hasher.update(self._view[offset : offset + _PART])
+        hasher = OutlineHasher(chunk_bytes)
+        for offset in range(0, len(self._view), _HASH_BUFFER_BYTES):
+            hasher.update(self._view[offset : offset + _HASH_BUFFER_BYTES])
         return hasher.finish()
 
     def read(self, offset: int, length: int) -> Buffer:
@@ -76,7 +76,7 @@ class FileContent:
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file = file
         self._name = name
-        self._stamp = self._now()
+        self._stamp = self._current_stamp()
 
     @classmethod
     def open(cls, path: str | os.PathLike[str]) -> "FileContent":
@@ -90,13 +90,13 @@ class FileContent:
             raise FileNotFoundError(f"no regular file at {name!r}")
         return cls(Path(name).open("rb"), name)
 
-    def outline(self, piece_bytes: int) -> Outline:
+    def outline(self, chunk_bytes: int) -> BlobOutline:
         """Hash the file, and return its outline.
 
         Raises:
             Conflict: The file changed while it was read.
         """
-        hasher = OutlineHasher(piece_bytes)
+        hasher = OutlineHasher(chunk_bytes)
         for part in self._parts():
             hasher.update(part)
         self._check()
@@ -118,18 +118,18 @@ class FileContent:
         self._file.close()
 
     def _parts(self) -> Iterator[memoryview]:
-        buffer = memoryview(bytearray(_PART))
+        buffer = memoryview(bytearray(_HASH_BUFFER_BYTES))
         offset = 0
         while count := os.preadv(self._file.fileno(), [buffer], offset):
             yield buffer[:count]
             offset += count
 
-    def _now(self) -> tuple[int, int]:
+    def _current_stamp(self) -> tuple[int, int]:
         stat = os.fstat(self._file.fileno())
         return stat.st_size, stat.st_mtime_ns
 
     def _check(self) -> None:
-        if self._now() != self._stamp:
+        if self._current_stamp() != self._stamp:
             raise self._changed()
 
     def _changed(self) -> Conflict:
@@ -146,12 +146,12 @@ class Spool:
         folder: The folder of the file; empty for the system's folder for temporary files.
     """
 
-    def __init__(self, folder: str, piece_bytes: int) -> None:
+    def __init__(self, folder: str, chunk_bytes: int) -> None:
         import tempfile  # imported late, because it would add archive and compression modules to a program's start
 
         # No `with` block: the file lives as long as the blob that is made of it.
         self._file = tempfile.TemporaryFile(dir=folder or None, prefix="fdn-blob-")  # noqa: SIM115
-        self._hasher = OutlineHasher(piece_bytes, self._file.write)
+        self._hasher = OutlineHasher(chunk_bytes, self._file.write)
 
     def write(self, data: Buffer) -> None:
         """Append and hash a buffer.
@@ -162,7 +162,7 @@ class Spool:
         """
         self._hasher.update(data)
 
-    def finish(self) -> tuple[FileContent, Outline]:
+    def finish(self) -> tuple[FileContent, BlobOutline]:
         """Return the written bytes as content, and their outline."""
         self._file.flush()
         return FileContent(self._file, "a blob's temporary file"), self._hasher.finish()

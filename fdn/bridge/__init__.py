@@ -6,14 +6,15 @@ socket*, such as a ROUTER for a REQ, and converts its messages. A *tunnel* passe
 Each socket has an `fdn.Client` of its own, and uses only its public methods. So the client provides failover, credit,
 leases and keys, and a flooded or blocked socket delays no other socket's connection.
 
-- `fdn.bridge.running` starts and stops all sockets.
+- `fdn.bridge.bridge_lifecycle` starts and stops all sockets.
 - `fdn.bridge.options` parses the line that describes a socket, and `fdn.bridge.curve` reads its key files.
 - `fdn.bridge.bodies` converts frames to payloads, topics to subjects, and back.
-- `fdn.bridge.ends` is the base of typed sockets and tunnels: counters, tasks and waits.
+- `fdn.bridge.bridge_end` is the base of typed sockets and tunnels: counters, tasks and waits.
 - `fdn.bridge.tunnel` passes connections byte for byte.
 - `fdn.bridge.sockets` runs one typed socket, with `fdn.bridge.connections` and `fdn.bridge.large_messages`.
-- `fdn.bridge.callers` serves REQ and DEALER programs, and `fdn.bridge.state` their `fdn.*` requests.
-- `fdn.bridge.repliers` serves REP and ROUTER programs, with `fdn.bridge.shedding` and `fdn.bridge.request_connections`.
+- `fdn.bridge.callers` serves REQ and DEALER programs, and `fdn.bridge.state_requests` their `fdn.*` requests.
+- `fdn.bridge.repliers` serves REP and ROUTER programs, with `fdn.bridge.replier_shedding` and
+  `fdn.bridge.request_connections`.
 - `fdn.bridge.one_way` serves PUB and PUSH programs, with the back-pressure of `fdn.bridge.receivers`.
 - `fdn.bridge.subs` serves SUB programs, and `fdn.bridge.pulls` PULL programs.
 - `fdn.bridge.durable_pulls` serves durable PULL programs, with `fdn.bridge.handover`.

@@ -22,13 +22,13 @@ __all__ = (
     "BodyFormat",
     "MessageParts",
     "Oversized",
-    "cut_subject",
-    "fitting",
     "frames_of",
     "pattern_of",
     "split_head",
     "subject_of",
     "topic_of",
+    "truncated_subject",
+    "within_size_limit",
 )
 
 MessageParts: TypeAlias = list[bytes]
@@ -134,7 +134,7 @@ BODIES: Final[Mapping[str, BodyFormat]] = {
 }
 
 
-def fitting(frames: MessageParts) -> MessageParts:
+def within_size_limit(frames: MessageParts) -> MessageParts:
     """Return a received message unchanged, or raise `BadRequest` if it is oversized."""
     if type(frames) is Oversized:
         raise BadRequest("the frames of a message exceed 64 MiB together", hint="send it through a --tunnel")
@@ -179,7 +179,7 @@ def subject_of(topic: bytes) -> str:
     return ".".join(token or _EMPTY_TOKEN for token in text.split("."))
 
 
-def cut_subject(topic: bytes) -> tuple[str, bool]:
+def truncated_subject(topic: bytes) -> tuple[str, bool]:
     """Return a topic's subject, truncated if it is too long, and whether it is complete."""
     subject = subject_of(topic[:_TOPIC_BYTES_MAX])
     if len(subject) <= _SUBJECT_CHARACTERS_MAX and len(topic) <= _TOPIC_BYTES_MAX:

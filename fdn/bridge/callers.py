@@ -1,4 +1,4 @@
-"""Serves REQ and DEALER programs: turns their requests into calls, or into those of `fdn.bridge.state`.
+"""Serves REQ and DEALER programs: turns their requests into calls, or into those of `fdn.bridge.state_requests`.
 
 Each request gets exactly one reply. Requests with equal ZeroMQ envelopes get their replies in order, as from a REP,
 because order is then the program's only way to match them. A DEALER that puts an id into the envelope gets each reply
@@ -17,28 +17,28 @@ import logging
 import math
 from typing import Any, Final
 
-from fdn.bridge.bodies import BODIES, MessageParts, Oversized, fitting, split_head
-from fdn.bridge.ends import STOPPING, UNSERVED_S
+from fdn.bridge.bodies import BODIES, MessageParts, Oversized, split_head, within_size_limit
+from fdn.bridge.bridge_end import STOPPING, UNSERVED_S
 from fdn.bridge.large_messages import LARGE_BYTES
 from fdn.bridge.sockets import BridgeSocket
-from fdn.bridge.state import ProgramConnection, StateRequests
+from fdn.bridge.state_requests import ProgramConnection, StateRequests
 from fdn.client.client import Client
 from fdn.errors import Cancelled, Error, NotFound, Overloaded
-from fdn.repetition import repeat
+from fdn.system_requests.retry import with_retries
 from fdn.values.backoff import Backoff
 
-__all__ = ("answer_callers",)
+__all__ = ("serve_callers",)
 
 _log = logging.getLogger(__name__)
 _CONCURRENCY: Final = 256
 _AHEAD_BYTES_MAX: Final = 16 * 1024 * 1024
 _REQUEST_BYTES: Final = 512  # the overhead of a queued request, beside its frames
 # these take no slot, because they wait for other requests, or end such waits
-_ROOMLESS: Final = (b"fdn.lock.", b"fdn.barrier.")
+_SLOTLESS: Final = (b"fdn.lock.", b"fdn.barrier.")
 _BACKOFF: Final = Backoff(0.02, 0.5)
 
 
-async def answer_callers(socket: BridgeSocket, client: Client) -> None:
+async def serve_callers(socket: BridgeSocket, client: Client) -> None:
     """Reply to the requests of a socket until the bridge stops."""
     await _Callers(socket, client).run()
 
@@ -49,8 +49,8 @@ class _Request:
 
     envelope: tuple[bytes, ...]
     body: MessageParts
-    requester: ProgramConnection | None = None  # set only for the requests of `fdn.bridge.state`
-    needs_room: bool = True
+    requester: ProgramConnection | None = None  # set only for the requests of `fdn.bridge.state_requests`
+    needs_slot: bool = True
     ahead_bytes: int = 0  # the bytes that it counts in the read-ahead queue
     large_bytes: int = 0  # its size, if it is large
     reply: MessageParts | None = None
@@ -64,8 +64,8 @@ class _Callers:
         self._socket = socket
         self._client = client
         self._state = StateRequests(socket, client)
-        self._room = socket.options.concurrency or _CONCURRENCY
-        self._is_in_turn = self._room == 1
+        self._free_slots = socket.options.concurrency or _CONCURRENCY
+        self._is_sequential = self._free_slots == 1
         self._ahead_bytes = 0
         self._running_bytes = 0  # the bytes of the running large requests
         # With heartbeats, a waiting request may be refused. So only `concurrency`, and no byte limit, makes it wait.
@@ -76,8 +76,8 @@ class _Callers:
         self._idle: list[asyncio.Future[_Request | None]] = []  # one future for each idle worker task
         # The requests whose replies are unsent, by envelope.
         self._open = collections.defaultdict[tuple[bytes, ...], collections.deque[_Request]](collections.deque)
-        self._answered: set[tuple[bytes, ...]] = set()  # the envelopes that have new replies
-        socket.on_room = self._start_waiting
+        self._replied: set[tuple[bytes, ...]] = set()  # the envelopes that have new replies
+        socket.on_capacity = self._start_waiting
 
     async def run(self) -> None:
         socket = self._socket
@@ -95,10 +95,10 @@ class _Callers:
                     request.body = frames
                 elif not socket.options.name and frames[start].startswith(b"fdn."):
                     request.requester = ProgramConnection(frames[0], socket.source())
-                    request.needs_room = not frames[start].startswith(_ROOMLESS)
+                    request.needs_slot = not frames[start].startswith(_SLOTLESS)
                 if socket.last_bytes > LARGE_BYTES:
                     request.large_bytes = socket.last_bytes
-                if request.needs_room and not self._waiting and not self._is_in_turn and self._has_room(request):
+                if request.needs_slot and not self._waiting and not self._is_sequential and self._can_start(request):
                     self._start(request)
                 else:
                     self._admit(request)
@@ -114,9 +114,9 @@ class _Callers:
 
     # -- scheduling
 
-    def _has_room(self, request: _Request) -> bool:
+    def _can_start(self, request: _Request) -> bool:
         """Return whether a request may start. A program with too many bytes of unread replies waits."""
-        if not self._room or request.envelope[0] in self._socket.overfull:
+        if not self._free_slots or request.envelope[0] in self._socket.overfull:
             return False
         return not request.large_bytes or self._running_bytes < self._running_bytes_max
 
@@ -126,14 +126,14 @@ class _Callers:
         Start it if it needs no slot, or refuse it if the queue is full.
         """
         request.ahead_bytes = self._socket.last_bytes + _REQUEST_BYTES
-        if request.needs_room and self._ahead_bytes >= _AHEAD_BYTES_MAX and self._socket.options.heartbeat:
+        if request.needs_slot and self._ahead_bytes >= _AHEAD_BYTES_MAX and self._socket.options.heartbeat:
             request.ahead_bytes = _REQUEST_BYTES
             self._refuse(request, Overloaded("too many requests wait at the bridge", hint="send fewer at once"))
-        elif not request.needs_room and not self._is_in_turn:
+        elif not request.needs_slot and not self._is_sequential:
             self._start(request)
         else:
             self._waiting.setdefault(request.envelope[0], collections.deque()).append(request)
-            if self._room or not request.needs_room:
+            if self._free_slots or not request.needs_slot:
                 self._start_waiting()
         self._ahead_bytes += request.ahead_bytes
 
@@ -143,7 +143,7 @@ class _Callers:
         while has_started:
             has_started = False
             for routing_id, requests in list(self._waiting.items()):
-                if routing_id in self._busy or (requests[0].needs_room and not self._has_room(requests[0])):
+                if routing_id in self._busy or (requests[0].needs_slot and not self._can_start(requests[0])):
                     continue
                 has_started = True
                 del self._waiting[routing_id]
@@ -152,9 +152,9 @@ class _Callers:
                     self._waiting[routing_id] = requests
 
     def _start(self, request: _Request) -> None:
-        self._room -= request.needs_room
+        self._free_slots -= request.needs_slot
         self._running_bytes += request.large_bytes
-        if self._is_in_turn:
+        if self._is_sequential:
             self._busy.add(request.envelope[0])
         if self._idle:
             self._idle.pop().set_result(request)
@@ -164,7 +164,7 @@ class _Callers:
     async def _work(self, request: _Request | None) -> None:
         """Handle one request after another. Waking an idle task costs less than starting a task."""
         while request:
-            await self._answer(request)
+            await self._handle(request)
             request = None  # an idle worker must keep no body alive
             if not self._socket.is_stopping:
                 self._idle.append(self._socket.loop.create_future())
@@ -172,15 +172,15 @@ class _Callers:
 
     # -- replies
 
-    async def _answer(self, request: _Request) -> None:
+    async def _handle(self, request: _Request) -> None:
         """Carry out a request, and store its reply. Every failure becomes an error reply."""
         options = self._socket.options
         body = self._socket.body
         try:
             if request.requester:
-                request.reply = await self._state.answer(request.requester, request.body)
+                request.reply = await self._state.handle(request.requester, request.body)
                 return
-            frames = fitting(request.body)
+            frames = within_size_limit(request.body)
             if not (target := options.name):
                 head, frames = split_head(frames)
                 target = head.decode(errors="replace")
@@ -196,9 +196,9 @@ class _Callers:
         finally:
             if request.reply is None:
                 self._set_error(request, Cancelled(STOPPING))
-            if self._is_in_turn:
+            if self._is_sequential:
                 self._busy.discard(request.envelope[0])
-            self._on_answered(request)
+            self._on_replied(request)
 
     async def _call_when_served(self, target: str, payload: Any) -> Any:
         """Call with retries, and wait for a name that no instance serves yet."""
@@ -214,32 +214,32 @@ class _Callers:
             if socket.loop.time() - begun_at >= UNSERVED_S:
                 socket.warn("requests wait: %s", error)
 
-        return await repeat(attempt, _BACKOFF, when=_is_unserved, limit_s=client.timeout, on_retry=report)
+        return await with_retries(attempt, _BACKOFF, when=_is_unserved, limit_s=client.timeout, on_retry=report)
 
     def _refuse(self, request: _Request, error: Error) -> None:
         """Reply with an error to a request that has not started."""
-        request.needs_room = False
+        request.needs_slot = False
         request.large_bytes = 0
         self._set_error(request, error)
-        self._on_answered(request)
+        self._on_replied(request)
 
     def _set_error(self, request: _Request, error: Error) -> None:
         request.reply = (BODIES["raw"] if request.requester else self._socket.body).write_error(error)
         request.is_refused = True
 
-    def _on_answered(self, request: _Request) -> None:
+    def _on_replied(self, request: _Request) -> None:
         request.body = []
         self._running_bytes -= request.large_bytes
-        if not self._answered:
+        if not self._replied:
             self._socket.loop.call_soon(self._send_replies)
-        self._answered.add(request.envelope)
+        self._replied.add(request.envelope)
 
     def _send_replies(self) -> None:
         """Send the replies of one loop iteration together, so that ZeroMQ's I/O thread wakes once for many."""
         socket = self._socket
         was_ahead = self._ahead_bytes
-        while self._answered:
-            envelope = self._answered.pop()
+        while self._replied:
+            envelope = self._replied.pop()
             requests = self._open[envelope]
             while requests and (reply := requests[0].reply):
                 request = requests.popleft()
@@ -253,7 +253,7 @@ class _Callers:
                     socket.refused += 1
                 else:
                     socket.queued += 1
-                self._room += request.needs_room
+                self._free_slots += request.needs_slot
                 self._ahead_bytes -= request.ahead_bytes
             if not requests:
                 del self._open[envelope]

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from fdn.bridge.ends import BridgeEnd
+from fdn.bridge.bridge_end import BridgeEnd
 from fdn.transports.channel import Channel
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor
@@ -31,7 +31,7 @@ __all__ = ("IoBarrier", "ProgramConnections", "SendState", "borrowed")
 
 # an older connection counts as past its handshake, even if libzmq reports none, as for ZMTP 2.0
 _HANDSHAKE_S: Final = 5.0
-_DOUBT_S: Final = 0.5  # the wait for other connections' handshake events, which name no descriptor
+_HANDSHAKE_EVENT_WAIT_S: Final = 0.5  # the wait for other connections' handshake events, which name no descriptor
 _REDIAL: Final = Backoff(0.25, 2.0)
 _BYTES_ACKED: Final = slice(120, 128)  # in Linux's `struct tcp_info`
 _CAUSES: Final[dict[int, str]] = {
@@ -63,7 +63,7 @@ class IoBarrier:
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", stack: contextlib.AsyncExitStack) -> None:
         self._near = stack.enter_context(context.socket(zmq.PAIR))
         self._far = stack.enter_context(context.socket(zmq.PAIR))
-        self._near.linger = self._far.linger = 0
+        self._near.before_race_decision = self._far.before_race_decision = 0
         address = f"ipc://@fdn-bridge-{os.urandom(16).hex()}"
         self._far.bind(address)
         self._near.connect(address)
@@ -134,7 +134,7 @@ class ProgramConnections(dict[int, float]):
                     found[descriptor] = SendState(False, descriptor not in congested, written)
         return found
 
-    def hang_up(self) -> None:
+    def disconnect_all(self) -> None:
         """End all connections. ZeroMQ connects again, but a frozen program finishes no handshake."""
         self.catch_up()
         for descriptor in self:
@@ -180,12 +180,12 @@ class ProgramConnections(dict[int, float]):
         self._admitted = min(self._admitted, len(self))
         if is_suspect:
             self._suspected += 1
-            loop.call_later(_DOUBT_S, self._report_handshake)
+            loop.call_later(_HANDSHAKE_EVENT_WAIT_S, self._report_handshake)
         for address in self._dialled() - self._redials.keys():
             self._failures += 1
-            self._redials[address] = loop.call_later(_REDIAL.pause_s(self._failures), self._redial, address, is_suspect)
-        for tell in self.on_disconnect:
-            tell(descriptor, opened_at)
+            self._redials[address] = loop.call_later(_REDIAL.delay_s(self._failures), self._redial, address, is_suspect)
+        for callback in self.on_disconnect:
+            callback(descriptor, opened_at)
 
     def _report_handshake(self) -> None:
         if self._suspected and not self._watched.closed:
@@ -210,7 +210,9 @@ class ProgramConnections(dict[int, float]):
         if self._redials.pop(address, None) is None:
             return
         if not self and self._watched.poll(0):  # a disconnection would discard the unread messages
-            self._redials[address] = self._end.loop.call_later(_DOUBT_S, self._redial, address, has_failed_handshake)
+            self._redials[address] = self._end.loop.call_later(
+                _HANDSHAKE_EVENT_WAIT_S, self._redial, address, has_failed_handshake
+            )
         else:
             if not has_failed_handshake:
                 self._end.warn("%s broke the protocol, as with a frame above 64 MiB; the bridge dials again", address)

@@ -10,11 +10,11 @@ import asyncio
 import logging
 from typing import Any, Final
 
-from fdn.background import TaskSet, cancel_all, start_task
 from fdn.bridge.handover import BUFFER_BYTES, EventHandover
 from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.subs import take_event
 from fdn.client.client import Client
+from fdn.scopes.background import TaskSet, cancel_all, start_task
 
 __all__ = ("DurableMember",)
 
@@ -62,7 +62,7 @@ class DurableMember:
             self._is_member = True
             _log.info("%s has joined the group %s", socket, options.queue)
         try:
-            await socket.during(
+            await socket.run_while(
                 events.wait_closed(), lambda: socket.connections and self._held_bytes < socket.queue_bytes_max
             )
         finally:
@@ -102,7 +102,7 @@ class DurableMember:
         self._watched += is_watched
         self._hold(size)
         try:
-            await self._handover.hand(frames, is_watched=is_watched)
+            await self._handover.submit(frames, is_watched=is_watched)
         except asyncio.CancelledError:
             socket.refused += 1
             raise

@@ -22,25 +22,25 @@ import functools
 import itertools
 from typing import Final
 
-from fdn.background import done_within, settle
 from fdn.bridge.bodies import MessageParts
 from fdn.bridge.connections import IoBarrier, SendState
 from fdn.bridge.sockets import BridgeSocket
+from fdn.scopes.background import done_within, settle
 from fdn.values.backoff import Backoff
 
 __all__ = ("BUFFER_BYTES", "EventHandover")
 
 BUFFER_BYTES: Final = 48 * 1024  # the normal size of each connection's kernel send buffer
-_LEAST_BUFFER_BYTES: Final = 1  # the send buffer of a stalled connection; Linux grants about 4.6 KB
+_BUFFER_BYTES_MIN: Final = 1  # the send buffer of a stalled connection; Linux grants about 4.6 KB
 # unread bytes at which an ipc connection is full; the smallest buffer never fills that far, so no read goes unnoticed
-_PLUG_BYTES: Final = 10 * 1024
-_SHARE: Final = 32  # the events of one round, if the socket has several connections
+_IPC_FULL_BYTES: Final = 10 * 1024
+_ROUND_EVENTS: Final = 32  # the events of one round, if the socket has several connections
 _BACKOFF: Final = Backoff(0.001, 0.05)
 
 
 @dataclasses.dataclass(slots=True, eq=False)
-class _Handed:
-    """One event from `hand`, with the future that completes when it is safe."""
+class _PendingEvent:
+    """One event from `submit`, with the future that completes when it is safe."""
 
     number: int
     frames: MessageParts
@@ -69,64 +69,64 @@ class EventHandover:
         self._needs_proof = self.has_ipc or bool(socket.options.secret)
         self._barrier = socket.new_barrier() if self._needs_proof else None
         self._numbers = itertools.count()
-        self._unsent: collections.deque[_Handed] = collections.deque()
-        self._released: list[_Handed] = []
+        self._unsent: collections.deque[_PendingEvent] = collections.deque()
+        self._released: list[_PendingEvent] = []
         self._stalls: dict[int, _Stall] = {}  # by descriptor
         self._is_filling = False  # whether a connection is neither clear nor blocked
         self._round = self._disconnects = 0
         self._is_running = False
-        self._stirred = asyncio.Event()
+        self._woken = asyncio.Event()
         socket.connections.on_disconnect.append(self._on_disconnect)
 
-    def hand(self, frames: MessageParts, *, is_watched: bool) -> "asyncio.Future[None]":
+    def submit(self, frames: MessageParts, *, is_watched: bool) -> "asyncio.Future[None]":
         """Queue an event for sending in order, and return a future that completes when the event is safe.
 
         Without `is_watched`, the event counts as safe as soon as it is in ZeroMQ's queue.
         """
-        event = _Handed(next(self._numbers), frames, is_watched, self._socket.loop.create_future())
+        event = _PendingEvent(next(self._numbers), frames, is_watched, self._socket.loop.create_future())
         self._unsent.append(event)
-        self._stir()
+        self._wake()
         return event.safe
 
-    def _stir(self) -> None:
-        self._stirred.set()
+    def _wake(self) -> None:
+        self._woken.set()
         if not self._is_running:
             self._is_running = True
             self._socket.spawn(self._run())
 
     async def _run(self) -> None:
         socket = self._socket
-        pause_s = 0.0
+        backoff_s = 0.0
         try:
             while self._unsent or self._released:
-                self._stirred.clear()
+                self._woken.clear()
                 self._round += 1
-                sent = self._send_share()
+                sent = self._send_round()
                 if (self._barrier and await self._prove(self._barrier, sent)) or sent:
-                    pause_s = 0.0
+                    backoff_s = 0.0
                     await asyncio.sleep(0)
                     continue
-                pause_s = _BACKOFF.after(pause_s)
+                backoff_s = _BACKOFF.after(backoff_s)
                 if self._unsent and not socket.is_writable:
-                    await done_within(pause_s, socket.until(lambda: socket.is_writable, outlasts_stop=True))
+                    await done_within(backoff_s, socket.until(lambda: socket.is_writable, outlasts_stop=True))
                 else:
-                    await done_within(pause_s, self._stirred.wait())
+                    await done_within(backoff_s, self._woken.wait())
         finally:
             self._is_running = False
 
-    def _send_share(self) -> int:
+    def _send_round(self) -> int:
         """Queue the next events in ZeroMQ, and return their number."""
         socket = self._socket
-        share = len(self._unsent)
+        events_max = len(self._unsent)
         # a stalled connection delays every event of its round, so rounds are small
         if self._needs_proof and len(socket.connections) > 1:
-            share = len(socket.connections) if self._is_filling else _SHARE
+            events_max = len(socket.connections) if self._is_filling else _ROUND_EVENTS
         sent = 0
-        while self._unsent and sent < share:
+        while self._unsent and sent < events_max:
             event = self._unsent[0]
             if not event.safe.done():
                 on_released = functools.partial(self._on_released, event) if event.is_watched else None
-                if socket.send_lent(event.frames, on_released) if on_released else socket.send(event.frames):
+                if socket.send_zero_copy(event.frames, on_released) if on_released else socket.send(event.frames):
                     break
                 sent += 1
                 event.sent_in = self._round
@@ -136,16 +136,16 @@ class EventHandover:
             self._unsent.popleft()
         return sent
 
-    def _on_released(self, event: _Handed) -> None:
+    def _on_released(self, event: _PendingEvent) -> None:
         """Handle ZeroMQ's release of an event's buffer: it was written, encrypted, or discarded with a connection."""
         if event.safe.done():
             return
         self._socket.connections.catch_up()  # libzmq reports a disconnection before it discards the queue
         if event.disconnects != self._disconnects:
-            self._repeat([event])
+            self._resend([event])
         elif self._needs_proof:
             self._released.append(event)
-            self._stir()
+            self._wake()
         else:
             settle(event.safe)
 
@@ -197,23 +197,23 @@ class EventHandover:
                 if stall.offered >= len(connections):
                     stall.blocked_in = self._round
         for descriptor, state in steady.items():
-            is_full = not state.is_clear and (not state.is_ipc or state.position >= _PLUG_BYTES)
+            is_full = not state.is_clear and (not state.is_ipc or state.position >= _IPC_FULL_BYTES)
             if is_full and len(connections) > 1 and descriptor not in self._stalls:
                 self._stalls[descriptor] = _Stall(state)
-                connections.set_send_buffer(descriptor, _LEAST_BUFFER_BYTES)
+                connections.set_send_buffer(descriptor, _BUFFER_BYTES_MIN)
 
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
         self._disconnects += 1
         self._stalls.pop(descriptor, None)
         lost = [it for it in self._released if it.suspects is None or descriptor in it.suspects]
         self._released = [it for it in self._released if it not in lost]
-        self._repeat(lost)
+        self._resend(lost)
 
-    def _repeat(self, events: list[_Handed]) -> None:
+    def _resend(self, events: list[_PendingEvent]) -> None:
         """Send events again, in their original order, because a disconnection may have discarded them."""
         events = [it for it in events if not it.safe.done()]
         for event in events:
             event.suspects = None
         if events:
             self._unsent = collections.deque(sorted([*events, *self._unsent], key=lambda it: it.number))
-            self._stir()
+            self._wake()

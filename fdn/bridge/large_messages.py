@@ -74,9 +74,9 @@ class FrameReleases:
         self._due.append(callback)
         if not self._is_woken and not self._loop.is_closed():
             self._is_woken = True
-            self._loop.call_soon_threadsafe(self._tell)
+            self._loop.call_soon_threadsafe(self._run_callbacks)
 
-    def _tell(self) -> None:
+    def _run_callbacks(self) -> None:
         self._is_woken = False
         while self._due:
             self._due.popleft()()

@@ -10,15 +10,23 @@ import itertools
 import uuid
 from typing import Any, Final
 
-from fdn.background import cancel_all, start_task
-from fdn.bridge.bodies import ONE_FRAME, WHOLE, MessageParts, cut_subject, fitting, split_head, subject_of
-from fdn.bridge.ends import STOPPING, UNSERVED_S
+from fdn.bridge.bodies import (
+    ONE_FRAME,
+    WHOLE,
+    MessageParts,
+    split_head,
+    subject_of,
+    truncated_subject,
+    within_size_limit,
+)
+from fdn.bridge.bridge_end import STOPPING, UNSERVED_S
 from fdn.bridge.large_messages import LARGE_BYTES
-from fdn.bridge.receivers import ReceiverCounts, has_room
+from fdn.bridge.receivers import ReceiverCounts, has_capacity
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.errors import DeadlineExceeded, Error
-from fdn.repetition import repeat
+from fdn.scopes.background import cancel_all, start_task
+from fdn.system_requests.retry import with_retries
 from fdn.values.backoff import Backoff
 
 __all__ = ("forward", "submit")
@@ -55,12 +63,12 @@ def _shape_of(socket: BridgeSocket) -> dict[str, str] | None:
 def _read(socket: BridgeSocket, frames: MessageParts) -> tuple[str, Any, dict[str, str] | None]:
     """Return a message's name in the cluster, its payload, and the headers that record its framing."""
     if name := socket.options.name:
-        return name, socket.body.read(fitting(frames)), _shape_of(socket)
+        return name, socket.body.read(within_size_limit(frames)), _shape_of(socket)
     is_pair = len(frames) == 2 and type(frames) is list
     if is_pair and len(frames[0]) <= _SHORT_TOPIC_BYTES and socket.options.body == "raw":  # the usual message
         return subject_of(frames[0]), frames[1], None
-    topic, body = split_head(fitting(frames))
-    subject, is_complete = cut_subject(topic)
+    topic, body = split_head(within_size_limit(frames))
+    subject, is_complete = truncated_subject(topic)
     if not is_complete:
         return subject, socket.body.read(frames), {WHOLE: subject}
     return subject, socket.body.read(body), {ONE_FRAME: subject} if len(frames) == 1 else None
@@ -77,7 +85,7 @@ class _Sender:
         self._unconfirmed = 0
         self._connections = client.connections  # the client's connection count at the last confirmation
         self._confirming = asyncio.Lock()
-        self._is_unheard = False  # whether the wait for a receiver has timed out
+        self._has_no_receiver = False  # whether the wait for a receiver has timed out
         self._window_bytes = 0
         self._window_ends_at = 0.0
 
@@ -117,35 +125,35 @@ class _Sender:
             await self._confirm()
         finally:
             await cancel_all(confirming)
-            socket.doubt(f"{STOPPING} before the node's confirmation", self._unconfirmed)
+            socket.count_unknown(f"{STOPPING} before the node's confirmation", self._unconfirmed)
 
     async def _open_window(self) -> None:
         """Open a PUSH's next window, once a receiver has capacity or `timeout` has passed without any receiver."""
         socket = self._socket
         name = socket.options.name
-        if self._is_unheard or (self._window_bytes <= 0 and not self._is_cast):
+        if self._has_no_receiver or (self._window_bytes <= 0 and not self._is_cast):
             await self._confirm()
-        begun_at = heard_at = socket.loop.time()
+        begun_at = last_seen_at = socket.loop.time()
         for attempt in itertools.count(1):
-            asked_at = socket.loop.time()
-            counts = await self._receivers.ask()
-            if counts is None or (counts and has_room(counts)):
-                self._is_unheard = False
+            polled_at = socket.loop.time()
+            counts = await self._receivers.fetch()
+            if counts is None or (counts and has_capacity(counts)):
+                self._has_no_receiver = False
                 break
             if counts:
-                self._is_unheard, heard_at = False, asked_at
-                if asked_at - begun_at >= _FULL_S:
+                self._has_no_receiver, last_seen_at = False, polled_at
+                if polled_at - begun_at >= _FULL_S:
                     socket.warn("the PUSH waits, because each PULL of a group for %s is full", name)
-            elif self._is_unheard or asked_at - heard_at >= self._client.timeout:
+            elif self._has_no_receiver or polled_at - last_seen_at >= self._client.timeout:
                 await self._confirm()
-                self._is_unheard = True
+                self._has_no_receiver = True
                 break
-            elif asked_at - heard_at >= UNSERVED_S:
+            elif polled_at - last_seen_at >= UNSERVED_S:
                 socket.warn("the PUSH waits, because %s has no receiver", name)
             waiting_bytes = socket.last_bytes * socket.receiving_hwm
-            if asked_at - begun_at >= UNSERVED_S and waiting_bytes > _WAITING_BYTES_QUIET:
+            if polled_at - begun_at >= UNSERVED_S and waiting_bytes > _WAITING_BYTES_QUIET:
                 socket.warn("the waiting messages can take %d MB of memory; lower limit=", waiting_bytes // 10**6)
-            await asyncio.sleep(_BACKOFF.pause_s(attempt))
+            await asyncio.sleep(_BACKOFF.delay_s(attempt))
         self._window_bytes = _WINDOW_BYTES
         self._window_ends_at = socket.loop.time() + _WINDOW_S
 
@@ -163,20 +171,20 @@ class _Sender:
         async with self._confirming:
             if not (count := self._unconfirmed):
                 return
-            is_unheard = self._is_unheard
+            has_no_receiver = self._has_no_receiver
             try:
                 await self._flush()
             except DeadlineExceeded:  # back-pressure loses nothing
                 return
             except Error as error:
-                socket.doubt(error, count)
+                socket.count_unknown(error, count)
             else:
-                if not is_unheard:
+                if not has_no_receiver:
                     socket.sent += count
-                elif await self._receivers.ask() == {}:
+                elif await self._receivers.fetch() == {}:
                     socket.drop(f"{socket.options.name} has had no receiver within timeout=", count)
                 else:
-                    socket.doubt("they were sent while a receiver appeared", count)
+                    socket.count_unknown("they were sent while a receiver appeared", count)
             self._unconfirmed -= count
             self._connections = self._client.connections
 
@@ -232,14 +240,14 @@ async def _store(socket: BridgeSocket, client: Client, frames: MessageParts) -> 
             await submit(client, name, payload, socket.options.spread, id)
 
     try:
-        await repeat(attempt, limit_s=socket.options.timeout or _STORE_S)
+        await with_retries(attempt, limit_s=socket.options.timeout or _STORE_S)
     except Error as error:
         if error.facts.get("maybe_carried_out") or isinstance(error, DeadlineExceeded):
-            socket.doubt(error, 1)
+            socket.count_unknown(error, 1)
         else:
             socket.drop(error)
     except asyncio.CancelledError:
-        socket.doubt(f"{STOPPING} before the node's confirmation", 1)
+        socket.count_unknown(f"{STOPPING} before the node's confirmation", 1)
         raise
     else:
         socket.sent += 1

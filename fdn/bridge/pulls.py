@@ -11,7 +11,6 @@ import logging
 from collections.abc import Awaitable
 from typing import Final
 
-from fdn.background import cancel_all, done_within, start_task
 from fdn.bridge.durable_pulls import DurableMember
 from fdn.bridge.receivers import ReceiverCounts, full_group
 from fdn.bridge.sockets import BridgeSocket
@@ -19,7 +18,8 @@ from fdn.bridge.subs import SLOW, take_event
 from fdn.client.client import Client
 from fdn.client.streams import ClientSubscription
 from fdn.errors import Error
-from fdn.repetition import repeat
+from fdn.scopes.background import cancel_all, done_within, start_task
+from fdn.system_requests.retry import with_retries
 
 __all__ = ("feed_pulls",)
 
@@ -40,7 +40,7 @@ async def feed_pulls(socket: BridgeSocket, client: Client) -> None:
         if not socket.is_stopping:
             await member.feed()
 
-    await socket.persist(feed_while_connected)
+    await socket.run_until_stopped(feed_while_connected)
 
 
 class _Member:
@@ -59,7 +59,7 @@ class _Member:
         self._is_full = False
         async with await self._client.subscribe(socket.options.name, queue=self._group) as events:
             _log.info("%s has joined the group %s", socket, self._group)
-            tasks = [start_task(self._send_all(events)), start_task(self._steer(events))]
+            tasks = [start_task(self._send_all(events)), start_task(self._control_membership(events))]
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 done.pop().result()
@@ -102,7 +102,7 @@ class _Member:
     def _must_leave(self) -> bool:
         return self._socket.is_stopping or not self._socket.connections
 
-    async def _steer(self, events: ClientSubscription) -> None:
+    async def _control_membership(self, events: ClientSubscription) -> None:
         """Apply back-pressure to the PUSHes while the PULL is behind, and leave the group when that is due.
 
         After leaving, return when the remaining events have no PULL to wait for.
@@ -112,17 +112,17 @@ class _Member:
         while not has_left:
             await socket.until(lambda: self._is_full or self._must_leave())
             async with await self._join_full_group():
-                if has_left := await self._await_turn_to_leave():
+                if has_left := await self._wait_until_leaving():
                     await events.drain()
         while await done_within(self._client.timeout, socket.until(lambda: socket.connections)) and socket.connections:
             await self._hold_back_if_alone()
 
-    async def _await_turn_to_leave(self) -> bool:
+    async def _wait_until_leaving(self) -> bool:
         """Return True when the member should leave the group, and False when the PULL has caught up."""
         socket = self._socket
         needed_at = socket.loop.time()
         while self._is_full or self._must_leave():
-            counts = await self._members.ask() or {}
+            counts = await self._members.fetch() or {}
             if counts.get(self._group, 0) > counts.get(full_group(self._group), 0):
                 return True
             if not self._must_leave():
@@ -138,7 +138,7 @@ class _Member:
 
         async def is_alone() -> bool:
             await asyncio.sleep(10 * _POLL_S)
-            counts = await self._members.ask()
+            counts = await self._members.fetch()
             return counts is not None and self._group not in counts and not self._must_leave()
 
         if await is_alone():
@@ -155,4 +155,4 @@ class _Member:
         def report(error: Error) -> None:
             self._socket.warn("the full PULL cannot hold back the PUSHes: %s", error)
 
-        return await repeat(attempt, when=lambda _: not self._must_leave(), on_retry=report)
+        return await with_retries(attempt, when=lambda _: not self._must_leave(), on_retry=report)

@@ -11,7 +11,7 @@ from typing import Final
 from fdn.client.client import Client
 from fdn.errors import Error, is_outage
 
-__all__ = ("ReceiverCounts", "full_group", "has_room")
+__all__ = ("ReceiverCounts", "full_group", "has_capacity")
 
 _FULL: Final = ".zmq-full"
 _GROUP_CHARACTERS_MAX: Final = 100
@@ -23,7 +23,7 @@ def full_group(group: str) -> str:
     return group[: _GROUP_CHARACTERS_MAX - len(_FULL)] + _FULL
 
 
-def has_room(counts: Mapping[str, int]) -> bool:
+def has_capacity(counts: Mapping[str, int]) -> bool:
     """Return whether each group has a member that is not full."""
     members = {full_group(group): count for group, count in counts.items()}
     return all(members.get(group, 0) > count for group, count in counts.items() if group.endswith(_FULL))
@@ -37,18 +37,18 @@ class ReceiverCounts:
 
     def __init__(self, client: Client, act: str, name: str) -> None:
         self._client = client
-        self._question = {act: name}
-        self._asks_at = 0.0
+        self._request = {act: name}
+        self._next_request_at = 0.0
 
-    async def ask(self) -> dict[str, int] | None:
+    async def fetch(self) -> dict[str, int] | None:
         """Return the counts by group, or None if the node does not report them. A node of 0.4.0 never does."""
         now = asyncio.get_running_loop().time()
-        if now >= self._asks_at:
+        if now >= self._next_request_at:
             try:
                 return await self._client.call(
-                    "fdn.node.receivers", self._question, channel="coordination", retry=1, returns=dict[str, int]
+                    "fdn.node.receivers", self._request, channel="coordination", retry=1, returns=dict[str, int]
                 )
             except Error as error:
                 if not is_outage(error):
-                    self._asks_at = now + _UNSUPPORTED_S
+                    self._next_request_at = now + _UNSUPPORTED_S
         return None

@@ -16,14 +16,14 @@ import logging
 import random
 from typing import Any, Final
 
-from fdn.background import start_task
-from fdn.bridge.bodies import MessageParts, fitting
-from fdn.bridge.ends import STOPPING
+from fdn.bridge.bodies import MessageParts, within_size_limit
+from fdn.bridge.bridge_end import STOPPING
+from fdn.bridge.replier_shedding import LoadShedder
 from fdn.bridge.request_connections import RequestConnections
-from fdn.bridge.shedding import LoadShedder
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client, ClientService
 from fdn.errors import Overloaded, Unreachable
+from fdn.scopes.background import start_task
 from fdn.scopes.context import get_scope
 
 __all__ = ("serve_repliers",)
@@ -40,7 +40,7 @@ async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
     repliers = _Repliers(socket, client)
     reading = start_task(repliers.read())
     try:
-        await socket.persist(repliers.offer)
+        await socket.run_until_stopped(repliers.offer)
     finally:
         reading.cancel()
         repliers.close()
@@ -92,7 +92,7 @@ class _Repliers:
         async with await self._register() as service:
             _log.info("%s offers %s", socket, self._options.name)
             try:
-                await socket.during(service.wait(), lambda: socket.is_writable)
+                await socket.run_while(service.wait(), lambda: socket.is_writable)
                 if self._options.use == "work":  # a withdrawal spares running tasks, but fails running calls
                     await service.withdraw()
                 while socket.is_stopping and service.running:  # noqa: ASYNC110  # a service has no event for that
@@ -136,7 +136,7 @@ class _Repliers:
         """Offer the name as a service, or as a worker for the task of that name."""
         options = self._options
         if options.use == "serve":
-            return await self._client.serve(options.name, self._ask, concurrency=self._concurrency)
+            return await self._client.serve(options.name, self._send_request, concurrency=self._concurrency)
 
         from fdn.app import App  # only a worker needs the code of tasks
 
@@ -145,8 +145,8 @@ class _Repliers:
         @App().task(name=options.name, slots=self._concurrency, retries=retries)
         async def run(*args: Any, **kwargs: Any) -> Any:
             if args and kwargs:
-                return await self._ask({"args": args, "kwargs": kwargs})
-            return await self._ask(args[0] if len(args) == 1 else [*args] or kwargs or None)
+                return await self._send_request({"args": args, "kwargs": kwargs})
+            return await self._send_request(args[0] if len(args) == 1 else [*args] or kwargs or None)
 
         return await self._client.work(run)
 
@@ -160,7 +160,7 @@ class _Repliers:
             socket.warn("the program is overloaded, and requests that would outlive their timeout are refused")
             raise Overloaded(f"the program at {socket} cannot answer in time", hint="raise timeout=, or add programs")
 
-    async def _ask(self, payload: Any = None) -> Any:
+    async def _send_request(self, payload: Any = None) -> Any:
         """Send one request to a program, and return its reply. This is the handler of the service or task."""
         socket = self._socket
         socket.received += 1
@@ -176,7 +176,7 @@ class _Repliers:
             if not self._send(number, body):
                 self._end(number)
                 raise Unreachable(f"no program takes requests at {socket}", hint="start the program, or raise limit=")
-            result = socket.body.read_reply(fitting(await request.reply))
+            result = socket.body.read_reply(within_size_limit(await request.reply))
         except BaseException:
             socket.refused += 1
             raise
@@ -200,7 +200,7 @@ class _Repliers:
                 self._socket.loop.call_later(_GRACE_S, self._fail, number, "has disconnected before the reply")
                 # a late reply would be matched with the next request
                 if self._envelope != "id" and not self._is_router:
-                    self._socket.loop.call_soon(self._socket.connections.hang_up)
+                    self._socket.loop.call_soon(self._socket.connections.disconnect_all)
 
     def _check_timeouts(self) -> None:
         loop = self._socket.loop
@@ -219,7 +219,7 @@ class _Repliers:
         if self._replied_at <= self._open[number].sent_at:
             _log.warning("%s: the program %s, and is disconnected", self._socket, reason)
             self._replied_at = self._socket.loop.time()  # the other open requests must not disconnect it again
-            self._socket.connections.hang_up()
+            self._socket.connections.disconnect_all()
         self._socket.loop.call_later(_GRACE_S, self._fail, number, reason)
 
     def _fail(self, number: bytes, reason: str) -> None:

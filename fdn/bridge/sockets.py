@@ -23,15 +23,15 @@ import zmq.backend
 from zmq.utils import z85
 
 from fdn.bridge.bodies import BODIES, MESSAGE_BYTES_MAX, MessageParts, Oversized
+from fdn.bridge.bridge_end import STOPPING, BridgeEnd, is_taken, unusable
 from fdn.bridge.connections import IoBarrier, ProgramConnections
 from fdn.bridge.curve import ProgramKeys
-from fdn.bridge.ends import STOPPING, BridgeEnd, is_taken, unusable
 from fdn.bridge.large_messages import FRAME_BYTES, LARGE_BYTES, FrameReleases, ReadAhead
 from fdn.bridge.options import BridgeOptions
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
 from fdn.transports.zmq.reactor import Reactor
-from fdn.transports.zmq.zap import ZapHandler, guard
+from fdn.transports.zmq.zap import ZapHandler, require_curve
 
 __all__ = ("BridgeSocket",)
 
@@ -95,7 +95,7 @@ class BridgeSocket(BridgeEnd):
         receiving_hwm: The number of messages that ZeroMQ holds for each connection.
         overfull: The routing ids whose large messages in ZeroMQ's queue exceed `queue_bytes_max`. For a SUB or PULL, it
             holds one id for all programs, and `send` then refuses large messages.
-        on_room: Runs when an id has left `overfull`.
+        on_capacity: Runs when an id has left `overfull`.
 
     Raises:
         ConfigError: An address or a key file cannot be used.
@@ -113,9 +113,9 @@ class BridgeSocket(BridgeEnd):
         wanted_hwm = options.limit if has_ipc else _RECEIVING_HWMS.get(waits_like, options.limit)
         self.receiving_hwm = min(wanted_hwm, options.limit)
         self._is_busy = False  # whether the consumer of `messages` is working on a message
-        self._looking: asyncio.TimerHandle | None = None
+        self._read_ahead_timer: asyncio.TimerHandle | None = None
         self.overfull: set[bytes] = set()
-        self.on_room: Callable[[], None] = lambda: None
+        self.on_capacity: Callable[[], None] = lambda: None
         # the bytes of large messages in ZeroMQ's queue, by routing id
         self._unsent_bytes = collections.Counter[bytes]()
         self._releases = FrameReleases(self.loop, self._refresh)
@@ -167,7 +167,7 @@ class BridgeSocket(BridgeEnd):
             made.set(zmq.CURVE_PUBLICKEY, self._keys.public)
             made.set(zmq.CURVE_SECRETKEY, self._keys.secret)
         elif self._keys:
-            guard(made, self._keys)
+            require_curve(made, self._keys)
         return made
 
     def new_barrier(self) -> IoBarrier:
@@ -192,8 +192,8 @@ class BridgeSocket(BridgeEnd):
                 self.changed.clear()
                 await self.changed.wait()
             self._is_busy = reads_ahead
-            if reads_ahead and self._looking is None:
-                self._looking = self.loop.call_later(_AHEAD_S, self._read_ahead)
+            if reads_ahead and self._read_ahead_timer is None:
+                self._read_ahead_timer = self.loop.call_later(_AHEAD_S, self._read_ahead)
             for _ in range(_BATCH_MAX):
                 if (frames := self.receive(ahead.recv if ahead.frames else self._recv)) is None:
                     break
@@ -205,11 +205,11 @@ class BridgeSocket(BridgeEnd):
 
     def _read_ahead(self) -> None:
         """Move messages from ZeroMQ's queue to the read-ahead buffer while the consumer of `messages` is busy."""
-        self._looking = None
+        self._read_ahead_timer = None
         if self._is_busy:
             count_max = (self.options.limit - self.receiving_hwm) * max(1, len(self.connections))
             has_read = self._ahead.fill(count_max, self.queue_bytes_max)
-            self._looking = self.loop.call_later(_REFILL_S if has_read else _AHEAD_S, self._read_ahead)
+            self._read_ahead_timer = self.loop.call_later(_REFILL_S if has_read else _AHEAD_S, self._read_ahead)
             self._refresh()
 
     def receive(self, recv: Callable[[int, bool], Any]) -> MessageParts | None:
@@ -268,7 +268,7 @@ class BridgeSocket(BridgeEnd):
             return cast(int, error.errno)
         return 0
 
-    def send_lent(self, frames: MessageParts, on_released: Callable[[], None]) -> int:
+    def send_zero_copy(self, frames: MessageParts, on_released: Callable[[], None]) -> int:
         """Queue a message as `send` does, but without a copy.
 
         `on_released` runs when ZeroMQ has written or discarded the message.
@@ -289,7 +289,7 @@ class BridgeSocket(BridgeEnd):
             self.is_writable = False
             return errno.EAGAIN
         program = frames[0] if kind in _CALLERS else _ALL_PROGRAMS
-        if not (failure := self.send_lent(frames, functools.partial(self._count_unsent, program, -size))):
+        if not (failure := self.send_zero_copy(frames, functools.partial(self._count_unsent, program, -size))):
             self._count_unsent(program, size)
         return failure
 
@@ -301,7 +301,7 @@ class BridgeSocket(BridgeEnd):
             self.overfull.add(program)
         elif program in self.overfull and 2 * unsent < self.queue_bytes_max:
             self.overfull.remove(program)
-            self.on_room()
+            self.on_capacity()
 
     def send_lossily(self, frames: MessageParts) -> None:
         """Send to each SUB that is not full. ZeroMQ then skips each full SUB until that SUB catches up."""
@@ -372,7 +372,7 @@ class BridgeSocket(BridgeEnd):
         self.connections.catch_up()
         self._congested = self.connections.congested()
         if not self._congested and self._is_lossy:
-            self._doubt_queue("a SUB was too slow")
+            self._count_queue_unknown("a SUB was too slow")
         elif not self._congested:
             self.sent += self._aged
             self.queued -= self._aged
@@ -381,20 +381,20 @@ class BridgeSocket(BridgeEnd):
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
         if descriptor in self._congested:
             self._congested.remove(descriptor)
-            self._doubt_queue("a program has left while ZeroMQ's queue held messages")
+            self._count_queue_unknown("a program has left while ZeroMQ's queue held messages")
 
-    def _doubt_queue(self, reason: str) -> None:
+    def _count_queue_unknown(self, reason: str) -> None:
         """Count all messages in ZeroMQ's queue as possibly lost."""
-        self.doubt(reason, self.queued)
+        self.count_unknown(reason, self.queued)
         self.queued = self._aged = 0
         self._is_lossy = False
 
     def _close(self) -> None:
         self.loop.remove_reader(self._socket.fileno())
-        for timer in (self._settling, self._looking):
+        for timer in (self._settling, self._read_ahead_timer):
             if timer:
                 timer.cancel()
-        self._doubt_queue(f"{STOPPING} while ZeroMQ's queue held messages")
+        self._count_queue_unknown(f"{STOPPING} while ZeroMQ's queue held messages")
         if self.options.kind in _SENDERS:
             unread = sum(not frame.more for frame in self._ahead.frames)
             unread_max = unread + self.options.limit * (len(self.connections) + 1)

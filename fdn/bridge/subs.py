@@ -12,18 +12,18 @@ import logging
 from typing import Any, Final
 
 from fdn.bridge.bodies import MessageParts, frames_of, pattern_of
-from fdn.bridge.ends import STOPPING
+from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.errors import Error
-from fdn.messages.subjects import Patterns
+from fdn.messages.subjects import PatternTrie
 
 __all__ = ("SLOW", "feed_subs", "take_event")
 
 SLOW: Final = "events arrive faster than the bridge or the program takes them"
 _log = logging.getLogger("fdn.bridge.one_way")
 # the backoffs for a full SUB, which may delay the other SUBs by their sum
-_PAUSES_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)
+_BACKOFFS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)
 # events that may wait for a full SUB; a longer backlog would overflow, and lose events of the other SUBs too
 _BACKLOG_MAX: Final = 2048
 _SUBSCRIBE: Final = b"\1"
@@ -61,7 +61,7 @@ class _Subs:
         self._feeds: dict[str, asyncio.Task[None]] = {}  # by pattern
         # a serial number for each open subscription's pattern; the oldest has the lowest
         self._ages: dict[str, int] = {}
-        self._open = Patterns[tuple[int, str]]()  # the items of `_ages`, age first
+        self._open = PatternTrie[tuple[int, str]]()  # the items of `_ages`, age first
         self._numbers = itertools.count()
 
     async def run(self) -> None:
@@ -81,7 +81,7 @@ class _Subs:
     def _add(self, pattern: str, prefix: bytes) -> None:
         socket = self._socket
         if pattern and pattern not in self._feeds and len(self._feeds) < socket.options.limit:
-            self._feeds[pattern] = socket.spawn(socket.persist(functools.partial(self._feed, pattern)))
+            self._feeds[pattern] = socket.spawn(socket.run_until_stopped(functools.partial(self._feed, pattern)))
         if pattern in self._feeds:
             self._prefixes.setdefault(pattern, set()).add(prefix)
         else:
@@ -134,10 +134,10 @@ class _Subs:
         """Retry an event for a full SUB briefly. Then send it only to the SUBs that are not full."""
         socket = self._socket
         try:
-            for pause_s in _PAUSES_S:  # an XPUB has no signal for free space
+            for backoff_s in _BACKOFFS_S:  # an XPUB has no signal for free space
                 if events.pending >= _BACKLOG_MAX:
                     break
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(backoff_s)
                 if not socket.send(frames):
                     socket.queued += 1
                     return

@@ -17,12 +17,12 @@ import struct
 from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
-from fdn.background import cancel_all, start_task
-from fdn.bridge.ends import UNSERVED_S, BridgeEnd, is_taken, unusable
+from fdn.bridge.bridge_end import UNSERVED_S, BridgeEnd, is_taken, unusable
 from fdn.bridge.options import BridgeOptions
 from fdn.client.client import Client
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Unreachable, is_outage
-from fdn.repetition import repeat
+from fdn.scopes.background import cancel_all, start_task
+from fdn.system_requests.retry import with_retries
 from fdn.transports.endpoint import Endpoint
 from fdn.values.backoff import Backoff
 from fdn.values.durations import NO_LIMIT_S
@@ -52,7 +52,7 @@ class Tunnel(BridgeEnd):
         super().__init__(options)
         self._listeners: list[socket.socket] = []
         self._open: dict[socket.socket, int] = {}  # the bytes that each connection has sent into the cluster
-        self._turn = 0
+        self._address_index = 0
         self._is_reachable = True
         stack.callback(self.drops.flush)
         for endpoint in options.endpoints:
@@ -61,12 +61,12 @@ class Tunnel(BridgeEnd):
     async def run(self, client: Client) -> None:
         """Carry connections until the bridge stops."""
         if self.options.binds:
-            await asyncio.gather(*(self.during(self._accept(it, client), lambda: True) for it in self._listeners))
+            await asyncio.gather(*(self.run_while(self._accept(it, client), lambda: True) for it in self._listeners))
             for listener in self._listeners:
                 listener.close()
             await self._end_connections()
         else:
-            await self.persist(lambda: self._offer(client))
+            await self.run_until_stopped(lambda: self._offer(client))
 
     async def _end_connections(self) -> None:
         """Wait for a pause in the traffic, send each program an end of file, and wait until the programs close."""
@@ -154,7 +154,7 @@ class Tunnel(BridgeEnd):
 
         try:
             with self._carrying(connection):
-                await repeat(attempt, _BACKOFF, when=may_pass, limit_s=self.options.timeout or client.timeout)
+                await with_retries(attempt, _BACKOFF, when=may_pass, limit_s=self.options.timeout or client.timeout)
         except Error as error:
             if is_open:
                 self.warn("a connection to %s has broken, and may have lost messages: %s", name, error)
@@ -166,12 +166,12 @@ class Tunnel(BridgeEnd):
     async def _offer(self, client: Client) -> None:
         """Offer the name until the program refuses a connection. Other instances then get the next connections."""
         if not self._is_reachable:
-            await self.during(repeat(self._probe, _PAUSE_S), lambda: True)
+            await self.run_while(with_retries(self._probe, _PAUSE_S), lambda: True)
         if self.is_stopping:
             return
         async with await client.serve(self.options.name, self._serve, concurrency=self.options.limit) as service:
             _log.info("%s offers %s", self, self.options.name)
-            await self.during(service.wait(), lambda: self._is_reachable or self._open)
+            await self.run_while(service.wait(), lambda: self._is_reachable or self._open)
             if self.is_stopping:
                 await self._end_connections()
                 await client.ping()  # a withdrawal would overtake the ends of the calls
@@ -206,9 +206,9 @@ class Tunnel(BridgeEnd):
     async def _dial(self) -> socket.socket:
         """Connect to the next address of the program that accepts."""
         endpoints = self.options.endpoints
-        self._turn = (self._turn + 1) % len(endpoints)
+        self._address_index = (self._address_index + 1) % len(endpoints)
         cause = ""
-        for endpoint in (*endpoints[self._turn :], *endpoints[: self._turn]):
+        for endpoint in (*endpoints[self._address_index :], *endpoints[: self._address_index]):
             try:
                 async with asyncio.timeout(_DIAL_S):
                     return await self._connect(endpoint)

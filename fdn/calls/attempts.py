@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Self
 
 from fdn.errors import Error, Unreachable
-from fdn.messages.directory import Route
+from fdn.messages.route_directory import Route
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.membership.view import View
 

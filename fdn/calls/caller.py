@@ -19,30 +19,30 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.calls.attempts import OpenAttempts
-from fdn.calls.backlogs import CallBacklogs
-from fdn.calls.connector import Connector, LaneSender, Way
+from fdn.calls.connector import CallPath, Connector, LaneSender
+from fdn.calls.load_shedding import CallBacklogs
 from fdn.calls.loopback import DirectOutlet
 from fdn.calls.pending_calls import PendingCalls
-from fdn.calls.retry import Retries, Retry
+from fdn.calls.retry import Retry, RetryDecider
 from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run, retry_needs_s
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
-from fdn.handlers.handler_tasks import loop_pass
-from fdn.messages.deadlines import TICKS_PER_S
-from fdn.messages.directory import Directory, Route
+from fdn.handlers.worker_tasks import yield_to_loop
+from fdn.messages.borrowed_sends import send_borrowed, send_with_options
+from fdn.messages.completed_future import completed_future
 from fdn.messages.observers import begin, end, report_fault
-from fdn.messages.payloads import MISFITS, does_not_fit, encode, open_parcel
-from fdn.messages.samples import PayloadSamples
-from fdn.messages.settled import settled
-from fdn.messages.snapshots import send_borrowed, send_with_options
+from fdn.messages.payload_samples import PayloadSamples
+from fdn.messages.payloads import DECODE_ERRORS, encode, open_parcel, validation_error
+from fdn.messages.route_directory import Directory, Route
+from fdn.messages.timing_wheel import TICKS_PER_S
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.outlets import LinkOutlet, does_not_fit_frame
 from fdn.runtime.data.send_options import SendOptions, node_of_key
 from fdn.runtime.links.plane_limits import data_limits
-from fdn.runtime.loops.pausing import pause
+from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.scopes.context import Scope, expiry_of, get_callees, get_scope, inherited_meta
 from fdn.settings import Settings
-from fdn.transports.borrowed import has_borrowed
+from fdn.transports.buffer_ownership import has_borrowed
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import BODY_HEADER_BYTES, CLOSED_RUN
@@ -55,7 +55,7 @@ __all__ = ("Caller", "CallerStats")
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST: Final = int(Kind.CAST)
 _CALL: Final = int(Kind.CALL)
-_RELAYED_SHARE: Final = 8  # above `calls.in_flight_max` divided by this, clients' calls are forwarded as streams
+_FORWARDED_DIVISOR: Final = 8  # above `calls.in_flight_max` divided by this, clients' calls are forwarded as streams
 _SMALL_BYTES: Final = 2048  # a body that fits into any batch
 
 
@@ -83,7 +83,7 @@ class Caller(PendingCalls):
     Attributes:
         allowances: The send limits that services with a full mailbox have set.
         attempts: The open attempts that have a retry left.
-        here: The loopback path, for this node's calls to itself.
+        loopback: The loopback path, for this node's calls to itself.
         limited: The nodes with a full service; see `NodeAllowances.by_node`.
         links: The links that calls have used, by node.
         next_id: Returns an id that no open call has.
@@ -139,15 +139,16 @@ class Caller(PendingCalls):
         self._now = recorder.now
         self.rng = rng
         self._timeout_s = settings.calls.timeout_s
-        self._retries = Retries(Retry(settings.calls.retries), loop.time())
+        self._retries = RetryDecider(Retry(settings.calls.retries), loop.time())
         self._body_bytes_max = settings.data.body_bytes_max
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self._small_bytes = min(_SMALL_BYTES, self._large_bytes)
         self._chunk_bytes = data_limits(settings).chunk_bytes
-        self._whole_bytes = min(self._large_bytes, self._chunk_bytes)  # the largest body that is sent without chunking
+        # the largest body that is sent without chunking
+        self._unchunked_bytes_max = min(self._large_bytes, self._chunk_bytes)
         self.sends_per_pass_max = settings.data.sends_per_pass_max
-        self._turn_at = self.sends_per_pass_max  # the cast count at which the sender yields to the loop
-        self._sent = settled(None, loop)
+        self._yield_at = self.sends_per_pass_max  # the cast count at which the sender yields to the loop
+        self._sent = completed_future(None, loop)
         self._run = CLOSED_RUN  # the open run to which the last casts were appended
         self._run_route: Route | None = None  # the route of the casts that may be appended to it
         self._run_counted = 0  # the casts of the open run that `_n_casts` includes
@@ -168,7 +169,7 @@ class Caller(PendingCalls):
         """
         route = self._routes.get(target)
         if route is None:
-            return self._cast_slowly(target, payload)
+            return self._cast_uncached(target, payload)
         body = payload
         if type(payload) is not bytes:
             try:
@@ -178,9 +179,11 @@ class Caller(PendingCalls):
         scope = get_scope()
         if route is self._run_route and scope is None:
             run = self._run  # the hot path: `OpenRun.add`, inlined
-            room = run.room - BODY_HEADER_BYTES if body is None else run.room - len(body) - BODY_HEADER_BYTES
-            if room > 0 and len(run.bodies) < run.messages_max:
-                run.room = room
+            free_bytes = (
+                run.free_bytes - BODY_HEADER_BYTES if body is None else run.free_bytes - len(body) - BODY_HEADER_BYTES
+            )
+            if free_bytes > 0 and len(run.bodies) < run.messages_max:
+                run.free_bytes = free_bytes
                 run.bodies.append(body)
                 return self._sent
         if type(body) is Parcel and body is not payload and has_borrowed(body):
@@ -189,11 +192,11 @@ class Caller(PendingCalls):
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
                 return self._refuse_cast(target, self._too_large(target, len(body)))
-            return self._cast_late(route, node, body, scope)
+            return self._cast_when_ready(route, node, body, scope)
         link = self._links.get(node)
         connection = None if link is None else link.connection
         if connection is None or connection.full or (self.limited and self.allowances.limits(node, route.to)):
-            return self._cast_late(route, node, body, scope)
+            return self._cast_when_ready(route, node, body, scope)
         if self._run_route is not None:
             self._leave_run()
         self._n_casts = casts = self._n_casts + 1
@@ -202,13 +205,13 @@ class Caller(PendingCalls):
             connection.send(Envelope(_CAST, route.to, 0, 0, inherited_meta(scope), body), expiry_of(scope))
         else:
             run = connection.send_cast(route.to, body)
-            if run.room and route.only:
+            if run.free_bytes and route.only:
                 self._run, self._run_route, self._run_counted = run, route, len(run.bodies)
-                run.messages_max = min(run.messages_max, self._run_counted + self._turn_at - casts - 1)
-        if casts < self._turn_at:
+                run.messages_max = min(run.messages_max, self._run_counted + self._yield_at - casts - 1)
+        if casts < self._yield_at:
             return self._sent
-        note_callee(target)  # sampled here; `_cast_slowly` records the first cast to each target
-        return self._give_turn()
+        note_callee(target)  # sampled here; `_cast_uncached` records the first cast to each target
+        return self._yield_now()
 
     async def cast_many(
         self, target: str, payloads: Iterable[Any], cast: Callable[[str, Any], Awaitable[None]]
@@ -219,7 +222,7 @@ class Caller(PendingCalls):
             longest = max(map(len, payloads))
         rest = iter(payloads)
         for payload in rest:
-            if run.room and run is self._run and run.add(payload if type(payload) is bytes else encode(payload)):
+            if run.free_bytes and run is self._run and run.add(payload if type(payload) is bytes else encode(payload)):
                 continue
             await cast(target, payload)
             is_ours = self._run_route is self._routes.get(target) and get_scope() is None
@@ -227,7 +230,7 @@ class Caller(PendingCalls):
             if longest is not None:
                 run.fill(rest, longest)
 
-    def let_overfill(self, may_overfill: Callable[[str], bool]) -> None:
+    def set_may_overfill(self, may_overfill: Callable[[str], bool]) -> None:
         """Set `Connector.may_overfill`."""
         self._connector.may_overfill = may_overfill
 
@@ -268,12 +271,12 @@ class Caller(PendingCalls):
         first = route.next() if options.key is None else node_of_key(options.key, route.nodes)
         node, connection = await self._connector.reach(route, first, (), ends_at, options)
         if connection is None:
-            self.here.send(envelope, expires_at)
+            self.loopback.send(envelope, expires_at)
         else:
             _, sender = await self._connector.lane(node, options, body, ends_at)
             sender.send(envelope, expires_at)
-        if self._n_casts >= self._turn_at:
-            await self._give_turn()
+        if self._n_casts >= self._yield_at:
+            await self._yield_now()
 
     async def call(
         self,
@@ -345,7 +348,7 @@ class Caller(PendingCalls):
                         and not connection.full
                         and len(pending) < self._in_flight_max
                         and (bucket := self._buckets.get(floor(deadline_at * TICKS_PER_S))) is not None
-                    ):  # the hot path: `_ask` and `Deadlines.add`, for a body that is sure to fit
+                    ):  # the hot path: `_send_call` and `TimingWheel.add`, for a body that is sure to fit
                         call_id = next(self._ids)
                         future: Future[Body] = Future(loop=self._loop)
                         pending[call_id] = node, future, route.to, bucket
@@ -359,33 +362,33 @@ class Caller(PendingCalls):
                         elif connection.full or (
                             body is not None and len(body) > self._chunk_bytes and connection.bulk_full
                         ):
-                            await self._connector.wait_room(connection, node, deadline_at, body)
+                            await self._connector.wait_capacity(connection, node, deadline_at, body)
                         sender: Connection | LaneSender | None = connection
                         if options is not None:
                             meta = options.add_to(meta)
                             meters = meters if options.is_counted else None
                             if connection is not None:
                                 _, sender = await self._connector.lane(node, options, body, deadline_at, route.to)
-                        call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
+                        call_id, future = self._send_call(route.to, node, sender, meta, body, deadline_at)
                     if route.watch is not None:
                         route.watch(node, future)
                     try:
-                        answer = await future
+                        reply = await future
                     except (asyncio.CancelledError, GeneratorExit):
-                        self._on_left(call_id)
+                        self._on_abandoned(call_id)
                         raise
                     finally:
                         del future  # its error's traceback holds this frame, and only a collection frees a cycle
                     try:
-                        result = decoder.decode(answer) if type(answer) is not Parcel else open_parcel(answer, decoder)
-                    except MISFITS as misfit:
-                        raise does_not_fit(misfit) from misfit
+                        result = decoder.decode(reply) if type(reply) is not Parcel else open_parcel(reply, decoder)
+                    except DECODE_ERRORS as invalid:
+                        raise validation_error(invalid) from invalid
                     break
                 except Error as error:
                     self._backlogs.on_error(error, node, route.to, backlog, deadline_at - started, now())
                     tried = (*tried, node)
-                    pause = self._pause_after(error, route, tried, retry, deadline_at)
-                    if pause is None:
+                    backoff_s = self._backoff_after(error, route, tried, retry, deadline_at)
+                    if backoff_s is None:
                         raise
                     ran = ran or not error.retryable
                     failure: BaseException = error
@@ -394,7 +397,7 @@ class Caller(PendingCalls):
                     if attempt is None or not attempt.end():
                         raise
                     tried = (*tried, node)
-                    ran, pause = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
+                    ran, backoff_s = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
                 finally:
                     if backlog is not None:
                         backlog.leave(now() - started)
@@ -408,8 +411,8 @@ class Caller(PendingCalls):
                     end(observer, token, node, failure)
                     token, node = begin(observer, "call.out", target), ""
                 self._n_retried += 1
-                if pause:
-                    await self.pause(pause)
+                if backoff_s:
+                    await self.sleep(backoff_s)
         except BaseException as error:
             if ran:
                 may_have_run(error)
@@ -427,24 +430,24 @@ class Caller(PendingCalls):
                 report_fault(observer)
         return result
 
-    def _pause_after(
+    def _backoff_after(
         self, error: Error, route: Route, tried: Sequence[str], retry: Retry | None, deadline_at: float
     ) -> float | None:
         """Return the backoff in seconds before the next attempt, or None to give up."""
         if error.facts.get("not_begun") and error.node == tried[-1] and any(node not in tried for node in route.nodes):
             return 0.0  # that node is stopping, and has not run the call
         now = self._now()
-        pause = self._retries.pause_before(tried, error, retry, self._n_calls, now, self.rng)
-        return None if pause is None or now + pause + retry_needs_s(error) >= deadline_at else pause
+        backoff_s = self._retries.backoff_before(tried, error, retry, self._n_calls, now, self.rng)
+        return None if backoff_s is None or now + backoff_s + retry_needs_s(error) >= deadline_at else backoff_s
 
-    async def way(
+    async def open_path(
         self,
         target: str,
         deadline_at: float,
         tried: Sequence[str] = (),
         options: SendOptions | None = None,
         first: str = "",
-    ) -> Way:
+    ) -> CallPath:
         """Choose a node that offers `target`, and return an open path to it with capacity for one message.
 
         Args:
@@ -463,14 +466,14 @@ class Caller(PendingCalls):
             first = route.next_but(tried) if key is None else route.of_key(key)
         node, connection = await self._connector.reach(route, first, tried, deadline_at, options)
         if connection is None:
-            return Way(route, node, None, self.here.send, lambda: DirectOutlet(self.here.send))
+            return CallPath(route, node, None, self.loopback.send, lambda: DirectOutlet(self.loopback.send))
         if options is not None:
             lane, sender = await self._connector.lane(node, options, None, deadline_at, route.to)
-            return Way(route, node, lane, sender.send, lambda: LinkOutlet(lane))
+            return CallPath(route, node, lane, sender.send, lambda: LinkOutlet(lane))
         if connection.full:
-            await self._connector.wait_room(connection, node, deadline_at)
+            await self._connector.wait_capacity(connection, node, deadline_at)
         link = self._links[node]
-        return Way(route, node, link, connection.send, lambda: LinkOutlet(link))
+        return CallPath(route, node, link, connection.send, lambda: LinkOutlet(link))
 
     def route(self, target: str, options: SendOptions | None) -> Route:
         """Return the route to the nodes that offer `target` and satisfy `options.match`.
@@ -482,14 +485,14 @@ class Caller(PendingCalls):
             return self._directory.route(target)
         return self._directory.route_matching(target, options.match)
 
-    def plain_route(self, target: str, body: Body) -> Route | None:
+    def fast_route(self, target: str, body: Body) -> Route | None:
         """Return the route on which a client's message can be forwarded without a task, or None if it needs a task."""
         route = self._routes.get(target)
-        if route is None or self.observer is not None or type(body) is Parcel or len(body) > self._whole_bytes:
+        if route is None or self.observer is not None or type(body) is Parcel or len(body) > self._unchunked_bytes_max:
             return None
         return None if route.is_actor and self._backlogs else route  # `call` refuses early under overload
 
-    def pass_casts(self, route: Route, bodies: Sequence[Body], scope: Scope | None) -> bool:
+    def forward_casts(self, route: Route, bodies: Sequence[Body], scope: Scope | None) -> bool:
         """Send a client's casts at once. Return False, and send none, unless every node of the route has capacity."""
         connections: dict[str, Connection] = {}
         for node in route.nodes:
@@ -512,7 +515,7 @@ class Caller(PendingCalls):
                     run.fill(rest, longest)
             else:
                 meta = None if scope is None else inherited_meta(scope)
-                (connection or self.here).send(Envelope(_CAST, to, 0, 0, meta, body), expires_at)
+                (connection or self.loopback).send(Envelope(_CAST, to, 0, 0, meta, body), expires_at)
         self._n_casts += len(bodies)
         if scope is not None and scope.trace_id and connection is None:  # a local cast has a span; runs have no trace
             self._cast_meters[to].done(began, scope, self._node)
@@ -520,19 +523,19 @@ class Caller(PendingCalls):
             self._cast_meters[to].untimed += len(bodies)
         return True
 
-    def on_relay_failed(self, error: Error, node: str, target: str, timeout_s: float) -> None:
+    def on_forward_failed(self, error: Error, node: str, target: str, timeout_s: float) -> None:
         """Update the load shedding from the error of a forwarded call, which has not gone through `call`."""
         if (route := self._routes.get(target)) is not None and route.is_actor:
             self._backlogs.on_error(error, node, route.to, None, timeout_s, self._now())
 
-    def relays_plainly(self, target: str) -> bool:
+    def may_forward_as_call(self, target: str) -> bool:
         """Return whether `call` may forward a client's call.
 
         The target must be an actor's method, which never streams its reply. Most of `calls.in_flight_max` must also
         stay free for this node's own calls.
         """
         route = self._routes.get(target)
-        return route is not None and route.is_actor and len(self._pending) < self._in_flight_max // _RELAYED_SHARE
+        return route is not None and route.is_actor and len(self._pending) < self._in_flight_max // _FORWARDED_DIVISOR
 
     def deduplicating_services(self, node: str) -> set[str]:
         """Return the services of a node that deduplicate calls. Their callers retry lost calls."""
@@ -566,11 +569,11 @@ class Caller(PendingCalls):
                     connection = await self._data_links.link(node, channel).wait_open()
             except TimeoutError:
                 raise DeadlineExceeded(f"the {channel} link to node {node} did not open in time") from None
-        call_id, future = self._ask(PING, node, connection, None, None, deadline_at)
+        call_id, future = self._send_call(PING, node, connection, None, None, deadline_at)
         try:
             await future
         except (asyncio.CancelledError, GeneratorExit):
-            self._on_left(call_id)
+            self._on_abandoned(call_id)
             raise
 
     def stats(self) -> CallerStats:
@@ -589,20 +592,20 @@ class Caller(PendingCalls):
 
     # -- casts that have to wait
 
-    async def _cast_slowly(self, target: str, payload: Any) -> None:
+    async def _cast_uncached(self, target: str, payload: Any) -> None:
         """Send a cast whose target has no cached route."""
         note_callee(target)
         try:
             route, body = self._directory.route(target), self.checked_body(target, payload)
         except Error as error:
             await self._refuse_cast(target, error)
-        await self._cast_late(route, route.next(), body, get_scope())
+        await self._cast_when_ready(route, route.next(), body, get_scope())
 
     async def _refuse_cast(self, target: str, error: Error) -> None:
         self._cast_meters[target].failed(self._now(), get_scope(), "", error)
         raise error
 
-    async def _cast_late(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:
+    async def _cast_when_ready(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:
         """Send a cast that may have to wait for a link, an allowance or capacity, or that goes to this node."""
         envelope = Envelope(_CAST, route.to, 0, 0, None if scope is None else inherited_meta(scope), body)
         expires_at = 0.0 if scope is None else expiry_of(scope)
@@ -615,10 +618,10 @@ class Caller(PendingCalls):
             if connection is None or (self.limited and self.allowances.limits(node, route.to)):
                 node, connection = await self._connector.reach(route, node, (), wait_until)
             if connection is None:
-                self.here.send(envelope, expires_at)
+                self.loopback.send(envelope, expires_at)
             else:
                 if connection.full or connection.bulk_full:
-                    await self._connector.wait_room(connection, node, wait_until, body)
+                    await self._connector.wait_capacity(connection, node, wait_until, body)
                 try:
                     connection.send(envelope, expires_at)
                 except OversizedEnvelope as error:
@@ -627,16 +630,16 @@ class Caller(PendingCalls):
             meter.failed(began, scope, node, error)
             raise
         meter.done(began, scope, node)
-        if self._n_casts >= self._turn_at:
-            await self._give_turn()
+        if self._n_casts >= self._yield_at:
+            await self._yield_now()
 
-    async def _give_turn(self) -> None:
-        self._turn_at = self._n_casts + self.sends_per_pass_max
-        await loop_pass()
+    async def _yield_now(self) -> None:
+        self._yield_at = self._n_casts + self.sends_per_pass_max
+        await yield_to_loop()
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Sleep on the data plane's loop."""
-        await pause(self._loop, seconds)
+        await sleep_on(self._loop, seconds)
 
     def _too_large(self, target: str, size: int) -> BadRequest:
         return BadRequest(

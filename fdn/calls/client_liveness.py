@@ -11,10 +11,10 @@ import contextvars
 from collections.abc import Callable, Coroutine, Sized
 from typing import Any, Final
 
-from fdn.background import start_task
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Error
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import start_task
 
 __all__ = ("BEGUN", "ClientLiveness")
 
@@ -22,7 +22,7 @@ BEGUN: Final = "begun"  # the feature in a client's HELLO, and the `to` of the A
 _PING: Final = "fdn.client.ping"
 _SILENCE_S: Final = 1.0
 _PINGS_PER_S: Final = 32  # the limit of periodic pings, for all clients of a node together
-_PATIENCE_S: Final = 0.5  # for a periodic ping
+_PING_TIMEOUT_S: Final = 0.5  # for a periodic ping
 _LATE_S: Final = 0.1  # a timer that fires this late shows that the node itself was stalled
 
 
@@ -33,31 +33,31 @@ class ClientLiveness:
         clients: All serving clients of the node. Their number sets the ping interval.
 
     Attributes:
-        is_told: Whether the client has the feature `begun`.
+        has_begun_feature: Whether the client has the feature `begun`.
         is_blocked: Whether a ping has timed out, and is still unanswered.
-        heard_at: The loop time of the thread's last reply.
+        last_heard_at: The loop time of the thread's last reply.
         watchers: Called at each change of `is_blocked`.
         unannounced: The callback for the client's announcement that a run has begun, by the id of its CALL.
     """
 
     def __init__(self, session: Session, streams: StreamCaller, clients: Sized = ()) -> None:
-        self.is_told = BEGUN in session.hello.features
+        self.has_begun_feature = BEGUN in session.hello.features
         self.is_blocked = False
-        self.heard_at = 0.0
+        self.last_heard_at = 0.0
         self.watchers: set[Callable[[], None]] = set()
         self.unannounced: dict[int, Callable[[], None]] = {}
         self._session = session
         self._streams = streams
         self._clients = clients
         self._loop = asyncio.get_running_loop()
-        self._ping: asyncio.Task[None] | None = None
-        self._watching = self._start(self._watch()) if self.is_told else None
+        self._ping_task: asyncio.Task[None] | None = None
+        self._watching = self._start(self._watch()) if self.has_begun_feature else None
 
-    async def answers(self, timeout_s: float) -> bool:
+    async def ping(self, timeout_s: float) -> bool:
         """Ping the client, and return whether it replies in time. Otherwise it counts as blocked until it replies."""
-        if self._ping is None or self._ping.done():
-            self._ping = self._start(self._ask())
-        ping, due_at = self._ping, self._loop.time() + timeout_s
+        if self._ping_task is None or self._ping_task.done():
+            self._ping_task = self._start(self._send_ping())
+        ping, due_at = self._ping_task, self._loop.time() + timeout_s
         await asyncio.wait([ping], timeout=timeout_s)
         if self._loop.time() > due_at + _LATE_S:
             await asyncio.wait([ping], timeout=timeout_s)
@@ -67,7 +67,7 @@ class ClientLiveness:
 
     def close(self) -> None:
         """Stop pinging."""
-        for task in filter(None, (self._ping, self._watching)):
+        for task in filter(None, (self._ping_task, self._watching)):
             task.cancel()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
@@ -76,10 +76,10 @@ class ClientLiveness:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(max(_SILENCE_S, len(self._clients) / _PINGS_PER_S))
-            if self._loop.time() - self.heard_at >= _SILENCE_S / 2:
-                await self.answers(_PATIENCE_S)
+            if self._loop.time() - self.last_heard_at >= _SILENCE_S / 2:
+                await self.ping(_PING_TIMEOUT_S)
 
-    async def _ask(self) -> None:
+    async def _send_ping(self) -> None:
         call: OpenCall | None = None
         try:
             with contextlib.suppress(Error):  # any reply counts, and other code ends the session of a lost client
@@ -89,7 +89,7 @@ class ClientLiveness:
         finally:
             if call is not None:
                 call.close()
-        self.heard_at = self._loop.time()
+        self.last_heard_at = self._loop.time()
         self._set_blocked(False)
 
     def _set_blocked(self, is_blocked: bool) -> None:

@@ -25,11 +25,11 @@ class ClientProbe:
     """Probes the watched clients periodically.
 
     Args:
-        give_up: Ends a client's session, with a reason.
+        end_session: Ends a client's session, with a reason.
     """
 
-    def __init__(self, give_up: Callable[[Session, str], None], loop: asyncio.AbstractEventLoop) -> None:
-        self._give_up = give_up
+    def __init__(self, end_session: Callable[[Session, str], None], loop: asyncio.AbstractEventLoop) -> None:
+        self._end_session = end_session
         self._loop = loop
         self._watched: collections.Counter[Session] = collections.Counter()
         self._timer: asyncio.TimerHandle | None = None
@@ -57,6 +57,6 @@ class ClientProbe:
         for session in list(self._watched):
             # A full queue means that the client is connected, and only slow.
             if not session.listener.send(session.source, PROBE) and session.listener.gone:
-                self._give_up(session, "it is gone")
+                self._end_session(session, "it is gone")
         if self._watched:
             self._timer = self._loop.call_later(_PROBE_S, self._probe_all)

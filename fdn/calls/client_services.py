@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel, cancel_all, start_task
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_window import ClientWindow
-from fdn.calls.serving_clients import Provider, ServingClients
+from fdn.calls.serving_clients import ServingClient, ServingClients
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.dispatch import Dispatcher
@@ -28,19 +27,20 @@ from fdn.messages.payloads import encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import TaskSet, cancel, cancel_all, start_task
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:
     from fdn.calls.client_workers import ClientWorkers
 
-__all__ = ("ClientServices", "Serving")
+__all__ = ("ClientServiceOptions", "ClientServices")
 
 _log = logging.getLogger("fdn.messaging.client_services")
-_JUDGE_S: Final = 0.25  # between two checks for other instances of a name whose clients are blocked
+_HEALTH_CHECK_S: Final = 0.25  # between two checks for other instances of a name whose clients are blocked
 
 
-class Serving(msgspec.Struct, frozen=True):
+class ClientServiceOptions(msgspec.Struct, frozen=True):
     """The body of a client's SUBSCRIBE on `data`: the options of the service that it registers.
 
     Attributes:
@@ -54,7 +54,7 @@ class Serving(msgspec.Struct, frozen=True):
     concurrency: int = 64
 
 
-_serving_decoder = msgspec.msgpack.Decoder(Serving | None)
+_options_decoder = msgspec.msgpack.Decoder(ClientServiceOptions | None)
 
 
 class ClientServices:
@@ -62,7 +62,7 @@ class ClientServices:
 
     Args:
         announce: Announces this node's services to the cluster, and returns within the given timeout.
-        give_up: Ends a client's session, with a reason.
+        end_session: Ends a client's session, with a reason.
         is_offered_elsewhere: Returns whether another member offers a name.
         make_workers: Called for the first client that runs tasks or handles durable events.
     """
@@ -76,7 +76,7 @@ class ClientServices:
         settings: Settings,
         loop: asyncio.AbstractEventLoop,
         announce: Callable[[float], Awaitable[object]],
-        give_up: Callable[[Session, str], None],
+        end_session: Callable[[Session, str], None],
         is_offered_elsewhere: Callable[[str], bool],
         make_workers: "Callable[[], ClientWorkers]",
     ) -> None:
@@ -90,12 +90,12 @@ class ClientServices:
         self._node = node
         self._loop = loop
         self._announce = announce
-        self._give_up = give_up
+        self._end_session = end_session
         self._announce_s = settings.events.subscribe_timeout_s
         self._max = settings.calls.client_services_max
-        self._each_max = settings.events.client_subscriptions_max
+        self._session_max = settings.events.client_subscriptions_max
         self._owner_max = max(1, self._max // 2)  # so that one client with many connections leaves capacity for others
-        self._under_way_max = settings.calls.client_service_calls_max
+        self._in_flight_max = settings.calls.client_service_calls_max
         self._mailbox_max = settings.calls.mailbox_max
         self._window_bytes = settings.data.client_window_bytes
         self._windows: dict[tuple[Session, int], ClientWindow] = {}
@@ -104,7 +104,7 @@ class ClientServices:
         self._unannounced: list[tuple[Session, int]] = []  # names that arrive together share one announcement
         self._has_withdrawn = False  # since the last announcement of withdrawals
         self._tasks = TaskSet()
-        self._judging: asyncio.TimerHandle | None = None
+        self._health_timer: asyncio.TimerHandle | None = None
 
     def names(self) -> Collection[str]:
         """Return the names that clients serve."""
@@ -119,15 +119,15 @@ class ClientServices:
                 self._workers = self._workers or self._make_workers()
                 self._workers.add(origin, self._liveness_of(origin), envelope)
                 return
-            serving = _serving_decoder.decode(envelope.body) or Serving()
-            self._add(origin, envelope.id, envelope.to, serving)
+            options = _options_decoder.decode(envelope.body) or ClientServiceOptions()
+            self._add(origin, envelope.id, envelope.to, options)
         except Error as error:
             self._fail(origin, envelope.id, error)
         except (ValueError, RecursionError) as error:
             self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
         else:
             self._unannounced.append((origin, envelope.id))
-            self._start(self._tell_new())
+            self._start(self._announce_new())
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's UNSUBSCRIBE, which withdraws a service or a worker."""
@@ -164,16 +164,16 @@ class ClientServices:
         for key in [key for key in self._by_number if key[0] is session]:
             self._remove(*key)
         for worker in self._workers.of(session) if self._workers else ():
-            worker.lose()
+            worker.on_lost()
 
-    def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
+    def recheck_access(self, check_access: Callable[[str, str, str], Error | None]) -> None:
         """After a change of the access rules, end the registrations that they no longer allow."""
         for (session, number), name in list(self._by_number.items()):
-            if denied := object_to(session.peer, "serve", name):
+            if denied := check_access(session.peer, "serve", name):
                 self._remove(session, number)
                 self._fail(session, number, denied)
         if self._workers is not None:
-            self._workers.judge_again(object_to)
+            self._workers.recheck_access(check_access)
 
     async def close(self) -> None:
         """Stop all timers and tasks, and close the workers."""
@@ -181,7 +181,7 @@ class ClientServices:
             liveness.close()
         for window in self._windows.values():
             window.close()
-        cancel(self._judging)
+        cancel(self._health_timer)
         await cancel_all(*self._tasks)
         if self._workers is not None:
             await self._workers.close()
@@ -198,38 +198,38 @@ class ClientServices:
         """Let waiting calls choose again. While all clients of a name are blocked, callers prefer other members."""
         for served in self._served.values():
             served.wake_all()
-        self._judge_health()
+        self._check_health()
 
-    def _judge_health(self) -> None:
+    def _check_health(self) -> None:
         """Mark each name as unhealthy whose clients are all blocked while another member offers it.
 
         The check repeats while any name is blocked, because other instances come and go.
         """
-        cancel(self._judging)
+        cancel(self._health_timer)
         is_changed = is_any_blocked = False
         for name, served in self._served.items():
             is_blocked = all(it.is_blocked for it in served.providers)
             is_any_blocked |= is_blocked
             is_avoided = is_blocked and self._is_offered_elsewhere(name)
-            trouble = "the event loop or the handler of its client is blocked" if is_avoided else ""
-            is_changed |= trouble != served.service.trouble
-            served.service.trouble = trouble
+            reason = "the event loop or the handler of its client is blocked" if is_avoided else ""
+            is_changed |= reason != served.service.unhealthy_reason
+            served.service.unhealthy_reason = reason
         if is_changed:
-            self._start(self._tell_health())
-        self._judging = self._loop.call_later(_JUDGE_S, self._judge_health) if is_any_blocked else None
+            self._start(self._announce_health())
+        self._health_timer = self._loop.call_later(_HEALTH_CHECK_S, self._check_health) if is_any_blocked else None
 
-    async def _tell_health(self) -> None:
+    async def _announce_health(self) -> None:
         try:
             await self._announce(0.0)
         except Error as error:
             _log.warning("the health of the services of clients could not be announced: %s", error)
 
-    def _add(self, session: Session, number: int, name: str, serving: Serving) -> None:
+    def _add(self, session: Session, number: int, name: str, options: ClientServiceOptions) -> None:
         """Register a client as a provider of a name, or raise if the request is invalid or exceeds a limit."""
         if (session, number) in self._by_number:
             raise BadRequest(f"subscription {number} exists", hint="choose another id")
-        if serving.concurrency < 1:
-            raise BadRequest(f"concurrency={serving.concurrency}", hint="expected at least 1")
+        if options.concurrency < 1:
+            raise BadRequest(f"concurrency={options.concurrency}", hint="expected at least 1")
         if len(self._by_number) >= self._max:
             raise Overloaded(
                 f"clients of this node serve {len(self._by_number)} names (calls.client_services_max)",
@@ -240,33 +240,33 @@ class ClientServices:
                 f"clients of one name serve {self._owner_max} names, half of `calls.client_services_max`",
                 hint="serve fewer names, with more methods, or at another node",
             )
-        if sum(each is session for each, _ in self._by_number) >= self._each_max:
+        if sum(each is session for each, _ in self._by_number) >= self._session_max:
             raise Overloaded(
-                f"this client serves {self._each_max} names (events.client_subscriptions_max)",
+                f"this client serves {self._session_max} names (events.client_subscriptions_max)",
                 hint="serve fewer names, with more methods",
             )
         served = self._served.get(name)
         if served is None:
-            served = self._offer(name, serving)
+            served = self._offer(name, options)
         window = self._windows[session, number] = ClientWindow(session, number, self._window_bytes, self._loop)
         window.on_taken = served.wake_all
         window.on_stuck = self._on_liveness
-        served.providers.append(Provider(session, self._liveness_of(session), number, serving.concurrency, window))
+        served.providers.append(ServingClient(session, self._liveness_of(session), number, options.concurrency, window))
         self._by_number[session, number] = name
         self._probe.watch(session)
-        served.service.trouble = ""
+        served.service.unhealthy_reason = ""
         served.wake_all()
 
-    def _offer(self, name: str, serving: Serving) -> ServingClients:
+    def _offer(self, name: str, options: ClientServiceOptions) -> ServingClients:
         """Add a relayed service to the dispatcher, for the first provider of a name."""
-        served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._give_up)
+        served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._end_session)
         service = served.service = Service(
             name,
-            _elsewhere,
-            version=serving.version,
-            capabilities=serving.capabilities,
-            concurrency=self._under_way_max,
-            mailbox_max=self._under_way_max,
+            _placeholder_handler,
+            version=options.version,
+            capabilities=options.capabilities,
+            concurrency=self._in_flight_max,
+            mailbox_max=self._in_flight_max,
             relay=served.relay,
         )
         jobs = ClientJobs(served, self._dispatcher, self._streams, self._loop, self._mailbox_max)
@@ -274,7 +274,7 @@ class ClientServices:
         self._served[name] = served
         return served
 
-    async def _tell_new(self) -> None:
+    async def _announce_new(self) -> None:
         """Announce and confirm the new names. While the node's record is too large, refuse the newest name."""
         added, self._unannounced = self._unannounced, []
         while added:
@@ -286,7 +286,7 @@ class ClientServices:
                 self._remove(session, number)
                 self._fail(session, number, error)
         for session, number in added:
-            session.answer(Envelope(Kind.REPLY, "", number))
+            session.reply(Envelope(Kind.REPLY, "", number))
 
     def _remove(self, session: Session, number: int) -> None:
         """Remove a registration, and fail its calls. Withdraw the name with its last provider."""
@@ -325,8 +325,8 @@ class ClientServices:
         self._tasks.keep(start_task(coroutine, self._loop, name="fdn-client-services"))
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
-        session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+        session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
 
 
-async def _elsewhere(body: msgspec.Raw) -> None:
+async def _placeholder_handler(body: msgspec.Raw) -> None:
     """The placeholder handler of a service that clients serve. The service's `relay` does the work."""

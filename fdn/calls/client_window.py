@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.messages.holdups import HOLDUP, LASTING_S, MARK, MARKS, Holdup
 from fdn.messages.payloads import encode
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import cancel
 from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -29,7 +29,7 @@ _RETRY_S: Final = 0.05  # for a mark that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
 _SILENT: Final = "a line that its client cannot tell, because its event loop is blocked or its process is stopped"
 _total_decoder = msgspec.msgpack.Decoder(int)
-_answer_decoder = msgspec.msgpack.Decoder(tuple[int, float, str])
+_report_decoder = msgspec.msgpack.Decoder(tuple[int, float, str])
 
 
 class ClientWindow:
@@ -59,9 +59,9 @@ class ClientWindow:
         self._sent = self._marked = self._taken = 0  # totals of bytes
         self._retry: asyncio.TimerHandle | None = None
         self._messages = 0  # messages sent since the last holdup query that has got a reply
-        self._asked: int | None = None  # `_messages` at the first unanswered query
+        self._messages_at_query: int | None = None  # `_messages` at the first unanswered query
         # the last report: waiting messages, seconds of holdup, and the handler's source line
-        self._answer = (0, 0.0, "")
+        self._last_report = (0, 0.0, "")
 
     def on_sent(self, size: int, messages: int = 1) -> None:
         """Count messages that have left for the client."""
@@ -78,9 +78,9 @@ class ClientWindow:
             if envelope.to == MARK:
                 self._on_mark(_total_decoder.decode(envelope.body))
             else:
-                self._on_answer(*_answer_decoder.decode(envelope.body))
+                self._on_report(*_report_decoder.decode(envelope.body))
         except (msgspec.DecodeError, UnicodeError):
-            self._session.listener.blame(self._session.source, 1)
+            self._session.listener.count_unexpected(self._session.source, 1)
 
     def holdup(self, waiting_here: int) -> Holdup | None:
         """Return the holdup that the client has last reported, and query it again. An idle client is not queried.
@@ -88,12 +88,12 @@ class ClientWindow:
         Args:
             waiting_here: The number of messages that wait for the client at this node.
         """
-        waiting, held_s, line = self._answer
+        waiting, held_s, line = self._last_report
         if not self.has_marks or not (self._messages or waiting or waiting_here):
             return None
-        is_silent = self._asked is not None
-        if self._asked is None:
-            self._asked = self._messages
+        is_silent = self._messages_at_query is not None
+        if self._messages_at_query is None:
+            self._messages_at_query = self._messages
         self._send(HOLDUP, waiting_here)
         if is_silent:
             waiting = max(waiting, waiting_here + self._messages - 1)  # the first message may be the one that runs
@@ -121,10 +121,10 @@ class ClientWindow:
             self.is_closed = self._sent - total >= self._bytes_max
             self.on_taken()
 
-    def _on_answer(self, waiting: int, held_s: float, line: str) -> None:
-        self._messages -= self._asked or 0
-        self._asked = None
-        self._answer = waiting, held_s if 0 <= held_s < DEADLINE_S_MAX else 0.0, line[:_LINE_CHARACTERS_MAX]
-        if self.is_stuck != (self._answer[1] >= LASTING_S):
+    def _on_report(self, waiting: int, held_s: float, line: str) -> None:
+        self._messages -= self._messages_at_query or 0
+        self._messages_at_query = None
+        self._last_report = waiting, held_s if 0 <= held_s < DEADLINE_S_MAX else 0.0, line[:_LINE_CHARACTERS_MAX]
+        if self.is_stuck != (self._last_report[1] >= LASTING_S):
             self.is_stuck = not self.is_stuck
             self.on_stuck()

@@ -17,15 +17,15 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import PROBE
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, Unreachable, to_wire
-from fdn.handlers.stream_flow import StreamReceiver
+from fdn.handlers.stream_flow_control import StreamReceiver
 from fdn.messages.payloads import decode, decoder_for, encode
-from fdn.runner.slots import Holding
+from fdn.runner.slots import HeldSlots
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import TaskSet, cancel_all
 from fdn.scopes.context import current_scope
 from fdn.settings import Settings
 from fdn.transports.errors import LocalProtocolError
@@ -38,17 +38,17 @@ __all__ = (
     "RemoteWorker",
     "WorkerGone",
     "WorkerRun",
-    "in_one_piece",
-    "join_pieces",
-    "pieces_of",
+    "inline_body",
+    "join_chunks",
+    "split_into_chunks",
 )
 
 _PROBE_S: Final = 1.0
-_FULL_PAUSE_S: Final = 0.5
+_OVERLOAD_BACKOFF_S: Final = 0.5
 _OVERDUE_S: Final = 0.5  # a run that stays unannounced this long triggers a ping
-_PATIENCE_S: Final = 1.0  # the initial timeout of that ping
-_PATIENCE_S_MAX: Final = 60.0
-_PIECE_BYTES: Final = 512 * 1024
+_PING_TIMEOUT_S: Final = 1.0  # the initial timeout of that ping
+_PING_TIMEOUT_S_MAX: Final = 60.0
+_CHUNK_BYTES: Final = 512 * 1024
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -75,16 +75,16 @@ class WorkerRun:
         timeout_s: The time limit that is sent to the worker. The caller enforces it by cancellation.
         holding: The run's slots. After a cancellation they stay taken until the worker replies.
         begun: Resolves to whether the handler has begun. It may resolve only after a cancellation of the run.
-        pieces: The chunks of the reply that have arrived. Chunks before an error hold the arguments for a retry.
+        chunks: The chunks of the reply that have arrived. Chunks before an error hold the arguments for a retry.
     """
 
     body: dict[str, Any]
     result_bytes_max: int
     timeout_s: float | None = None
-    holding: Holding | None = None
+    holding: HeldSlots | None = None
     on_progress: Callable[[Body], None] | None = None
     begun: "asyncio.Future[bool]" = dataclasses.field(default_factory=asyncio.Future)
-    pieces: bytearray = dataclasses.field(default_factory=bytearray)
+    chunks: bytearray = dataclasses.field(default_factory=bytearray)
 
     def settle(self, *, is_begun: bool) -> None:
         """Resolve `begun`, unless it is resolved already."""
@@ -119,7 +119,7 @@ class RemoteWorker:
         self.abandoned: dict[object, float] = {}
         self.on_change: Callable[[], None] = lambda: None
 
-    def room(self, slots: int) -> int:
+    def capacity(self, slots: int) -> int:
         """Return its usable slots: all `slots`, or only the taken ones while it is leaving or blocked."""
         return self.running if self.is_leaving or self.is_blocked else slots
 
@@ -137,14 +137,14 @@ class RemoteWorker:
         raise NotImplementedError
 
 
-def pieces_of(packed: bytes, settings: Settings) -> Iterator[bytes] | None:
+def split_into_chunks(packed: bytes, settings: Settings) -> Iterator[bytes] | None:
     """Split a body that is too large for one message to a client into chunks. Return None if it fits."""
-    whole_max = settings.data.frame_bytes_max * 15 // 16
-    size = min(_PIECE_BYTES, whole_max)
-    return None if len(packed) <= whole_max else (packed[at : at + size] for at in range(0, len(packed), size))
+    unchunked_max = settings.data.frame_bytes_max * 15 // 16
+    size = min(_CHUNK_BYTES, unchunked_max)
+    return None if len(packed) <= unchunked_max else (packed[at : at + size] for at in range(0, len(packed), size))
 
 
-def in_one_piece(body: Body) -> bytes:
+def inline_body(body: Body) -> bytes:
     """Return the MessagePack of a body, with its attachments inlined.
 
     Raises:
@@ -156,7 +156,7 @@ def in_one_piece(body: Body) -> bytes:
         raise BadRequest(f"the body cannot be read: {error}") from None
 
 
-async def join_pieces(received: StreamReceiver, bytes_max: int, joined: bytearray | None = None) -> bytes:
+async def join_chunks(received: StreamReceiver, bytes_max: int, joined: bytearray | None = None) -> bytes:
     """Return the MessagePack of a single REPLY, or of a stream's joined chunks.
 
     Args:
@@ -170,8 +170,8 @@ async def join_pieces(received: StreamReceiver, bytes_max: int, joined: bytearra
     while (body := received.take()) is not None or not received.ended:
         if body is None:
             await received.wait()
-        elif received.one:
-            return in_one_piece(body)
+        elif received.is_single_reply:
+            return inline_body(body)
         else:
             joined += decode(body, decoder_for(bytes))
             if len(joined) > bytes_max:
@@ -195,7 +195,7 @@ class ClientWorker(RemoteWorker):
         self.number = number
         self._workers = workers
         self._liveness = liveness
-        self._patience_s = _PATIENCE_S
+        self._ping_timeout_s = _PING_TIMEOUT_S
         self._calls: set[OpenCall] = set()
         liveness.watchers.add(self._on_liveness)
 
@@ -203,16 +203,16 @@ class ClientWorker(RemoteWorker):
         self.running += 1
         call: OpenCall | None = None
         try:
-            body = run.body | {"announce": True} if self._liveness.is_told else run.body
+            body = run.body | {"announce": True} if self._liveness.has_begun_feature else run.body
             call = await self._open(_encode(body), run.timeout_s)
             call.on_progress = run.on_progress
             self._expect_notice(call, run)
-            return await join_pieces(call.received, run.result_bytes_max, run.pieces)
+            return await join_chunks(call.received, run.result_bytes_max, run.chunks)
         except asyncio.CancelledError:
             if call is not None and not call.received.ended:
                 self.abandoned[call] = asyncio.get_running_loop().time()
                 call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
-                ended = self.start(self._outlast(call, run))
+                ended = self.start(self._await_cancelled(call, run))
                 if run.holding is not None:
                     run.holding.blocked = ended
             raise
@@ -227,28 +227,30 @@ class ClientWorker(RemoteWorker):
                 self._finish(call, run)
 
     def _expect_notice(self, call: OpenCall, run: WorkerRun) -> None:
-        """Expect the worker's announcement that the run has begun, and start `_recall` if it is overdue."""
-        if not self._liveness.is_told:
+        """Expect the worker's announcement that the run has begun, and start `_revoke_if_blocked` if it is overdue."""
+        if not self._liveness.has_begun_feature:
             run.settle(is_begun=True)
             return
 
         def on_notice() -> None:
-            self._patience_s = _PATIENCE_S
+            self._ping_timeout_s = _PING_TIMEOUT_S
             run.settle(is_begun=True)
 
         self._liveness.unannounced[call.call_id] = on_notice
-        timer = asyncio.get_running_loop().call_later(_OVERDUE_S, lambda: self.start(self._recall(call, run)))
+        timer = asyncio.get_running_loop().call_later(
+            _OVERDUE_S, lambda: self.start(self._revoke_if_blocked(call, run))
+        )
         run.begun.add_done_callback(lambda _: timer.cancel())
 
-    async def _recall(self, call: OpenCall, run: WorkerRun) -> None:
+    async def _revoke_if_blocked(self, call: OpenCall, run: WorkerRun) -> None:
         """Revoke an unannounced run as soon as the worker misses a ping."""
         while not run.begun.done():
-            patience_s = self._patience_s
-            if await self._liveness.answers(patience_s):
+            ping_timeout_s = self._ping_timeout_s
+            if await self._liveness.ping(ping_timeout_s):
                 await asyncio.wait([run.begun], timeout=_OVERDUE_S)
             elif not run.begun.done():
                 # so that a client whose loop is always slow still gets runs
-                self._patience_s = min(2 * patience_s, _PATIENCE_S_MAX)
+                self._ping_timeout_s = min(2 * ping_timeout_s, _PING_TIMEOUT_S_MAX)
                 gone = WorkerGone(f"worker {self.peer} is blocked", is_crash=False, is_begun=False)
                 self._workers.streams.fail(call, gone)
                 return
@@ -266,11 +268,11 @@ class ClientWorker(RemoteWorker):
     def refuse(self, error: BaseException) -> None:
         if not self.is_leaving:
             body = encode(to_wire(error, node=self._workers.node))
-            self.session.answer(Envelope(Kind.ERROR, "", self.number, 0, None, body))
+            self.session.reply(Envelope(Kind.ERROR, "", self.number, 0, None, body))
             self.is_leaving = True
-            self.lose()
+            self.on_lost()
 
-    def lose(self) -> None:
+    def on_lost(self) -> None:
         """Fail the open runs, because no reply will arrive, and accept no further run."""
         for call in sorted(self._calls, key=lambda it: it.call_id):
             gone = WorkerGone(f"the connection to worker {self.session.peer} was lost", is_crash=not self.is_leaving)
@@ -285,21 +287,21 @@ class ClientWorker(RemoteWorker):
         meta: dict[int, Any] = {int(MetaKey.ORIGIN): workers.node}
         if (scope := current_scope()) is not None and scope.trace_id:
             meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
-        pieces = pieces_of(packed, workers.settings)
-        body = msgspec.Raw(packed) if pieces is None else None
+        chunks = split_into_chunks(packed, workers.settings)
+        body = msgspec.Raw(packed) if chunks is None else None
         deadline_at = 0.0 if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         try:
-            call = await workers.streams.open_to_client(self.session, self.name, body, pieces, meta, deadline_at)
+            call = await workers.streams.open_to_client(self.session, self.name, body, chunks, meta, deadline_at)
         except Unreachable as error:
-            workers.give_up(self.session, "it takes nothing")
+            workers.end_session(self.session, "it takes nothing")
             raise WorkerGone(error.message, is_crash=False) from None
         except Overloaded as error:
-            await asyncio.sleep(_FULL_PAUSE_S)
+            await asyncio.sleep(_OVERLOAD_BACKOFF_S)
             raise WorkerGone(error.message, is_crash=False) from None
         self._calls.add(call)
         return call
 
-    async def _outlast(self, call: OpenCall, run: WorkerRun) -> None:
+    async def _await_cancelled(self, call: OpenCall, run: WorkerRun) -> None:
         """Wait for the reply to a cancelled run, discard it, and only then finish the run."""
         try:
             while call.received.take() is not None or not call.received.ended:
@@ -332,7 +334,7 @@ class ClientWorkers:
     Args:
         load: Returns a started part by name.
         connected: Sends an envelope to clients on `coordination`, and returns the ids of those that are connected.
-        give_up: Ends a client's session, with a reason.
+        end_session: Ends a client's session, with a reason.
 
     Attributes:
         all: The workers that accept runs, or still have open runs.
@@ -345,12 +347,12 @@ class ClientWorkers:
         settings: Settings,
         load: Callable[[str], Awaitable[Any]],
         connected: Callable[[Collection[str], Envelope], Awaitable[set[str]]],
-        give_up: Callable[[Session, str], None],
+        end_session: Callable[[Session, str], None],
     ) -> None:
         self.streams = streams
         self.node = node
         self.settings = settings
-        self.give_up = give_up
+        self.end_session = end_session
         self.all: set[ClientWorker] = set()
         self._load = load
         self._connected = connected
@@ -381,10 +383,10 @@ class ClientWorkers:
         """Return the workers of one connection."""
         return [it for it in self.all if it.session is session]
 
-    def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
+    def recheck_access(self, check_access: Callable[[str, str, str], Error | None]) -> None:
         """After a change of the access rules, end the workers that they no longer allow."""
         for worker in list(self.all):
-            if worker.rule is not None and (denied := object_to(worker.session.peer, *worker.rule)):
+            if worker.rule is not None and (denied := check_access(worker.session.peer, *worker.rule)):
                 worker.refuse(denied)
 
     def start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
@@ -401,7 +403,7 @@ class ClientWorkers:
         except Exception as error:
             worker.refuse(error)
         else:
-            worker.session.answer(Envelope(Kind.REPLY, "", worker.number))
+            worker.session.reply(Envelope(Kind.REPLY, "", worker.number))
 
     async def _probe(self) -> None:
         """Detect dead and frozen workers.
@@ -415,6 +417,6 @@ class ClientWorkers:
                 connected = await self._connected({it.peer for it in sessions}, PROBE)
                 for session in sessions:
                     if session.peer not in connected:
-                        self.give_up(session, "its coordination connection has ended")
+                        self.end_session(session, "its coordination connection has ended")
                     elif not session.listener.send(session.source, PROBE) and session.listener.gone:
-                        self.give_up(session, "it is gone")
+                        self.end_session(session, "it is gone")

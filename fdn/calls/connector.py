@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, Overloaded, Unreachable
-from fdn.messages.directory import Route
 from fdn.messages.node_allowances import NodeAllowances
+from fdn.messages.route_directory import Route
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.outlets import Outlet
@@ -19,12 +19,12 @@ from fdn.transports.channel import Channel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("Connector", "LaneSender", "Way")
+__all__ = ("CallPath", "Connector", "LaneSender")
 
-_NO_ROOM: Final = "the receiver's handlers cannot keep up; slow down or add nodes"
+_BACKPRESSURE_HINT: Final = "the receiver's handlers cannot keep up; slow down or add nodes"
 
 
-class Way:
+class CallPath:
     """The open path of one call to the node that was chosen for it.
 
     Attributes:
@@ -152,7 +152,7 @@ class Connector:
             raise self._no_credit(node) from None
         return link, LaneSender(lanes, connection, options)
 
-    async def wait_room(self, connection: Connection, node: str, deadline_at: float, body: Any = None) -> None:
+    async def wait_capacity(self, connection: Connection, node: str, deadline_at: float, body: Any = None) -> None:
         """Wait until the connection has capacity for a message with this body.
 
         Raises:
@@ -161,13 +161,13 @@ class Connector:
             Unreachable: The connection was lost.
         """
         size = 0 if body is None else len(body)
-        if connection.has_room(size):
+        if connection.has_capacity(size):
             return  # the connection is full only for large messages
         if self._refuses:
-            raise Overloaded(f"the queue to node {node} is full (data.when_full)", hint=_NO_ROOM, node=node)
+            raise Overloaded(f"the queue to node {node} is full (data.when_full)", hint=_BACKPRESSURE_HINT, node=node)
         try:
             async with asyncio.timeout_at(deadline_at):
-                await connection.wait_room(size)
+                await connection.wait_capacity(size)
         except TimeoutError:
             raise self._no_credit(node) from None
         link = self.links.get(node)
@@ -189,4 +189,6 @@ class Connector:
 
     @staticmethod
     def _no_credit(node: str) -> DeadlineExceeded:
-        return DeadlineExceeded(f"node {node} granted no credit before the deadline", hint=_NO_ROOM, node=node)
+        return DeadlineExceeded(
+            f"node {node} granted no credit before the deadline", hint=_BACKPRESSURE_HINT, node=node
+        )

@@ -20,17 +20,17 @@ import functools
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from fdn.background import cancel_all, settle, start_task
 from fdn.calls.stall_fence import StallFence
 from fdn.errors import Error
-from fdn.handlers.handler_tasks import loop_pass
-from fdn.messages.latest import series_of
+from fdn.handlers.worker_tasks import yield_to_loop
+from fdn.messages.conflation import series_of
 from fdn.messages.meters import Recorder
 from fdn.runtime.data.data_plane import OVERTAKEN, NoTicket, Ticket
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import cancel_all, settle, start_task
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.runs import members
+from fdn.transports.wire.runs import run_length
 
 __all__ = ("FlowKeys", "FlowQueues", "WaitingMessage")
 
@@ -84,7 +84,7 @@ class WaitingMessage:
         self.arrived_at = 0.0
 
 
-class _Backlog:
+class _SessionBacklog:
     """The waiting messages of one session.
 
     Attributes:
@@ -101,12 +101,12 @@ class _Backlog:
         self.count = self.size = 0
         self.on_empty: Callable[[], object] = bool
 
-    def holds(self, keys: Iterable[Hashable]) -> bool:
+    def has_queued(self, keys: Iterable[Hashable]) -> bool:
         return not self.queues.keys().isdisjoint(keys)
 
     def enter(self, message: WaitingMessage) -> bool:
         """Append a message to the queues of its keys. Return whether it is at the head of all of them."""
-        is_first = not self.holds(message.keys)
+        is_first = not self.has_queued(message.keys)
         for key in message.keys:
             self.queues.setdefault(key, collections.deque()).append(message)
         return is_first
@@ -153,7 +153,7 @@ class FlowQueues:
         self._context = contextvars.copy_context()
         self._departed: dict[Session, None] = {}  # oldest first
         self._is_closed = False
-        self.backlogs: dict[Session, _Backlog] = {}
+        self.backlogs: dict[Session, _SessionBacklog] = {}
         fence.count_held = lambda: self.count
         fence.on_abandoned = self._abandon
 
@@ -166,10 +166,10 @@ class FlowQueues:
         """Return the number of one session's waiting messages."""
         return self.backlogs[session].count if session in self.backlogs else 0
 
-    def holds(self, session: Session, flow: FlowKeys) -> bool:
+    def must_wait(self, session: Session, flow: FlowKeys) -> bool:
         """Return whether a message of this flow must wait behind an earlier message."""
         backlog = self.backlogs.get(session)
-        return backlog is not None and (backlog.holds(flow.path) or backlog.holds(flow.receivers))
+        return backlog is not None and (backlog.has_queued(flow.path) or backlog.has_queued(flow.receivers))
 
     def put(self, session: Session, message: WaitingMessage) -> None:
         """Queue a message, which holds its ticket until it has left."""
@@ -178,7 +178,7 @@ class FlowQueues:
             if message.send is not None:
                 self._report(message, _STOPPED)
             return
-        backlog = self.backlogs.get(session) or self.backlogs.setdefault(session, _Backlog())
+        backlog = self.backlogs.get(session) or self.backlogs.setdefault(session, _SessionBacklog())
         message.arrived_at = self._loop.time()
         message.ticket.held += 1
         backlog.size += _size_of(message)
@@ -250,7 +250,7 @@ class FlowQueues:
     def _tasks(self) -> list[asyncio.Task[None]]:
         return [task for backlog in self.backlogs.values() for task in backlog.tasks]
 
-    def _withdraw(self, session: Session, backlog: _Backlog, marker: WaitingMessage, _: object) -> None:
+    def _withdraw(self, session: Session, backlog: _SessionBacklog, marker: WaitingMessage, _: object) -> None:
         """Remove the marker of an abandoned call. Otherwise retried calls would fill a blocked flow."""
         if self.backlogs.get(session) is backlog and marker.keys and not backlog.is_first(marker):
             following = backlog.leave(marker)
@@ -258,7 +258,7 @@ class FlowQueues:
             for message in following:
                 self._start(session, backlog, message)
 
-    def _replace(self, backlog: _Backlog, older: WaitingMessage, newer: WaitingMessage) -> None:
+    def _replace(self, backlog: _SessionBacklog, older: WaitingMessage, newer: WaitingMessage) -> None:
         """Replace a queued message by a newer message of its `latest=` series, at the same position."""
         self._recorder.superseded += 1
         backlog.size -= _size_of(older)
@@ -269,23 +269,27 @@ class FlowQueues:
         older.arrived_at = newer.arrived_at
         ticket.release()
 
-    def _start(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
+    def _start(self, session: Session, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         work = self._send_from(session, backlog, message)
         task = start_task(work, self._loop, name="fdn-flow", context=self._context.copy())
         backlog.tasks.add(task)
         task.add_done_callback(backlog.tasks.discard)
 
-    async def _send_from(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
+    async def _send_from(self, session: Session, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         """Send the message at the head of its queues, and then each message that it has blocked."""
         sends_left = _SENDS_PER_PASS_MAX
         while True:
             if sends_left <= 0 and message.turn is None:
                 sends_left = _SENDS_PER_PASS_MAX
-                await loop_pass()
+                await yield_to_loop()
             while self.fence.is_shut():
                 await self.fence.opened()
             flow = message.flow
-            if message.keys is flow.path and flow.receivers and (backlog.holds(flow.receivers) or flow.is_blocked()):
+            if (
+                message.keys is flow.path
+                and flow.receivers
+                and (backlog.has_queued(flow.receivers) or flow.is_blocked())
+            ):
                 following = backlog.leave(message)
                 message.keys = flow.receivers
                 if backlog.enter(message):
@@ -304,7 +308,7 @@ class FlowQueues:
             for other in others:
                 self._start(session, backlog, other)
 
-    async def _send(self, backlog: _Backlog, message: WaitingMessage) -> None:
+    async def _send(self, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         if backlog.latest and backlog.latest.get(name := _latest_of(message)) is message:
             del backlog.latest[name]
         settle(message.turn)
@@ -316,7 +320,7 @@ class FlowQueues:
             except Exception as fault:  # a bug in fdn must cost one message, not the whole flow
                 self._report(message, repr(fault))
 
-    def _forget(self, session: Session, backlog: _Backlog, message: WaitingMessage) -> None:
+    def _forget(self, session: Session, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         backlog.count -= 1
         backlog.size -= _size_of(message)
         if not backlog.count:
@@ -347,7 +351,7 @@ class FlowQueues:
         if not envelope.id:  # otherwise the client waits for a reply
             kind = "cast" if envelope.kind == Kind.CAST else "event"
             self._recorder.drops.report(
-                kind, envelope.to, reason, members(envelope) if envelope.kind == Kind.RUN else 1
+                kind, envelope.to, reason, run_length(envelope) if envelope.kind == Kind.RUN else 1
             )
 
 

@@ -5,7 +5,7 @@ import functools
 from fdn.calls.caller import Caller
 from fdn.calls.stream_calls import StreamCaller
 from fdn.handlers.dispatch import Dispatcher
-from fdn.handlers.stream_flow import REQUEST_STREAM
+from fdn.handlers.stream_flow_control import REQUEST_STREAM
 from fdn.runtime.data.data_plane import DataPlane, Handler, Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.transports.channel import Channel
@@ -36,16 +36,16 @@ class FrameRouter:
         data.handlers[Kind.ERROR] = self._caller.on_error
         data.handlers[Kind.ITEM] = self._on_item
         data.handlers[Kind.END] = self._on_item
-        here = self._caller.here
-        tell = functools.partial(self._caller.allowances.put, here.peer)
-        here.on_waiting = functools.partial(data.flows.add_local, tell=tell)
+        here = self._caller.loopback
+        set_allowances = functools.partial(self._caller.allowances.put, here.peer)
+        here.on_waiting = functools.partial(data.flows.add_local, notify=set_allowances)
         self._dispatcher.hold_local = here.hold
         # A handler that waited for space in its own mailbox would deadlock.
-        self._caller.let_overfill(lambda target: self._dispatcher.is_handling(target) and data.flows.has_room)
+        self._caller.set_may_overfill(lambda target: self._dispatcher.is_handling(target) and data.flows.has_capacity)
         data.on_stream_credit = self._on_stream_credit
         data.links.on_peer_lost = self._on_peer_lost
         data.links.on_rerouted = self._on_rerouted
-        data.on_peer_redialled = self._fail_repeated
+        data.on_peer_redialled = self._fail_deduplicated_calls
         data.on_caller_gone = self._dispatcher.on_caller_gone
         data.links.on_dropped = self._dispatcher.recorder.drops.report
         data.links.on_refused = self._caller.on_refused
@@ -66,9 +66,9 @@ class FrameRouter:
 
     def _on_rerouted(self, node: str) -> None:
         self._caller.attempts.on_rerouted(node)
-        self._fail_repeated(node)
+        self._fail_deduplicated_calls(node)
 
-    def _fail_repeated(self, node: str) -> None:
+    def _fail_deduplicated_calls(self, node: str) -> None:
         """Fail the calls that a replaced connection may have lost, if their service deduplicates their retries."""
         if services := self._caller.deduplicating_services(node):
             reason = "its connection was replaced"

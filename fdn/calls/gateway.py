@@ -25,31 +25,31 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import start_task
 from fdn.calls.caller import Caller
+from fdn.calls.client_handover import ClientHandover
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
-from fdn.calls.handover import ClientHandover
-from fdn.calls.pending_calls import error_in
-from fdn.calls.relay import relay
-from fdn.calls.retry import Retries, Retry
+from fdn.calls.pending_calls import decode_error
+from fdn.calls.reply_relay import relay
+from fdn.calls.retry import Retry, RetryDecider
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.jobs import STREAMED
-from fdn.handlers.request_items import RequestItems, announces_items, receive_items, take_item
-from fdn.handlers.stream_flow import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
-from fdn.messages.directory import Route
+from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_stream, receive_items
+from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
+from fdn.messages.route_directory import Route
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, key_of, node_of_key, options_from_wire
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, patient_scope, scope_var
+from fdn.scopes.background import start_task
+from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, one_way_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -58,7 +58,7 @@ from fdn.transports.wire.runs import bodies_of
 __all__ = ("Gateway",)
 
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
-_TRIES_MAX = 3  # attempts, while stopping nodes refuse the call
+_ATTEMPTS_MAX = 3  # attempts, while stopping nodes refuse the call
 _REFUSAL_BYTES_MAX: Final = 1024
 _SMALL_CALL_BYTES: Final = 4096  # `calls.client_calls_max` bounds the memory of such calls, so they hold no ticket
 _BURST_S: Final = 0.05  # for this long, equal refusals share one span
@@ -70,7 +70,7 @@ _REPLY: Final = int(Kind.REPLY)
 _WINDOW: Final = int(MetaKey.WINDOW)
 
 
-class _Forwarded(SwitchedCall, eq=False):
+class _ForwardedCall(SwitchedCall, eq=False):
     """One CALL of a client that the gateway forwards.
 
     Attributes:
@@ -78,14 +78,14 @@ class _Forwarded(SwitchedCall, eq=False):
         scope: Its trace and headers. None for a switched call that has neither.
         node: The node that load balancing has chosen, or empty.
         link: The link to that node; None for this node.
-        first: See `OpenCall.first`.
+        first: See `OpenCall.first_reply`.
         task: None while the call is switched.
         ticket: The credit of its batch. It is held until the task begins, or for a large call until it is sent.
         turn: Resolves when the earlier casts of its flow have left. None if no cast was queued.
         sender: The sender of the streamed reply. None while the call is switched.
         incoming: The request stream, or None.
         watched: Whether the client is probed while this call is in flight.
-        need_job: See `ClientJobs.take_local`.
+        need_job: See `ClientJobs.begin_local`.
     """
 
     gateway: "Gateway"
@@ -105,11 +105,11 @@ class _Forwarded(SwitchedCall, eq=False):
     watched: bool = False
     need_job: Callable[[], object] | None = None
 
-    def pass_reply(self, body: Body) -> bool:
-        return self.gateway.pass_reply(self, body)
+    def forward_reply(self, body: Body) -> bool:
+        return self.gateway.forward_reply(self, body)
 
-    def pass_refusal(self, body: Body) -> bool:
-        return self.gateway.pass_refusal(self, body)
+    def forward_refusal(self, body: Body) -> bool:
+        return self.gateway.forward_refusal(self, body)
 
     def promote(self) -> "asyncio.Task[None]":
         return self.task or self.gateway.promote(self)
@@ -161,13 +161,13 @@ class Gateway:
         self._client_max = settings.calls.client_calls_max
         # so that one client with many connections leaves capacity for others
         self._owner_max = max(1, self._in_flight_max // 2)
-        self._by_client: dict[Origin, dict[int, _Forwarded]] = {}
+        self._by_client: dict[Origin, dict[int, _ForwardedCall]] = {}
         self._by_owner: dict[object, int] = {}  # one owner may have several connections
         self._in_flight = 0
         # calls whose task has not had its first step; no later message of the session may overtake them
         self._starting: collections.Counter[Origin] = collections.Counter()
         self._default_timeout_s = settings.calls.timeout_s
-        self._retries = Retries(Retry(settings.calls.retries), loop.time())
+        self._retries = RetryDecider(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
         self._retries_refusals = settings.calls.retries > 0
         self._refusal: tuple[object, str] = None, ""  # the body of the last refusal, and the name of its class
@@ -192,26 +192,26 @@ class Gateway:
         """Forward a client's CALL or CAST: switch it if possible, and otherwise start its task or queue it."""
         assert isinstance(origin, Session)
         if envelope.kind != _CALL:
-            self._take_cast(origin, envelope, ticket)
+            self._accept_cast(origin, envelope, ticket)
             return
         calls, owner = self._by_client.get(origin) or {}, origin.owner
         owned = self._by_owner.get(owner, 0)
         if self._in_flight >= self._in_flight_max or len(calls) >= self._client_max or owned >= self._owner_max:
-            self._fail(origin, envelope.id, self._full(origin))
+            self._fail(origin, envelope.id, self._overloaded_error(origin))
             return
         self._n_calls += 1
         if envelope.id in calls:
             self._fail(origin, envelope.id, BadRequest(f"call {envelope.id} is under way", hint="choose another id"))
             return
         timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
-        forwarded = calls[envelope.id] = _Forwarded(self, origin, envelope, self._now(), timeout_s)
+        forwarded = calls[envelope.id] = _ForwardedCall(self, origin, envelope, self._now(), timeout_s)
         self._by_client[origin] = calls
         self._by_owner[owner] = owned + 1
         self._in_flight += 1
         if envelope.meta:
             forwarded.scope = forwarded_scope(envelope.meta, forwarded.began + timeout_s)
-        route = self._plain_route(origin, envelope, forwarded.began)
-        if route is None or not self._streams.has_room() or not self._pass_call(forwarded, route):
+        route = self._fast_route(origin, envelope, forwarded.began)
+        if route is None or not self._streams.has_capacity() or not self._switch_call(forwarded, route):
             ticket.held += 1
             forwarded.ticket = ticket
             if self._must_queue(origin, envelope, forwarded.began):
@@ -220,16 +220,16 @@ class Gateway:
             self._loop.call_soon(self._on_started, origin)  # runs in the loop iteration of the task's first step
             self._start(forwarded, None)
 
-    def pass_run(self, origin: Origin, run: Envelope) -> int:
+    def forward_run(self, origin: Origin, run: Envelope) -> int:
         """Send the casts of a client's RUN at once. Return their number, or 0 if they must be forwarded singly."""
         assert isinstance(origin, Session)
-        if (route := self._plain_route(origin, run, self._now())) is None:
+        if (route := self._fast_route(origin, run, self._now())) is None:
             return 0
         bodies = bodies_of(run)
-        return len(bodies) if self._caller.pass_casts(route, bodies, None) else 0
+        return len(bodies) if self._caller.forward_casts(route, bodies, None) else 0
 
-    def pass_reply(self, forwarded: _Forwarded, body: Body) -> bool:
-        """See `SwitchedCall.pass_reply`."""
+    def forward_reply(self, forwarded: _ForwardedCall, body: Body) -> bool:
+        """See `SwitchedCall.forward_reply`."""
         session, envelope, meters = forwarded.origin, forwarded.envelope, self._meters
         reply = Envelope(_REPLY, "", envelope.id, 0, None, body)
         try:
@@ -245,14 +245,14 @@ class Gateway:
         self._forget(forwarded)
         return True
 
-    def pass_refusal(self, forwarded: _Forwarded, body: Body) -> bool:
-        """See `SwitchedCall.pass_refusal`. The first refusal of a burst is promoted, and gets a span."""
+    def forward_refusal(self, forwarded: _ForwardedCall, body: Body) -> bool:
+        """See `SwitchedCall.forward_refusal`. The first refusal of a burst is promoted, and gets a span."""
         session, envelope = forwarded.origin, forwarded.envelope
         if self._retries_refusals or forwarded.first is not None or len(body) > _REFUSAL_BYTES_MAX:
             return False
         known, kind = self._refusal
         if body != known or self._now() > self._refusal_ends_at:
-            error = error_in(body)
+            error = decode_error(body)
             if not error.facts.keys().isdisjoint(("mailbox_max", "refused_early")):
                 self._refusal = body.copy(), type(error).__name__
                 self._refusal_ends_at = self._now() + _BURST_S
@@ -266,26 +266,26 @@ class Gateway:
         self._forget(forwarded)
         return True
 
-    def promote(self, forwarded: _Forwarded) -> "asyncio.Task[None]":
+    def promote(self, forwarded: _ForwardedCall) -> "asyncio.Task[None]":
         """See `SwitchedCall.promote`."""
         if forwarded.need_job is not None:
             forwarded.need_job()
         target, node = forwarded.envelope.to, forwarded.node
-        send_exempt = self._caller.here.send if forwarded.link is None else forwarded.link.send_exempt
+        send_exempt = self._caller.loopback.send if forwarded.link is None else forwarded.link.send_exempt
         call = self._streams.reopen(forwarded, target.partition("@")[0], node, send_exempt)
         call.ends_at = forwarded.began + forwarded.timeout_s
-        call.first = forwarded.first
+        call.first_reply = forwarded.first
         task = self._start(forwarded, call)
         if self._meters is not None:
             recorded = self._meters, target, forwarded.began, forwarded.scope
             call.on_end = functools.partial(self._caller.recorder.end, recorded, node, call_id=call.call_id)
         return task
 
-    def answer_when_sent(self, origin: Origin, call_id: int) -> None:
+    def reply_when_sent(self, origin: Origin, call_id: int) -> None:
         """Reply to a client's ping when its messages have reached their nodes. A later ping replaces a waiting ping."""
         assert isinstance(origin, Session)
-        answer = functools.partial(origin.answer, Envelope(_REPLY, "", call_id))
-        self._queues.when_empty(origin, functools.partial(self._handover.when_arrived, answer))
+        reply = functools.partial(origin.reply, Envelope(_REPLY, "", call_id))
+        self._queues.when_empty(origin, functools.partial(self._handover.when_arrived, reply))
 
     def cancel(self, origin: Origin, call_id: int) -> None:
         """Cancel a call that its client has abandoned."""
@@ -298,10 +298,10 @@ class Gateway:
         forwarded = self._by_client.get(origin, {}).get(envelope.id)
         if forwarded is None or forwarded.incoming is None:
             return
-        if not take_item(forwarded.incoming, envelope):
+        if not deliver_item(forwarded.incoming, envelope):
             self.overruns += 1
             overrun = BadRequest("more was sent than granted", hint="keep to CREDIT")
-            forwarded.incoming.end(overrun, at_once=True)
+            forwarded.incoming.end(overrun, discard=True)
             self._fail(origin, envelope.id, overrun)
             forwarded.promote().cancel()
 
@@ -317,12 +317,12 @@ class Gateway:
         for forwarded in self._by_client.get(session, {}).values():
             forwarded.promote().cancel()
 
-    def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
+    def recheck_access(self, check_access: Callable[[str, str, str], Error | None]) -> None:
         """After a change of the access rules, end the calls and streams that they no longer allow."""
         for forwarded in self._calls():
             origin = forwarded.origin
             target = forwarded.envelope.to.partition("@")[0]
-            if forwarded.envelope.to not in DATA_REQUESTS and (denied := object_to(origin.peer, "call", target)):
+            if forwarded.envelope.to not in DATA_REQUESTS and (denied := check_access(origin.peer, "call", target)):
                 forwarded.promote().cancel()
                 self._fail(origin, forwarded.envelope.id, denied)
 
@@ -338,7 +338,7 @@ class Gateway:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _calls(self) -> list[_Forwarded]:
+    def _calls(self) -> list[_ForwardedCall]:
         return [forwarded for calls in self._by_client.values() for forwarded in calls.values()]
 
     def _tasks(self) -> list[asyncio.Task[None]]:
@@ -349,7 +349,7 @@ class Gateway:
         """Return whether a message must wait behind earlier casts of its flow, or for the end of a stall."""
         if now >= self._fence.open_until:
             return True
-        return origin in self._backlogs and self._queues.holds(origin, self._flow_of(envelope))
+        return origin in self._backlogs and self._queues.must_wait(origin, self._flow_of(envelope))
 
     def _flow_of(self, envelope: Envelope) -> FlowKeys:
         """Return the flow to a message's service, or to the one instance that its target or key chooses."""
@@ -367,7 +367,7 @@ class Gateway:
         nodes, blocker = (node,) if node else route.nodes, self._caller.allowances.blocker
         return FlowKeys(path, (receiver,), lambda: all(blocker(each, route.to) for each in nodes))
 
-    def _plain_route(self, origin: Session, envelope: Envelope, now: float) -> Route | None:
+    def _fast_route(self, origin: Session, envelope: Envelope, now: float) -> Route | None:
         """Return the route of a message that needs no task, or None."""
         if origin in self._starting or self._no_options is not None or envelope.to.startswith(_SYSTEM):
             return None
@@ -375,9 +375,9 @@ class Gateway:
             return None
         if envelope.meta and not _PLAIN_META.issuperset(envelope.meta):
             return None
-        return self._caller.plain_route(envelope.to, envelope.body)
+        return self._caller.fast_route(envelope.to, envelope.body)
 
-    def _pass_call(self, forwarded: _Forwarded, route: Route) -> bool:
+    def _switch_call(self, forwarded: _ForwardedCall, route: Route) -> bool:
         """Switch a call. Return False if the chosen node cannot take it at once."""
         envelope = forwarded.envelope
         node = forwarded.node = route.only or route.next()
@@ -389,7 +389,7 @@ class Gateway:
                 self._caller.check_ready(envelope.to)
             except Error:
                 return False
-            send = self._caller.here.send
+            send = self._caller.loopback.send
         else:
             link = forwarded.link = self._caller.links.get(node)
             if link is None or link.connection is None or link.connection.full:
@@ -409,7 +409,7 @@ class Gateway:
         self._switch.calls[call_id] = forwarded  # first, because a local handler may reply inside `send`
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms, meta, envelope.body)
         if forwarded.link is None and type(jobs := self._caller.workers_of(route.to)) is ClientJobs:
-            forwarded.need_job = jobs.take_local(forwarded, self._caller.here, call, forwarded.began, deadline_at)
+            forwarded.need_job = jobs.begin_local(forwarded, self._caller.loopback, call, forwarded.began, deadline_at)
         if forwarded.need_job is None:
             send(call, deadline_at)
         return True
@@ -419,13 +419,13 @@ class Gateway:
         if not self._starting[origin]:
             del self._starting[origin]
 
-    def _take_cast(self, origin: Session, envelope: Envelope, ticket: Ticket) -> None:
+    def _accept_cast(self, origin: Session, envelope: Envelope, ticket: Ticket) -> None:
         """Forward a cast at once if possible. Otherwise queue it, or drop it if too many casts without credit wait."""
         now = self._now()
-        if (route := self._plain_route(origin, envelope, now)) is not None:
+        if (route := self._fast_route(origin, envelope, now)) is not None:
             has_scope = envelope.meta or envelope.deadline_ms
-            scope = patient_scope(envelope.meta, envelope.deadline_ms, now) if has_scope else None
-            if self._caller.pass_casts(route, (envelope.body,), scope):
+            scope = one_way_scope(envelope.meta, envelope.deadline_ms, now) if has_scope else None
+            if self._caller.forward_casts(route, (envelope.body,), scope):
                 return
         if isinstance(ticket, NoTicket) and (waiting := self._queues.count_of(origin)) >= self._in_flight_max:
             self.dropped += 1
@@ -436,17 +436,17 @@ class Gateway:
     async def _forward_cast(self, message: WaitingMessage) -> None:
         envelope = message.envelope
         _check_public(envelope.to)
-        scope = patient_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
+        scope = one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
         scope_var.set(scope)
         options = options_from_wire(envelope.meta) or self._no_options
         if options is not None:
             await self._cast_with(envelope.to, envelope.body, options)
-        elif (route := self._caller.plain_route(envelope.to, envelope.body)) is None or not self._caller.pass_casts(
+        elif (route := self._caller.fast_route(envelope.to, envelope.body)) is None or not self._caller.forward_casts(
             route, (envelope.body,), scope if envelope.meta or envelope.deadline_ms else None
         ):
             await self._cast(envelope.to, envelope.body)
 
-    def _full(self, origin: Origin) -> Overloaded:
+    def _overloaded_error(self, origin: Origin) -> Overloaded:
         """Return the error for a call that exceeds one of the in-flight limits."""
         count, whose, bound = self._owner_max, "clients of one name", "half of calls.in_flight_max"
         if self._in_flight >= self._in_flight_max:
@@ -458,13 +458,13 @@ class Gateway:
             hint="use another node as well, or make fewer at once",
         )
 
-    def _start(self, forwarded: _Forwarded, call: OpenCall | None) -> "asyncio.Task[None]":
+    def _start(self, forwarded: _ForwardedCall, call: OpenCall | None) -> "asyncio.Task[None]":
         """Give a call its streams and its task. `call` is its first attempt, if that has been sent."""
         origin, envelope = forwarded.origin, forwarded.envelope
         forwarded.scope = forwarded.scope or Scope(deadline_at=forwarded.began + forwarded.timeout_s)
         window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
         forwarded.sender = StreamSender(REPLY_STREAM, envelope.id, origin.outlet(), window, self._loop)
-        if announces_items(envelope):
+        if has_request_stream(envelope):
             forwarded.incoming = receive_items(origin, envelope.id, self._window, self._loop)
         if window is not None or forwarded.incoming is not None:
             forwarded.watched = True  # a stream may stay silent indefinitely, so only a probe detects a dead client
@@ -482,7 +482,7 @@ class Gateway:
         forwarded.task.add_done_callback(on_done)
         return forwarded.task
 
-    def _forget(self, forwarded: _Forwarded) -> None:
+    def _forget(self, forwarded: _ForwardedCall) -> None:
         origin = forwarded.origin
         calls, owner = self._by_client[origin], origin.owner
         self._switch.remove(forwarded)
@@ -496,7 +496,7 @@ class Gateway:
         if forwarded.watched:
             self._probe.release(origin)
 
-    async def _forward(self, forwarded: _Forwarded, sender: StreamSender, call: OpenCall | None) -> None:
+    async def _forward(self, forwarded: _ForwardedCall, sender: StreamSender, call: OpenCall | None) -> None:
         """Run a call on the general path, and send its reply or error to the client."""
         envelope, timeout_s = forwarded.envelope, forwarded.timeout_s
         if len(envelope.body) <= _SMALL_CALL_BYTES:
@@ -512,19 +512,19 @@ class Gateway:
                 self._caller.check_ready(envelope.to)
             if envelope.to in DATA_REQUESTS:
                 forwarded.release()
-                answer = await self._ask_part(forwarded, sender, timeout_s)
-            elif not forwarded.node and options is self._no_options and self._is_plain(forwarded):
-                answer = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)
+                reply = await self._serve_data_request(forwarded, sender, timeout_s)
+            elif not forwarded.node and options is self._no_options and self._may_forward_as_call(forwarded):
+                reply = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)
             else:
-                answer = await self._call(forwarded, sender, options, call)
+                reply = await self._call(forwarded, sender, options, call)
         except Error as error:
-            kind, answer = Kind.ERROR, encode(to_wire(error, node=self._node))
+            kind, reply = Kind.ERROR, encode(to_wire(error, node=self._node))
         else:
             kind = Kind.REPLY
-        if answer is not STREAMED:
-            await self._answer(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, answer))
+        if reply is not STREAMED:
+            await self._send_reply(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, reply))
 
-    async def _wait_turn(self, forwarded: _Forwarded, turn: "asyncio.Future[None]") -> float:
+    async def _wait_turn(self, forwarded: _ForwardedCall, turn: "asyncio.Future[None]") -> float:
         """Wait behind the earlier casts of a call's flow. Return the seconds that are left of its timeout."""
         deadline_at = forwarded.began + forwarded.timeout_s
         try:
@@ -537,34 +537,34 @@ class Gateway:
             ) from None
         return max(deadline_at - self._now(), 0.001)
 
-    def _is_plain(self, forwarded: _Forwarded) -> bool:
+    def _may_forward_as_call(self, forwarded: _ForwardedCall) -> bool:
         """Return whether `Caller.call` can forward a call: it has no streams, and its client will not retry it."""
         meta = forwarded.envelope.meta or {}
         is_special = forwarded.incoming is not None or MetaKey.WINDOW in meta or meta.get(MetaKey.RETRIES)
-        return not is_special and self._caller.relays_plainly(forwarded.envelope.to)
+        return not is_special and self._caller.may_forward_as_call(forwarded.envelope.to)
 
-    async def _answer(self, origin: Origin, answer: Envelope) -> None:
+    async def _send_reply(self, origin: Origin, reply: Envelope) -> None:
         """Send a reply to a client. Wait while other traffic keeps the client's queue full."""
         outlet = origin.outlet()
         with contextlib.suppress(Unreachable):  # the client is then gone
             try:
-                while not outlet.try_send(answer):
-                    await outlet.wait_room()
+                while not outlet.try_send(reply):
+                    await outlet.wait_capacity()
             except BadRequest as too_large:
-                self._fail(origin, answer.id, too_large)
+                self._fail(origin, reply.id, too_large)
 
-    async def _ask_part(self, forwarded: _Forwarded, sender: StreamSender, timeout_s: float) -> object:
+    async def _serve_data_request(self, forwarded: _ForwardedCall, sender: StreamSender, timeout_s: float) -> object:
         """Let the part `client_workers` serve a system request with large values. The part checks the permission."""
         envelope = forwarded.envelope
         try:
             async with asyncio.timeout(timeout_s):
                 part = await self._load("client_workers")
-                return await part.answer_on_data(forwarded.origin.peer, envelope, forwarded.incoming, sender)
+                return await part.handle_on_data(forwarded.origin.peer, envelope, forwarded.incoming, sender)
         except TimeoutError:
             raise DeadlineExceeded(f"{envelope.to} has not ended within {timeout_s:g} s") from None
 
     async def _call(
-        self, forwarded: _Forwarded, sender: StreamSender, options: SendOptions | None, call: OpenCall | None
+        self, forwarded: _ForwardedCall, sender: StreamSender, options: SendOptions | None, call: OpenCall | None
     ) -> object:
         """Forward a call as a streaming call, and relay its reply. Retry only if the call has certainly not run.
 
@@ -589,19 +589,19 @@ class Gateway:
             except Error as error:
                 tried.append("" if call is None else call.node)
                 call = None
-                self._caller.on_relay_failed(error, tried[-1], envelope.to, timeout_s)
-                if error.facts.get("not_begun") and incoming is None and len(tried) < _TRIES_MAX:
+                self._caller.on_forward_failed(error, tried[-1], envelope.to, timeout_s)
+                if error.facts.get("not_begun") and incoming is None and len(tried) < _ATTEMPTS_MAX:
                     continue  # that node is going away, and has not run the call
-                pause = None
+                backoff_s = None
                 if incoming is None:
                     calls, now = self._n_calls, self._loop.time()
-                    pause = self._retries.pause_before(tried, error, None, calls, now, self._caller.rng)
-                if pause is None:
+                    backoff_s = self._retries.backoff_before(tried, error, None, calls, now, self._caller.rng)
+                if backoff_s is None:
                     raise
-                await self._caller.pause(pause)
+                await self._caller.sleep(backoff_s)
 
     def _fail(self, origin: Origin, call_id: int, error: Error) -> None:
-        origin.answer(Envelope(Kind.ERROR, "", call_id, 0, None, encode(to_wire(error, node=self._node))))
+        origin.reply(Envelope(Kind.ERROR, "", call_id, 0, None, encode(to_wire(error, node=self._node))))
 
 
 def _check_public(target: str) -> None:

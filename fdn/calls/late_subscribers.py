@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import cancel, cancel_all, start_task
 from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import cancel, cancel_all, start_task
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("LateSubscribers",)
@@ -30,7 +30,7 @@ class LateSubscribers:
 
     Args:
         should_move: Returns whether this node drains while another member serves.
-        send_away: Sends the notice `fdn.draining` to the client with this id.
+        send_drain_notice: Sends the notice `fdn.draining` to the client with this id.
 
     Attributes:
         subscribe: The handler of SUBSCRIBE. A node with permissions replaces it with a guarded one.
@@ -41,13 +41,13 @@ class LateSubscribers:
         subscribe: Handler,
         unsubscribe: Handler,
         should_move: Callable[[], bool],
-        send_away: Callable[[str], None],
+        send_drain_notice: Callable[[str], None],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.subscribe = subscribe
         self._unsubscribe = unsubscribe
         self._should_move = should_move
-        self._send_away = send_away
+        self._send_drain_notice = send_drain_notice
         self._loop = loop
         self._waiting: dict[Session, list[Envelope]] = {}
         self._notices: dict[Session, asyncio.Task[None]] = {}
@@ -81,15 +81,15 @@ class LateSubscribers:
         await cancel_all(*self._notices.values())
 
     async def _move(self, session: Session) -> None:
-        self._send_away(session.peer)
+        self._send_drain_notice(session.peer)
         await asyncio.sleep(_MOVE_S)
         self._accept(session)
-        pause_s = _NOTICE_S
+        interval_s = _NOTICE_S
         while True:
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(interval_s)
             if self._should_move():
-                self._send_away(session.peer)
-            pause_s = min(2 * pause_s, _NOTICE_S_MAX)
+                self._send_drain_notice(session.peer)
+            interval_s = min(2 * interval_s, _NOTICE_S_MAX)
 
     def _accept(self, session: Session) -> None:
         for envelope in self._waiting.pop(session, ()):

@@ -11,11 +11,11 @@ from msgspec import Raw
 
 from fdn.calls.open_calls import OpenCalls
 from fdn.handlers.dispatch import Dispatcher
-from fdn.messages.payloads import arrive
+from fdn.messages.payloads import prepare_local_delivery
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.flow_credit import FlowTicket
 from fdn.runtime.data.outlets import Outlet
-from fdn.transports.borrowed import pinned
+from fdn.transports.buffer_ownership import pinned
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -49,17 +49,17 @@ class Loopback:
         on_waiting: Counts a message of the given size that waits in a mailbox, so that a full flow slows its senders.
     """
 
-    __slots__ = ("_answers", "_dispatcher", "_first", "_now", "answer", "on_waiting", "outlet", "peer")
+    __slots__ = ("_dispatcher", "_first", "_now", "_reply_sink", "on_waiting", "outlet", "peer", "reply")
     is_client = False
 
-    def __init__(self, node: str, dispatcher: Dispatcher, answers: ReplySink) -> None:
+    def __init__(self, node: str, dispatcher: Dispatcher, reply_sink: ReplySink) -> None:
         self.peer = node
-        self.answer: Callable[[Envelope], None] = self._on_answer
-        self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.answer)
+        self.reply: Callable[[Envelope], None] = self._on_reply_frame
+        self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.reply)
         self.on_waiting: Callable[[FlowTicket, int], None] = lambda ticket, size: None
         self._first: dict[str, FlowTicket] = {}  # by target; the first queued message is not counted in a flow
         self._dispatcher = dispatcher
-        self._answers = answers
+        self._reply_sink = reply_sink
         self._now = dispatcher.recorder.now
 
     def send(self, envelope: Envelope, deadline_at: float = 0.0) -> None:
@@ -74,7 +74,7 @@ class Loopback:
             if envelope.kind == _CALL and type(envelope.body) is Parcel and self._dispatcher.runs_inline(envelope.to):
                 self._call_without_copy(envelope, envelope.body)
                 return
-            arrive(envelope)
+            prepare_local_delivery(envelope)
         match envelope.kind:
             case kind if len(envelope.body) > _SMALL_BYTES and kind in (_CALL, _CAST):
                 self._send_counted(envelope)
@@ -104,7 +104,7 @@ class Loopback:
         with pinned(parcel):
             views = [part.toreadonly() if type(part) is memoryview else part for part in parcel.attachments]
             envelope.body = Parcel(parcel.body, views)
-            arrive(envelope)
+            prepare_local_delivery(envelope)
             self._dispatcher.on_call(self, envelope, _NO_TICKET)
 
     def _send_counted(self, envelope: Envelope) -> None:
@@ -122,20 +122,20 @@ class Loopback:
     def withdraw(self, call_id: int) -> None:
         """Do nothing, because a local reply is never in transit."""
 
-    def _on_answer(self, envelope: Envelope) -> None:
+    def _on_reply_frame(self, envelope: Envelope) -> None:
         if type(envelope.body) is not Raw:
-            arrive(envelope)
+            prepare_local_delivery(envelope)
         match envelope.kind:
             case kind if kind == _REPLY:
-                self._answers.on_reply(self, envelope, _NO_TICKET)
+                self._reply_sink.on_reply(self, envelope, _NO_TICKET)
             case Kind.ERROR:
-                self._answers.on_error(self, envelope, _NO_TICKET)
+                self._reply_sink.on_error(self, envelope, _NO_TICKET)
             case Kind.CREDIT:
-                self._answers.streams.on_credit(self, envelope)
+                self._reply_sink.streams.on_credit(self, envelope)
             case Kind.ITEM:
-                self._answers.streams.on_item(self, envelope, _NO_TICKET)
+                self._reply_sink.streams.on_item(self, envelope, _NO_TICKET)
             case Kind.END:
-                self._answers.streams.on_end(self, envelope, _NO_TICKET)
+                self._reply_sink.streams.on_end(self, envelope, _NO_TICKET)
 
 
 class DirectOutlet:
@@ -151,5 +151,5 @@ class DirectOutlet:
         self._deliver(envelope)
         return True
 
-    async def wait_room(self) -> None:
+    async def wait_capacity(self) -> None:
         """Return at once, because only each stream's own window limits local sends."""

@@ -19,8 +19,8 @@ from fdn.calls.loopback import Loopback
 from fdn.calls.open_calls import OpenCalls
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire
 from fdn.handlers.dispatch import Dispatcher
-from fdn.messages.deadlines import Deadlines
 from fdn.messages.payloads import decode
+from fdn.messages.timing_wheel import TimingWheel
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import does_not_fit_frame
 from fdn.settings import Settings
@@ -28,14 +28,14 @@ from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import Body
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.values.numbering import process_numbers
+from fdn.values.request_ids import request_id_counter
 
-__all__ = ("PendingCalls", "error_in", "lost_call")
+__all__ = ("PendingCalls", "decode_error", "lost_call")
 
 _log = logging.getLogger("fdn.messaging.calls")
 _set_result: Final = asyncio.Future.set_result  # CPython 3.11 does not cache the methods of a future
 _CALL: Final = int(Kind.CALL)
-# A pending call: the callee's node id, the future of the reply, the target, and the call's bucket in `Deadlines`.
+# A pending call: the callee's node id, the future of the reply, the target, and the call's bucket in `TimingWheel`.
 _Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]
 
 
@@ -62,12 +62,12 @@ class PendingCalls:
         self._loop = loop
         self._in_flight_max = settings.calls.in_flight_max
         self._pending: dict[int, _Pending] = {}
-        self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
+        self._deadlines: TimingWheel[int] = TimingWheel(self._on_deadline, loop)
         self._buckets = self._deadlines.by_tick
-        self._ids = process_numbers(rng)
+        self._ids = request_id_counter(rng)
         self.next_id = self._ids.__next__
         self._links = connector.links  # the hot path checks this cache first
-        self.here = Loopback(node, dispatcher, self)
+        self.loopback = Loopback(node, dispatcher, self)
         self.streams: OpenCalls
         self._n_late = self._n_cancelled = self._n_stray = 0
 
@@ -84,8 +84,8 @@ class PendingCalls:
 
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
         """End the calls in flight to some services of `node`."""
-        for call_id, (asked, _, to, _) in list(self._pending.items()):
-            if asked == node and to.rpartition(".")[0] in services:
+        for call_id, (callee, _, to, _) in list(self._pending.items()):
+            if callee == node and to.rpartition(".")[0] in services:
                 self._fail(call_id, lost_call(node, reason))
 
     def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -107,14 +107,14 @@ class PendingCalls:
         """Handle a received ERROR: fail its plain or streaming call, or count it as stray."""
         # it concerns a cast or an event of this node, so no caller waits for it
         if not envelope.id and not origin.is_client:
-            self._dispatcher.results.report_failed_cast(f"node {origin.peer}", error_in(envelope.body))
+            self._dispatcher.results.report_failed_cast(f"node {origin.peer}", decode_error(envelope.body))
             return
-        pending = self._answered(origin, envelope)
+        pending = self._pop_pending(origin, envelope)
         if pending is None:
             if not self.streams.on_error(origin, envelope):
                 self._n_stray += 1
         elif not pending[1].done():
-            pending[1].set_exception(error_in(envelope.body))
+            pending[1].set_exception(decode_error(envelope.body))
 
     def on_refused(self, node: str, message: Envelope, error: Error) -> None:
         """Handle a node's refusal of a large message: fail its call, or log the loss."""
@@ -126,9 +126,9 @@ class PendingCalls:
         else:  # at most once, so no caller waits for the outcome
             _log.warning("a large message to %s is lost: %s", message.to, error, extra={"peer": node})
 
-    def count_stray(self, origin: Origin, envelope: Envelope) -> None:
+    def on_stray_item(self, origin: Origin, envelope: Envelope) -> None:
         """Handle an ITEM or END that belongs to no open stream. Fail its plain call, or else count it as stray."""
-        pending = self._answered(origin, envelope)
+        pending = self._pop_pending(origin, envelope)
         if pending is None:
             self._n_stray += 1
             return
@@ -138,7 +138,7 @@ class PendingCalls:
                 BadRequest("the handler answers with a stream", hint="use `node.stream(...)` and iterate over it")
             )
 
-    def _ask(
+    def _send_call(
         self,
         to: str,
         node: str,
@@ -159,7 +159,7 @@ class PendingCalls:
         envelope = Envelope(_CALL, to, call_id, 0, meta, body)
         try:
             if connection is None:
-                self.here.send(envelope, deadline_at)
+                self.loopback.send(envelope, deadline_at)
             else:
                 connection.send(envelope, deadline_at)
         except OversizedEnvelope as error:
@@ -170,7 +170,7 @@ class PendingCalls:
             raise
         return call_id, future
 
-    def _answered(self, origin: Origin, envelope: Envelope) -> _Pending | None:
+    def _pop_pending(self, origin: Origin, envelope: Envelope) -> _Pending | None:
         """Remove and return the call to which an envelope replies. Return None unless `origin` is its callee."""
         pending = self._pending.get(envelope.id)
         if pending is None or pending[0] != origin.peer or origin.is_client:
@@ -194,7 +194,7 @@ class PendingCalls:
         if not pending[1].done():
             pending[1].set_exception(error)
 
-    def _on_left(self, call_id: int) -> None:
+    def _on_abandoned(self, call_id: int) -> None:
         """Cancel a call whose caller has stopped waiting."""
         self._n_cancelled += 1
         pending = self._forget(call_id)
@@ -220,7 +220,7 @@ class PendingCalls:
     def _send_cancel(self, call_id: int, node: str) -> None:
         cancel = Envelope(Kind.CANCEL, "", call_id)
         if node == self._node:
-            self.here.send(cancel)
+            self.loopback.send(cancel)
             return
         link = self._links.get(node)
         if link is not None:
@@ -240,7 +240,7 @@ def lost_call(node: str, reason: str) -> Unreachable:
     )
 
 
-def error_in(body: Body) -> Error:
+def decode_error(body: Body) -> Error:
     """Return the error that the body of an ERROR or END holds."""
     try:
         return from_wire(decode(body))

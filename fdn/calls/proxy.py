@@ -31,8 +31,8 @@ from collections.abc import (
 from typing import Any, Final
 
 from fdn._dataclass import own_annotations
+from fdn.calls.reply_stream import Stream
 from fdn.calls.retry import Retry
-from fdn.calls.streams import Stream
 from fdn.errors import ConfigError
 from fdn.handlers.services import valid_name
 from fdn.messages.decodability import HINT, undecodable_class
@@ -77,7 +77,7 @@ class ProxyTarget(typing.Protocol):
 
 
 def make_proxy(
-    verbs: ProxyTarget,
+    caller: ProxyTarget,
     protocol: type,
     name: str,
     retry: Retry | int | None = None,
@@ -89,14 +89,14 @@ def make_proxy(
     """Return an object with the public methods of `protocol`, each of which calls the service `name`.
 
     Args:
-        verbs: The node or client that makes the calls.
+        caller: The node or client that makes the calls.
         protocol: A Protocol, or any class whose methods are annotated.
         name: The service's name. The suffix `@node` selects one instance.
         retry: As for `Node.call`, for methods without a stream.
         timeout: As for `Node.call` and `Node.stream`.
         policy: As for `Node.call`, for methods without a stream.
         match: As for `Node.call` and `Node.stream`.
-        blocking: Whether the methods of `verbs` block. The protocol may then declare plain functions and iterators.
+        blocking: Whether the methods of `caller` block. The protocol may then declare plain functions and iterators.
 
     Raises:
         ConfigError: The protocol has a member that cannot be called remotely.
@@ -106,12 +106,12 @@ def make_proxy(
     if not inspect.isclass(protocol):
         raise ConfigError(f"{protocol!r} is not a class", hint="expected a Protocol: node.proxy(Math, 'math')")
     methods = {
-        method: _Method(f"{protocol.__name__}.{method}", function, blocking)
+        method: _ProtocolMethod(f"{protocol.__name__}.{method}", function, blocking)
         for method, function in _functions_of(protocol).items()
     }
     attributes = {
-        method: _caller(
-            verbs,
+        method: _make_stub(
+            caller,
             found,
             (service if method == _FUNCTION else f"{service}.{method}") + at + node,
             retry,
@@ -173,7 +173,7 @@ class _AwaitableStream:
         await self._stream.aclose()
 
 
-class _Method:
+class _ProtocolMethod:
     """One method of a Protocol: the encoding of its arguments as a payload, and the type of its reply.
 
     Attributes:
@@ -188,7 +188,7 @@ class _Method:
         try:
             hints = annotations.hints_of(function, needs_return=True)
         except (TypeError, NameError) as error:
-            raise _cannot(
+            raise _not_callable_error(
                 name, f"its annotations cannot be read: {error}", "import the types that the annotations name"
             ) from error
         _, *parameters = annotations.signature(function).parameters.values()
@@ -196,33 +196,33 @@ class _Method:
         result = hints.get("return", Any)
         self.is_stream = _is_one_of(result, _STREAMS + self._iterators)
         if not blocking and not self.is_async and not self.is_stream:
-            raise _cannot(name, "it is a plain def, and a call has to be awaited", "make it `async def`")
-        self.returns = _type_of(name, "its result", _item(result) if self.is_stream else result)
+            raise _not_callable_error(name, "it is a plain def, and a call has to be awaited", "make it `async def`")
+        self.returns = _type_of(name, "its result", _item_type(result) if self.is_stream else result)
         self._read(parameters, hints)
 
     def _read(self, parameters: list[inspect.Parameter], hints: Mapping[str, Any]) -> None:
         """Sort the parameters into payload arguments, the request stream, and the `Context`, which is not sent."""
         kept: list[inspect.Parameter] = []
-        asides: set[str] = set()
+        context_names: set[str] = set()
         self._items = ""
         for place, parameter in enumerate(parameters):
             hint = hints.get(parameter.name, Any)
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                raise _cannot(self._name, f"it takes {parameter}", "give each parameter a name")
+                raise _not_callable_error(self._name, f"it takes {parameter}", "give each parameter a name")
             if hint is Context or Context in typing.get_args(hint):
-                asides.add(parameter.name)
+                context_names.add(parameter.name)
                 behind = parameters[place + 1 :]
                 if all(p.default is not p.empty or p.kind is p.KEYWORD_ONLY for p in behind):
                     parameter = parameter.replace(default=None)  # the serving node supplies its own
             elif _is_one_of(hint, _REQUEST_STREAMS + self._iterators):
                 if self._items:
-                    raise _cannot(self._name, "it takes two request streams", "join them into one")
-                _type_of(self._name, f"an item of {parameter.name}", _item(hint))
+                    raise _not_callable_error(self._name, "it takes two request streams", "join them into one")
+                _type_of(self._name, f"an item of {parameter.name}", _item_type(hint))
                 self._items = parameter.name
             else:
                 _type_of(self._name, f"its parameter {parameter.name}", hint)
             kept.append(parameter)
-        self._sent = tuple(p.name for p in kept if p.name not in asides and p.name != self._items)
+        self._sent = tuple(p.name for p in kept if p.name not in context_names and p.name != self._items)
         self._by_position = all(p.kind is p.POSITIONAL_ONLY for p in kept if p.name in self._sent)
         self._signature = inspect.Signature(kept)
         self._plain = len(kept) == len(self._sent) and all(p.kind is not p.KEYWORD_ONLY for p in kept)
@@ -253,9 +253,9 @@ class _Method:
         return (list(values.values()) if self._by_position else values), items
 
 
-def _caller(
-    verbs: ProxyTarget,
-    method: _Method,
+def _make_stub(
+    caller: ProxyTarget,
+    method: _ProtocolMethod,
     target: str,
     retry: Retry | int | None,
     timeout: float | None,
@@ -270,12 +270,14 @@ def _caller(
     def call(*arguments: Any, **keywords: Any) -> Awaitable[Any]:
         payload, items = method.pack(arguments, keywords)
         if items is not None:  # `retry` and `policy` do not apply to a call with a request stream
-            return verbs.call(target, payload, returns=method.returns, timeout=timeout, items=items, **matching)
-        return verbs.call(target, payload, returns=method.returns, timeout=timeout, retry=retry, items=items, **further)
+            return caller.call(target, payload, returns=method.returns, timeout=timeout, items=items, **matching)
+        return caller.call(
+            target, payload, returns=method.returns, timeout=timeout, retry=retry, items=items, **further
+        )
 
     def stream(*arguments: Any, **keywords: Any) -> Any:
         payload, items = method.pack(arguments, keywords)
-        opened = verbs.stream(target, payload, items=items, returns=method.returns, timeout=timeout, **matching)
+        opened = caller.stream(target, payload, items=items, returns=method.returns, timeout=timeout, **matching)
         return _AwaitableStream(opened) if method.is_async else opened
 
     return stream if method.is_stream else call
@@ -298,7 +300,9 @@ def _functions_of(protocol: type) -> dict[str, Callable[..., Any]]:
     for name, value in found.items():
         if not inspect.isfunction(value):
             what = "a property" if isinstance(value, property) else "no method"
-            raise _cannot(f"{protocol.__name__}.{name}", f"it is {what}", "only methods can: make it `async def`")
+            raise _not_callable_error(
+                f"{protocol.__name__}.{name}", f"it is {what}", "only methods can: make it `async def`"
+            )
     if not found:
         raise ConfigError(f"{protocol.__name__} has no public method", hint="write the service's methods in it")
     return found
@@ -317,9 +321,11 @@ def _type_of(name: str, what: str, hint: Any) -> Any:
         decoder_of(kind)
         foreign = undecodable_class(kind)
     except TypeError as error:
-        raise _cannot(name, f"{what} is {hint!r}: {error}", "use types that MessagePack can hold") from error
+        raise _not_callable_error(
+            name, f"{what} is {hint!r}: {error}", "use types that MessagePack can hold"
+        ) from error
     if foreign is not None:
-        raise _cannot(name, f"{what} is of type {foreign.__qualname__}", HINT)
+        raise _not_callable_error(name, f"{what} is of type {foreign.__qualname__}", HINT)
     return kind
 
 
@@ -327,9 +333,9 @@ def _is_one_of(hint: Any, origins: tuple[Any, ...]) -> bool:
     return hint in origins or typing.get_origin(hint) in origins
 
 
-def _item(hint: Any) -> Any:
+def _item_type(hint: Any) -> Any:
     return next(iter(typing.get_args(hint)), Any)
 
 
-def _cannot(name: str, why: str, hint: str) -> ConfigError:
+def _not_callable_error(name: str, why: str, hint: str) -> ConfigError:
     return ConfigError(f"{name} cannot be called remotely: {why}", hint=hint)

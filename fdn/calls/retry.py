@@ -11,7 +11,7 @@ from fdn.errors import ConfigError, Error, Overloaded
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
 
-__all__ = ("Retries", "Retry", "was_not_begun")
+__all__ = ("Retry", "RetryDecider", "was_not_begun")
 
 
 def _with_retries_alias(cls: Any) -> Any:
@@ -81,49 +81,49 @@ class Retry:
         """Return the seconds to wait before retry number `attempt` (from 1)."""
         if attempt == 1:
             return 0.0
-        return Backoff(self.pause_s, self.pause_max_s, jitter=1.0).pause_s(attempt - 1, rng.random())
+        return Backoff(self.pause_s, self.pause_max_s, jitter=1.0).delay_s(attempt - 1, rng.random())
 
 
-class Retries:
+class RetryDecider:
     """Decides on the retries of all calls of one node, which share a retry budget.
 
     Args:
-        usual: The default for calls without a `Retry`. These may not be idempotent, so they are retried only if they
+        default: The default for calls without a `Retry`. These may not be idempotent, so they are retried only if they
             certainly did not run.
         now: The current time.
     """
 
-    def __init__(self, usual: Retry, now: float) -> None:
-        self._usual = usual
+    def __init__(self, default: Retry, now: float) -> None:
+        self._default = default
         self._budget = RetryBudget(RETRY_SHARE_MAX, now)
 
-    def pause_before(
-        self, tried: Sequence[str], error: Error, wanted: Retry | None, calls: int, now: float, rng: random.Random
+    def backoff_before(
+        self, tried: Sequence[str], error: Error, retry: Retry | None, calls: int, now: float, rng: random.Random
     ) -> float | None:
         """Return the backoff in seconds before the next attempt, or None to give up. A retry uses up budget.
 
         Args:
             tried: The node of each earlier attempt, in order.
-            wanted: The `Retry` that the caller has passed, or None.
+            retry: The `Retry` that the caller has passed, or None.
             calls: The total number of calls that this node has made.
         """
-        if wanted is None and not was_not_begun(error, tried[-1]):
+        if retry is None and not was_not_begun(error, tried[-1]):
             return None
-        pause = (wanted or self._usual).pause_before(len(tried), error, rng)
-        return pause if pause is not None and self._budget.take(calls, now) else None
+        backoff_s = (retry or self._default).pause_before(len(tried), error, rng)
+        return backoff_s if backoff_s is not None and self._budget.take(calls, now) else None
 
 
-def was_not_begun(error: Error, asked: str) -> bool:
+def was_not_begun(error: Error, callee: str) -> bool:
     """Return whether the callee has certainly not run a failed call.
 
     An error from a node further downstream never qualifies, because the callee may have done half of its work. A
     handler that raises `Overloaded` itself declares that it has done nothing.
 
     Args:
-        asked: The callee's node id. If it is empty, the node of the error counts as the callee.
+        callee: The callee's node id. If it is empty, the node of the error counts as the callee.
     """
     if not error.retryable or error.facts.get("maybe_carried_out"):
         return False
     if not error.node:
         return True  # nothing was sent
-    return error.node == (asked or error.node) and bool(isinstance(error, Overloaded) or error.facts.get("not_begun"))
+    return error.node == (callee or error.node) and bool(isinstance(error, Overloaded) or error.facts.get("not_begun"))

@@ -16,29 +16,29 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_window import ClientWindow
-from fdn.calls.relay import relay
+from fdn.calls.reply_relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Unreachable, to_wire
 from fdn.handlers.dispatch import no_longer_served
 from fdn.handlers.jobs import CallJob, Job
-from fdn.handlers.request_items import RequestItems
+from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.services import Service
-from fdn.messages.drops import DropLog
+from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import encode
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import current_meta, current_scope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Provider", "ServingClients")
+__all__ = ("ServingClient", "ServingClients")
 
 _YEAR_S: Final = 86_400.0 * 365
 _QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
-_PATIENCE_S: Final = 0.25  # for that ping
+_PING_TIMEOUT_S: Final = 0.25  # for that ping
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
 @dataclass(slots=True, eq=False)
-class Provider:
+class ServingClient:
     """One client that serves one name.
 
     Attributes:
@@ -71,23 +71,23 @@ class ServingClients:
     """One name, and the clients that serve it.
 
     Args:
-        give_up: Ends a client's session, with a reason.
+        end_session: Ends a client's session, with a reason.
 
     Attributes:
-        on_room: Called when a provider may have capacity that no task waits for.
+        on_capacity: Called when a provider may have capacity that no task waits for.
     """
 
     service: Service
 
     def __init__(
-        self, streams: StreamCaller, node: str, drops: DropLog, give_up: Callable[[Session, str], None]
+        self, streams: StreamCaller, node: str, drops: DropLog, end_session: Callable[[Session, str], None]
     ) -> None:
-        self.providers: list[Provider] = []
-        self.on_room: Callable[[], None] = lambda: None
+        self.providers: list[ServingClient] = []
+        self.on_capacity: Callable[[], None] = lambda: None
         self._streams = streams
         self._node = node
         self._drops = drops
-        self._give_up = give_up
+        self._end_session = end_session
         self._loop = asyncio.get_running_loop()
         # tasks that wait until a provider has capacity
         self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
@@ -97,14 +97,14 @@ class ServingClients:
         """The number of tasks that wait for a client with capacity."""
         return sum(not waiter.done() for waiter in self._waiting)
 
-    def take_turn(self) -> Provider | None:
+    def acquire(self) -> ServingClient | None:
         """Choose the least loaded client, and count a job for it until `release`. Return None if none has capacity."""
         providers = self.providers
         if not providers:
             return None
         provider = providers[0]
         if len(providers) > 1:
-            provider = min([it for it in providers if not it.is_blocked] or providers, key=Provider.load)
+            provider = min([it for it in providers if not it.is_blocked] or providers, key=ServingClient.load)
         if provider.running >= provider.concurrency or provider.is_full or provider.window.is_closed:
             return None
         if provider is not providers[-1]:  # move it to the end, so that clients with equal loads take turns
@@ -113,8 +113,8 @@ class ServingClients:
         provider.running += 1
         return provider
 
-    def release(self, provider: Provider) -> None:
-        """End a job that `take_turn` has counted."""
+    def release(self, provider: ServingClient) -> None:
+        """End a job that `acquire` has counted."""
         provider.running -= 1
         self._wake_one()
 
@@ -122,32 +122,32 @@ class ServingClients:
         """Let all waiting jobs choose again."""
         while self._waiting:
             self._wake_one()
-        self._loop.call_soon(self.on_room)  # after the woken tasks, whose jobs are older
+        self._loop.call_soon(self.on_capacity)  # after the woken tasks, whose jobs are older
 
-    def doubts(self, provider: Provider, now: float) -> bool:
+    def needs_ping(self, provider: ServingClient, now: float) -> bool:
         """Return whether a client must reply to a ping before it gets a job."""
         liveness = provider.liveness
-        if now - liveness.heard_at < _QUIET_S or not liveness.is_told:
+        if now - liveness.last_heard_at < _QUIET_S or not liveness.has_begun_feature:
             return False
         return not all(it is provider or it.is_blocked for it in self.providers)
 
-    async def relay(self, job: Job, provider: Provider | None = None, call: OpenCall | None = None) -> object:
+    async def relay(self, job: Job, provider: ServingClient | None = None, call: OpenCall | None = None) -> object:
         """Forward a job to a client. Return the body of the reply, `STREAMED`, or None for a cast.
 
         Args:
-            provider: The result of `take_turn`, if a client has been chosen already.
+            provider: The result of `acquire`, if a client has been chosen already.
             call: The call, if it has been sent to that provider.
         """
-        while provider := provider or await self._wait_turn():
+        while provider := provider or await self._wait_acquire():
             try:
-                if call is None and not await self._takes_it(provider):
+                if call is None and not await self._confirm_available(provider):
                     continue
                 if isinstance(job, CallJob):
-                    return await self._answer_of(provider, job, call or await self._open(provider, job))
-                await self._pass_cast(provider, job)
+                    return await self._relay_reply(provider, job, call or await self._open(provider, job))
+                await self._forward_cast(provider, job)
                 return None
             except _Untaken:
-                self._give_up(provider.session, "it takes nothing")
+                self._end_session(provider.session, "it takes nothing")
             finally:
                 self.release(provider)
                 provider = None
@@ -157,9 +157,9 @@ class ServingClients:
         self._drops.report("cast", job.envelope.to, gone)
         return None
 
-    async def _wait_turn(self) -> Provider | None:
-        """Return the result of `take_turn` once a client has capacity, or None if no client is left."""
-        while (provider := self.take_turn()) is None and self.providers:
+    async def _wait_acquire(self) -> ServingClient | None:
+        """Return the result of `acquire` once a client has capacity, or None if no client is left."""
+        while (provider := self.acquire()) is None and self.providers:
             freed = self._loop.create_future()
             self._waiting.append(freed)
             try:
@@ -176,15 +176,15 @@ class ServingClients:
             if not waiter.done():
                 waiter.set_result(None)
                 return
-        self.on_room()
+        self.on_capacity()
 
-    async def _takes_it(self, provider: Provider) -> bool:
+    async def _confirm_available(self, provider: ServingClient) -> bool:
         """Return whether a client can be sent a job: it is still registered, and has passed any necessary ping."""
-        if self.doubts(provider, self._loop.time()) and not await provider.liveness.answers(_PATIENCE_S):
+        if self.needs_ping(provider, self._loop.time()) and not await provider.liveness.ping(_PING_TIMEOUT_S):
             return False
         return provider in self.providers
 
-    async def _open(self, provider: Provider, job: CallJob) -> OpenCall:
+    async def _open(self, provider: ServingClient, job: CallJob) -> OpenCall:
         items = None if job.incoming is None else RequestItems(job.incoming, _raw)
         try:
             call = await self._streams.open_to_client(
@@ -196,7 +196,7 @@ class ServingClients:
         job.release_kept()
         return call
 
-    async def _answer_of(self, provider: Provider, job: CallJob, call: OpenCall) -> object:
+    async def _relay_reply(self, provider: ServingClient, job: CallJob, call: OpenCall) -> object:
         """Relay the reply of a call that has been sent to a client."""
         assert job.sender is not None
         provider.calls.add(call)
@@ -204,13 +204,13 @@ class ServingClients:
             if job.incoming is not None:
                 job.incoming.open()
             left_s = job.deadline_at - self._loop.time() if job.deadline_at else _YEAR_S
-            answer = await relay(call, job.sender, left_s, lambda error: encode(to_wire(error, node=self._node)))
+            reply = await relay(call, job.sender, left_s, lambda error: encode(to_wire(error, node=self._node)))
         finally:
             provider.calls.discard(call)
-        provider.liveness.heard_at = self._loop.time()
-        return answer
+        provider.liveness.last_heard_at = self._loop.time()
+        return reply
 
-    async def _pass_cast(self, provider: Provider, job: Job) -> None:
+    async def _forward_cast(self, provider: ServingClient, job: Job) -> None:
         outlet = provider.session.outlet()
         cast = Envelope(Kind.CAST, job.envelope.to, 0, 0, current_meta() | _meta_of(job), job.envelope.body)
         if job.deadline_at:
@@ -218,7 +218,7 @@ class ServingClients:
         try:
             while not outlet.try_send(cast):
                 provider.is_full = True
-                await outlet.wait_room()
+                await outlet.wait_capacity()
             provider.window.on_sent(len(job.envelope.body))
         except Unreachable as untaken:
             raise _Untaken from untaken

@@ -14,9 +14,9 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fdn.background import cancel, settle
 from fdn.calls.client_probe import PROBE
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import cancel, settle
 
 __all__ = ("StallFence",)
 
@@ -68,7 +68,7 @@ class StallFence:
     def session_closed(self, session: Session) -> None:
         """Note the end of a client's session."""
         self.sessions.pop(session, None)
-        if self.is_shut() and not session.has_said_bye:
+        if self.is_shut() and not session.has_sent_bye:
             self._ended.append(session)
 
     def close(self) -> None:
@@ -83,9 +83,9 @@ class StallFence:
             self._open()
 
     def _hold(self, holds_left: int) -> None:
-        self._timer = self._loop.call_later(_HOLD_S, self._judge, holds_left - 1, self.count_held())
+        self._timer = self._loop.call_later(_HOLD_S, self._end_hold, holds_left - 1, self.count_held())
 
-    def _judge(self, holds_left: int, held_before: int) -> None:
+    def _end_hold(self, holds_left: int, held_before: int) -> None:
         """End one hold: extend it while input may be unread, or else report the abandoned sessions and open."""
         assert self._timer is not None
         gone = [it for it in self.sessions if not it.listener.send(it.source, PROBE) and it.listener.gone]

@@ -14,12 +14,11 @@ import math
 from collections.abc import AsyncIterable, Callable, Container, Iterable, Sequence
 from typing import Any, Final
 
-from fdn.background import start_task
 from fdn.calls.caller import Caller
-from fdn.calls.pending_calls import error_in, lost_call
+from fdn.calls.pending_calls import decode_error, lost_call
 from fdn.calls.switch import CallSwitch, SwitchedCall
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, may_have_run
-from fdn.handlers.stream_flow import (
+from fdn.handlers.stream_flow_control import (
     REPLY_STREAM,
     REQUEST_STREAM,
     StreamReceiver,
@@ -27,15 +26,16 @@ from fdn.handlers.stream_flow import (
     Window,
     read_window,
 )
-from fdn.messages.observers import begin, end, instant, observed_items
+from fdn.messages.observers import begin, end, observe_instant, observed_items
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import start_task
 from fdn.scopes.context import DEADLINE_S_MAX, current_meta, scope_var
 from fdn.settings import Settings
-from fdn.transports.borrowed import owned_parcel
+from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
@@ -44,7 +44,7 @@ __all__ = ("Items", "OpenCall", "StreamCaller")
 _log = logging.getLogger("fdn.messaging.stream_calls")
 Items = Iterable[Any] | AsyncIterable[Any]
 _PROGRESS: Final = "progress"  # the `to` of an ITEM that is no part of the reply
-_END_PATIENCE_S: Final = 30.0  # the timeout for sending the END of a complete request stream
+_END_TIMEOUT_S: Final = 30.0  # the timeout for sending the END of a complete request stream
 
 
 class OpenCall:
@@ -53,14 +53,14 @@ class OpenCall:
     Attributes:
         to: The target, for errors.
         node: The node id or client id of the callee.
-        who: The identity that the callee's frames must have: its node id, or a client's session.
+        callee: The identity that the callee's frames must have: its node id, or a client's session.
         call_id: The id on the wire.
         received: The buffer of the reply.
         send_exempt: Sends a frame that needs no credit, such as CANCEL or CREDIT, to the callee.
         sender: The sender of the request stream, or None.
         pump: The task that sends the request stream, or None.
         ends_at: The deadline as loop time.
-        first: Resolves at the first reply, item or error, for the route's watcher. None without a watcher.
+        first_reply: Resolves at the first reply, item or error, for the route's watcher. None without a watcher.
         on_end: Reports the end of the call, with its error, to the observer. None without an observer.
         on_progress: Receives the progress that a worker reports, or None.
     """
@@ -68,8 +68,9 @@ class OpenCall:
     __slots__ = (
         "_cancel",
         "call_id",
+        "callee",
         "ends_at",
-        "first",
+        "first_reply",
         "node",
         "on_end",
         "on_progress",
@@ -78,14 +79,13 @@ class OpenCall:
         "send_exempt",
         "sender",
         "to",
-        "who",
     )
 
     def __init__(
         self,
         to: str,
         node: str,
-        who: object,
+        callee: object,
         call_id: int,
         received: StreamReceiver,
         send_exempt: Callable[[Envelope], object],
@@ -93,14 +93,14 @@ class OpenCall:
     ) -> None:
         self.to = to
         self.node = node
-        self.who = who
+        self.callee = callee
         self.call_id = call_id
         self.received = received
         self.send_exempt = send_exempt
         self.ends_at = math.inf
         self.sender: StreamSender | None = None
         self.pump: asyncio.Task[None] | None = None
-        self.first: asyncio.Future[None] | None = None
+        self.first_reply: asyncio.Future[None] | None = None
         self.on_end: Callable[[BaseException | None], None] | None = None
         self.on_progress: Callable[[Body], None] | None = None
         self._cancel = cancel
@@ -108,7 +108,7 @@ class OpenCall:
     def close(self) -> None:
         """Abandon the call, and send CANCEL unless it has ended. Idempotent; never waits."""
         self._cancel(self, None)
-        self.received.end(at_once=True)
+        self.received.end(discard=True)
 
     async def wait_closed(self) -> None:
         """Return when the producer of the request stream has ended, including its cleanup."""
@@ -135,7 +135,7 @@ class OpenCall:
             async with asyncio.timeout_at(min(asyncio.get_running_loop().time() + timeout_s, self.ends_at)):
                 await received.wait()
 
-    async def only_body(self, timeout_s: float) -> Body:
+    async def single_reply(self, timeout_s: float) -> Body:
         """Return the single reply of a handler that does not stream.
 
         Raises:
@@ -148,14 +148,14 @@ class OpenCall:
         except TimeoutError as late:
             if isinstance(late, Error):
                 raise
-            raise self.late(timeout_s) from None
-        if body is None or not self.received.one:
+            raise self.time_out(timeout_s) from None
+        if body is None or not self.received.is_single_reply:
             raise BadRequest(f"{self.to} answers with a stream", hint="use `node.stream` and iterate over it")
         return body
 
-    def tell_first(self, error: Exception | None) -> None:
+    def resolve_first_reply(self, error: Exception | None) -> None:
         """Resolve `first`, at most once: the first frame of the reply has arrived, or the call has failed."""
-        first, self.first = self.first, None
+        first, self.first_reply = self.first_reply, None
         if first is None or first.done():
             return
         if error is None:
@@ -164,7 +164,7 @@ class OpenCall:
             first.set_exception(error)
             first.exception()  # mark it as retrieved: the stream raises it, and the watcher may never read it
 
-    def late(self, timeout_s: float) -> DeadlineExceeded:
+    def time_out(self, timeout_s: float) -> DeadlineExceeded:
         """Close the call after a timeout, and return the error to raise."""
         passed = asyncio.get_running_loop().time() >= self.ends_at
         when = "before the deadline" if passed else f"in {timeout_s:g} s"
@@ -173,11 +173,11 @@ class OpenCall:
             hint="it may have been carried out; allow more time, or see `fdn members` for a stalled node",
             node=self.node,
         )
-        self.tell_end(late)
+        self.report_end(late)
         self.close()
         return late
 
-    def tell_end(self, error: BaseException | None) -> None:
+    def report_end(self, error: BaseException | None) -> None:
         """Call `on_end`, at most once."""
         on_end, self.on_end = self.on_end, None
         if on_end is not None:
@@ -195,7 +195,7 @@ class StreamCaller:
 
     def __init__(self, caller: Caller, node: str, settings: Settings, loop: asyncio.AbstractEventLoop) -> None:
         self._caller = caller
-        self._observer = caller.recorder.beside(caller.observer)
+        self._observer = caller.recorder.combined_with(caller.observer)
         self._node = node
         self._loop = loop
         self.window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
@@ -212,7 +212,7 @@ class StreamCaller:
         """The number of open and switched calls."""
         return len(self._open) + len(self.switch.calls)
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether one more call may be opened or switched."""
         return len(self._open) + len(self.switch.calls) < self._open_max and not self._closed
 
@@ -233,7 +233,7 @@ class StreamCaller:
             timeout_s: The timeout for sending the CALL.
             tried: The nodes to choose only if there is no other.
             options: As for `Caller.cast_with`. The items of both directions use the same lane.
-            first: As for `Caller.way`.
+            first: As for `Caller.open_path`.
 
         Raises:
             Error: As `Caller.cast` raises.
@@ -256,7 +256,7 @@ class StreamCaller:
             raise
         call.on_end = functools.partial(on_end, call.node, call.call_id)
         if call.received.ended:  # this node has replied inline
-            call.tell_end(call.received.failure)
+            call.report_end(call.received.failure)
         return call
 
     async def _send_call(
@@ -272,19 +272,21 @@ class StreamCaller:
         body = self._caller.checked_body(target, payload)
         scope = scope_var.get()
         deadline_at = scope.deadline_at if scope is not None and scope.deadline_at else 0.0
-        soon = self._loop.time() + timeout_s
-        way = await self._caller.way(target, min(soon, deadline_at) if deadline_at else soon, tried, options, first)
-        exempt: Callable[[Envelope], object] = (
-            way.link.send_exempt if way.link is not None else lambda envelope: way.send(envelope, 0.0)
+        send_by = self._loop.time() + timeout_s
+        path = await self._caller.open_path(
+            target, min(send_by, deadline_at) if deadline_at else send_by, tried, options, first
         )
-        call = self._begin(way.to, way.node, way.node, way.outlet, items, exempt)
+        exempt: Callable[[Envelope], object] = (
+            path.link.send_exempt if path.link is not None else lambda envelope: path.send(envelope, 0.0)
+        )
+        call = self._begin(path.to, path.node, path.node, path.outlet, items, exempt)
         call.ends_at = deadline_at or self._loop.time() + DEADLINE_S_MAX
-        if way.watch is not None:
-            call.first = self._loop.create_future()
-            way.watch(way.node, call.first)
+        if path.watch is not None:
+            call.first_reply = self._loop.create_future()
+            path.watch(path.node, call.first_reply)
         try:
             meta = {} if options is None else options.add_to({})
-            way.send(self._envelope(call, body, items is not None, meta or {}), call.ends_at)
+            path.send(self._envelope(call, body, items is not None, meta or {}), call.ends_at)
         except BaseException:
             call.close()
             raise
@@ -298,7 +300,7 @@ class StreamCaller:
         Raises:
             Unreachable: The client is gone, or accepts no messages.
         """
-        call = self._begin(target, session.peer, session, session.outlet, items, session.answer)
+        call = self._begin(target, session.peer, session, session.outlet, items, session.reply)
         envelope = self._envelope(call, body, items is not None, meta)
         outlet = session.outlet()
         try:
@@ -307,7 +309,7 @@ class StreamCaller:
                     envelope.deadline_ms = max(1, int((deadline_at - self._loop.time()) * 1000))
                 if outlet.try_send(envelope):
                     return call
-                await outlet.wait_room()
+                await outlet.wait_capacity()
         except BaseException:
             call.close()
             raise
@@ -317,17 +319,17 @@ class StreamCaller:
         del self.switch.calls[switched.call_id]
         return self._add(switched.call_id, to, node, switched.callee, send_exempt)
 
-    def fail_peer(self, who: object, error: Exception) -> None:
+    def fail_peer(self, callee: object, error: Exception) -> None:
         """Fail all calls to a lost callee, which is a node id or a client's session."""
-        self.switch.promote(lambda call: call.callee == who)
-        for call in [call for call in self._open.values() if call.who == who]:
+        self.switch.promote(lambda call: call.callee == callee)
+        for call in [call for call in self._open.values() if call.callee == callee]:
             self.fail(call, error)
 
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
         """End the calls to some services of a node."""
         self.switch.promote(lambda call: call.callee == node)
         for call in list(self._open.values()):
-            if call.who == node and call.to.rpartition(".")[0] in services:
+            if call.callee == node and call.to.rpartition(".")[0] in services:
                 self.fail(call, lost_call(node, reason))
 
     def fail(self, call: OpenCall, error: Exception, begun: bool = True) -> None:
@@ -338,8 +340,8 @@ class StreamCaller:
         """
         if begun:
             may_have_run(error)
-        call.tell_first(error)
-        call.tell_end(error)
+        call.resolve_first_reply(error)
+        call.report_end(error)
         if self._drop(call):
             call.received.end(error)
             call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
@@ -350,15 +352,15 @@ class StreamCaller:
         """Handle a received ITEM of a reply."""
         call = self._call_of(origin, envelope)
         if call is None:
-            self._caller.count_stray(origin, envelope)
+            self._caller.on_stray_item(origin, envelope)
             return
         if call.on_progress is not None and envelope.to == _PROGRESS:
             call.on_progress(envelope.body)
             return
-        if call.first is not None:
-            call.tell_first(None)
+        if call.first_reply is not None:
+            call.resolve_first_reply(None)
         if self._observer is not None:
-            instant(self._observer, "item.in", call.to, envelope, call.node)
+            observe_instant(self._observer, "item.in", call.to, envelope, call.node)
         if not call.received.put(envelope.body):
             self.overruns += 1
             error = BadRequest(f"{call.to} sent more than it was granted", hint="see the wire specification, 4.6")
@@ -368,22 +370,22 @@ class StreamCaller:
         """Handle the received END of a reply."""
         call = self._call_of(origin, envelope)
         if call is None:
-            self._caller.count_stray(origin, envelope)
+            self._caller.on_stray_item(origin, envelope)
         else:
-            self._end(call, None if envelope.body == NIL else error_in(envelope.body))
+            self._end(call, None if envelope.body == NIL else decode_error(envelope.body))
 
     def on_reply(self, origin: Origin, envelope: Envelope) -> bool:
         """Handle a received REPLY. Return whether it belongs to an open or switched call."""
         switched, sender = self.switch.calls.get(envelope.id), origin if origin.is_client else origin.peer
-        if switched is not None and switched.callee == sender and switched.pass_reply(envelope.body):
+        if switched is not None and switched.callee == sender and switched.forward_reply(envelope.body):
             return True
         call = self._call_of(origin, envelope)
         if call is None:
             return False
-        if call.received.items_came:
+        if call.received.items_received:
             self._end(call, BadRequest(f"{call.to} sent a REPLY after ITEMs", hint="see the wire specification, 4.6"))
             return True
-        call.received.one = True
+        call.received.is_single_reply = True
         call.received.put(envelope.body)
         self._end(call, None)
         return True
@@ -391,12 +393,12 @@ class StreamCaller:
     def on_error(self, origin: Origin, envelope: Envelope) -> bool:
         """Handle a received ERROR. Return whether it belongs to an open or switched call."""
         switched, sender = self.switch.calls.get(envelope.id), origin if origin.is_client else origin.peer
-        if switched is not None and switched.callee == sender and switched.pass_refusal(envelope.body):
+        if switched is not None and switched.callee == sender and switched.forward_refusal(envelope.body):
             return True
         call = self._call_of(origin, envelope)
         if call is None:
             return False
-        self._end(call, error_in(envelope.body), at_once=True)
+        self._end(call, decode_error(envelope.body), discard=True)
         return True
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
@@ -409,7 +411,7 @@ class StreamCaller:
     def on_refused(self, node: str, call_id: int, error: Error) -> None:
         """Fail a call because its node has refused a large message: the CALL, or an item of its request stream."""
         call = self._open.get(call_id)
-        if call is not None and call.who == node:
+        if call is not None and call.callee == node:
             self.fail(call, error, begun=call.sender is not None and call.sender.items > 0)
 
     def close(self) -> None:
@@ -426,19 +428,19 @@ class StreamCaller:
         self,
         to: str,
         node: str,
-        who: object,
+        callee: object,
         outlet: Callable[[], Outlet],
         items: Items | None,
         send_exempt: Callable[[Envelope], object],
     ) -> OpenCall:
         if self._closed:
             raise self._stopped()
-        if not self.has_room():
+        if not self.has_capacity():
             raise Overloaded(
                 f"{self.count} streams of this node are open (calls.in_flight_max)",
                 hint="open fewer at once, or raise calls.in_flight_max",
             )
-        call = self._add(self.next_id(), to, node, who, send_exempt)
+        call = self._add(self.next_id(), to, node, callee, send_exempt)
         if items is not None:
             items_outlet = observed_items(self._observer, outlet(), to, node)
             call.sender = StreamSender(REQUEST_STREAM, call.call_id, items_outlet, (0, 0), self._loop)
@@ -446,13 +448,13 @@ class StreamCaller:
         return call
 
     def _add(
-        self, call_id: int, to: str, node: str, who: object, send_exempt: Callable[[Envelope], object]
+        self, call_id: int, to: str, node: str, callee: object, send_exempt: Callable[[Envelope], object]
     ) -> OpenCall:
         def grant(window: Window) -> None:
             send_exempt(Envelope(Kind.CREDIT, REPLY_STREAM, call_id, 0, None, encode(window)))
 
         received = StreamReceiver(self.window, grant, self._loop)
-        call = self._open[call_id] = OpenCall(to, node, who, call_id, received, send_exempt, self._cancel)
+        call = self._open[call_id] = OpenCall(to, node, callee, call_id, received, send_exempt, self._cancel)
         return call
 
     def _envelope(self, call: OpenCall, body: Any, has_items: bool, meta: dict[int, Any]) -> Envelope:
@@ -468,8 +470,8 @@ class StreamCaller:
             try:
                 await self._send_all(call.to, sender, items)
             finally:
-                await _leave(items)
-            async with asyncio.timeout(_END_PATIENCE_S):
+                await _close_producer(items)
+            async with asyncio.timeout(_END_TIMEOUT_S):
                 await sender.end()
         except asyncio.CancelledError:
             if call.call_id not in self._open:  # `_drop` has cancelled this task
@@ -504,21 +506,21 @@ class StreamCaller:
                 if not sender.try_send(body):
                     await sender.send(body)
 
-    def _end(self, call: OpenCall, error: Exception | None, at_once: bool = False) -> None:
-        if error is not None and call.received.items_came:
+    def _end(self, call: OpenCall, error: Exception | None, discard: bool = False) -> None:
+        if error is not None and call.received.items_received:
             may_have_run(error)
-        call.tell_first(error)
-        call.tell_end(error)
+        call.resolve_first_reply(error)
+        call.report_end(error)
         self._drop(call)
-        call.received.end(error, at_once)
+        call.received.end(error, discard)
 
     def _cancel(self, call: OpenCall, error: Exception | None) -> None:
-        if call.first is not None:
-            call.first.cancel()
+        if call.first_reply is not None:
+            call.first_reply.cancel()
         if call.on_end is not None:
-            call.tell_end(Cancelled(f"{call.to} was given up by its caller"))
+            call.report_end(Cancelled(f"{call.to} was given up by its caller"))
         if self._drop(call):
-            call.received.end(error, at_once=True)
+            call.received.end(error, discard=True)
             call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
 
     def _drop(self, call: OpenCall) -> bool:
@@ -537,14 +539,14 @@ class StreamCaller:
         if call is None and (switched := self.switch.calls.get(envelope.id)) is not None and switched.callee == sender:
             switched.promote()
             call = self._open[envelope.id]
-        return call if call is not None and call.who == sender else None
+        return call if call is not None and call.callee == sender else None
 
     @staticmethod
     def _stopped() -> Unreachable:
         return Unreachable("this node has stopped", hint="create a new Node")
 
 
-async def _leave(items: Items) -> None:
+async def _close_producer(items: Items) -> None:
     """Close a generator or stream that was abandoned before its end. Nothing else closes it in time."""
     if inspect.isgenerator(items):
         items.close()

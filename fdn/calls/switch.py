@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from fdn.messages.deadlines import Deadlines
+from fdn.messages.timing_wheel import TimingWheel
 from fdn.transports.parcel import Body
 
 __all__ = ("CallSwitch", "SwitchedCall")
@@ -38,12 +38,15 @@ class SwitchedCall(msgspec.Struct, eq=False, kw_only=True):  # a plain class cos
     def __lt__(self, other: "SwitchedCall") -> bool:
         return self.call_id < other.call_id
 
-    def pass_reply(self, body: Body) -> bool:
+    def forward_reply(self, body: Body) -> bool:
         """Forward the reply to the caller, and leave the switch. Return False, without effect, if it must wait."""
         raise NotImplementedError
 
-    def pass_refusal(self, body: Body) -> bool:
-        """Like `pass_reply`, for an ERROR that equals a recent refusal. Under overload, a task each costs too much."""
+    def forward_refusal(self, body: Body) -> bool:
+        """Like `forward_reply`, for an ERROR that equals a recent refusal.
+
+        Under overload, a task each costs too much.
+        """
         return False
 
     def promote(self) -> object:
@@ -65,7 +68,7 @@ class CallSwitch:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.calls: dict[int, SwitchedCall] = {}
-        self.deadlines: Deadlines[SwitchedCall] = Deadlines(operator.methodcaller("expire"), loop)
+        self.deadlines: TimingWheel[SwitchedCall] = TimingWheel(operator.methodcaller("expire"), loop)
 
     def remove(self, call: SwitchedCall) -> None:
         """Forget a call and its deadline. Idempotent."""

@@ -11,8 +11,8 @@ from fdn.cli.keys import folder_option, key_folder, refuse_bad_lines
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import BadRequest, NotFound
-from fdn.keys.files import AUTHORIZED
-from fdn.keys.patterns import fault
+from fdn.keys.key_files import AUTHORIZED
+from fdn.keys.rule_validation import rule_error
 from fdn.keys.rules import ACTS, DEFAULTS, EVERYTHING, Rule
 
 __all__ = ("command",)
@@ -41,13 +41,13 @@ def command() -> None:
 def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None:
     """List the rules, or those about NAME; the built-in defaults come last."""
     keys = key_folder(invocation, folder)
-    held = keys.authorized()
-    rules, defaults = held.rules.all, tuple(DEFAULTS.values())
+    authorized = keys.authorized()
+    rules, defaults = authorized.rules.all, tuple(DEFAULTS.values())
     if name is not None:
-        theirs = held.of(name)
-        if not theirs:
-            raise _nobody(name)
-        rules, defaults = tuple(held.rules.about(theirs[0].role, name)), (DEFAULTS[theirs[0].role],)
+        entries = authorized.entries_of(name)
+        if not entries:
+            raise _no_key_error(name)
+        rules, defaults = tuple(authorized.rules.applying_to(entries[0].role, name)), (DEFAULTS[entries[0].role],)
     invocation.emit([_row(rule) for rule in (*rules, *defaults)], *_COLUMNS)
     refuse_bad_lines(keys)
 
@@ -73,11 +73,11 @@ def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, 
     joined by dots (call, serve, publish, subscribe, admin) or slashes (read, write, and hold, as in lock/nightly).
     """
     keys = key_folder(invocation, folder)
-    rule = _rule("allow" if effect == "default" else effect, who, act, what)
-    if effect != "default" and (cause := fault(rule)):
+    rule = _parse_rule("allow" if effect == "default" else effect, who, act, what)
+    if effect != "default" and (cause := rule_error(rule)):
         raise BadRequest(cause, hint="`fdn acl set --help` has examples")
-    keys.rule(rule, forget=effect == "default")
-    if not who.startswith("@") and not keys.authorized().of(rule.who):
+    keys.set_rule(rule, remove=effect == "default")
+    if not who.startswith("@") and not keys.authorized().entries_of(rule.who):
         note(f"{who} has no key yet")
     invocation.emit(_row(rule) | {"effect": effect}, *_COLUMNS)
 
@@ -103,16 +103,17 @@ def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], fo
         raise BadRequest(f"{' '.join(acts)} is not a valid ACT", hint=f"give one of {', '.join(ACTS)}, or none")
     keys = key_folder(invocation, folder)
     authorized = keys.authorized()
-    rules = {act: authorized.judge(who, act, what) for act in acts or ACTS}
+    rules = {act: authorized.deciding_rule(who, act, what) for act in acts or ACTS}
     rows = [{"act": act, "allowed": rule.effect == "allow", "rule": str(rule)} for act, rule in rules.items() if rule]
     if not rows or any(
-        rule.effect == "deny" and fault(rule) for rule in authorized.rules.about(authorized.of(who)[0].role, who)
+        rule.effect == "deny" and rule_error(rule)
+        for rule in authorized.rules.applying_to(authorized.entries_of(who)[0].role, who)
     ):
         refuse_bad_lines(keys)  # the result depends on an invalid line of the file
     for message in authorized.refused:
         note(f"{keys.path / AUTHORIZED}: {message}")
     if not rows:
-        raise _nobody(who)
+        raise _no_key_error(who)
     if acts:
         invocation.emit({key: value for key, value in rows[0].items() if key != "act"})
     else:
@@ -120,14 +121,14 @@ def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], fo
     return ExitCode.OK if any(row["allowed"] for row in rows) else ExitCode.DENIED
 
 
-def _rule(effect: str, who: str, act: str, what: str) -> Rule:
+def _parse_rule(effect: str, who: str, act: str, what: str) -> Rule:
     try:
         return Rule.parse(f"{effect} {who} {act} {what}")
     except ValueError as error:
         raise BadRequest(str(error), hint="`fdn acl set --help` has examples") from None
 
 
-def _nobody(name: str) -> NotFound:
+def _no_key_error(name: str) -> NotFound:
     return NotFound(f"{name!r} has no key here", hint="`fdn keys ls` lists the names with a key")
 
 

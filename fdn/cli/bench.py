@@ -21,12 +21,12 @@ from fdn.cli import (
     bench_switch,
     bench_telemetry,
 )
-from fdn.cli.benching import (
-    Keep,
-    name_ignored_settings,
+from fdn.cli.bench_options import (
+    BenchReporter,
+    note_ignored_settings,
     number,
-    own_processes_only,
     progress,
+    refuse_running_cluster,
     refused_target_options,
     save_option,
     size,
@@ -41,7 +41,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 _HANDLERS: Final = {"def": ("def",), "async": ("async",), "both": ("def", "async")}
 
 
-def _numbers(text: str) -> tuple[int, ...]:
+def _parse_numbers(text: str) -> tuple[int, ...]:
     try:
         numbers = tuple(int(part) for part in text.split(","))
     except ValueError:
@@ -100,10 +100,10 @@ def command() -> None:
 
 
 @command.result_callback()
-def _name_ignored(status: int | None) -> int | None:
+def _note_ignored_settings(status: int | None) -> int | None:
     """Print the note on ignored settings last, so that an error stays the first text on standard error."""
     if click.get_current_context().invoked_subcommand != "switch":  # `switch` gets no such note
-        name_ignored_settings()
+        note_ignored_settings()
     return status
 
 
@@ -138,9 +138,9 @@ def cast(invocation: Invocation, /, **options: Any) -> int:
     """
     from fdn.bench.cast import measure_cast
 
-    keep = Keep.out_of(options)
+    reporter = BenchReporter.from_options(options)
     result = measure_cast(_plan(invocation, **options))
-    return keep.emit(
+    return reporter.emit(
         invocation, result, lambda: _report(invocation, result, ("messages_per_s", "sent", "lost", "wire_bytes"))
     )
 
@@ -162,9 +162,9 @@ def call(invocation: Invocation, /, **options: Any) -> int:
     """
     from fdn.bench.call import measure_call
 
-    keep = Keep.out_of(options)
+    reporter = BenchReporter.from_options(options)
     result = measure_call(_plan(invocation, **options))
-    return keep.emit(invocation, result, lambda: _report(invocation, result, ("calls_per_s", "p50_us", "p99_us")))
+    return reporter.emit(invocation, result, lambda: _report(invocation, result, ("calls_per_s", "p50_us", "p99_us")))
 
 
 @examples("fdn bench events", "fdn bench events --subscribers 1,10 --form iterator --json")
@@ -172,7 +172,7 @@ def call(invocation: Invocation, /, **options: Any) -> int:
 @_options
 @click.option(
     "--subscribers",
-    type=_numbers,
+    type=_parse_numbers,
     default="1,5,50",
     show_default=True,
     metavar="N,N",
@@ -205,14 +205,14 @@ def events(invocation: Invocation, /, form: str, **options: Any) -> int:
     from fdn.bench.event_nodes import FORMS
     from fdn.bench.events import EventPlan, measure_events
 
-    keep = Keep.out_of(options)
+    reporter = BenchReporter.from_options(options)
     forms = FORMS if form == "all" else (form,)
     plan = _plan(invocation, EventPlan, forms=forms, **options)
     result = measure_events(plan)
     keys = ("events_per_s", "lowest", "highest", "publisher_us", "subscriber_us", "lost")
     columns = (Column("subscribers"), Column("form"), *(Column(key, show=number) for key in keys))
     keyed = [row | {"form": f"{row['form']}, with keys"} for row in result.get("keys", {}).get("rows", ())]
-    status = keep.emit(invocation, result, lambda: invocation.emit(result["rows"] + keyed, *columns))
+    status = reporter.emit(invocation, result, lambda: invocation.emit(result["rows"] + keyed, *columns))
     if not invocation.is_json:
         receivers = "client" if plan.clients == "both" else "node"
         note(
@@ -235,13 +235,13 @@ def stream(invocation: Invocation, /, **options: Any) -> int:
     """
     from fdn.bench.stream import measure_stream
 
-    keep = Keep.out_of(options)
+    reporter = BenchReporter.from_options(options)
     result = measure_stream(_plan(invocation, **options))
     kinds = ("callback", "function", "request")
     rows = [{"what": "iterator", **result}, *({"what": kind, **result[kind]} for kind in kinds)]
     keys = ("items_per_s", "lowest", "highest", "client_us")
     columns = (Column("what", " "), *(Column(key, show=number) for key in keys))
-    status = keep.emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    status = reporter.emit(invocation, result, lambda: invocation.emit(rows, *columns))
     if not invocation.is_json:
         callback, function = result["iterator_to_callback"], result["iterator_to_function"]
         note(
@@ -271,7 +271,7 @@ def stall(invocation: Invocation, /, names: tuple[str, ...]) -> None:
 
     from fdn.bench.stall import SCENARIOS, measure
 
-    own_processes_only(invocation)
+    refuse_running_cluster(invocation)
     unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
         raise click.BadParameter(f'"{unknown[0]}" is none of {", ".join(SCENARIOS)}', param_hint="--scenario")
@@ -285,21 +285,21 @@ def stall(invocation: Invocation, /, names: tuple[str, ...]) -> None:
     invocation.emit(
         rows,
         Column("scenario"),
-        *(Column(key, show=_figure) for key in (*keys, "call_p99_ms", "control_p50_ms", "control_p99_ms")),
+        *(Column(key, show=_format_figure) for key in (*keys, "call_p99_ms", "control_p50_ms", "control_p99_ms")),
     )
 
 
-def _figure(value: object) -> str:
+def _format_figure(value: object) -> str:
     return f"{value:,.2f}" if isinstance(value, float) else str(value)
 
 
 def _plan(invocation: Invocation, kind: Any = None, *, duration: float, handler: str = "both", **options: Any) -> Any:
     """Validate the shared options, and build the benchmark's plan: an instance of `kind`, by default `Plan`."""
-    from fdn.bench.plan import ANSWER_S, Plan
+    from fdn.bench.plan import REPLY_TIMEOUT_S, Plan
 
-    own_processes_only(invocation)
-    if not 0.05 <= duration <= ANSWER_S:
-        raise click.BadParameter(f"{duration:g} s: expected 50ms to {ANSWER_S:g}s", param_hint="--duration")
+    refuse_running_cluster(invocation)
+    if not 0.05 <= duration <= REPLY_TIMEOUT_S:
+        raise click.BadParameter(f"{duration:g} s: expected 50ms to {REPLY_TIMEOUT_S:g}s", param_hint="--duration")
     if not 1 <= options["size"] <= 1024 * 1024:
         raise click.BadParameter(f"{options['size']} bytes: expected 1 to 1MiB", param_hint="--size")
     return (kind or Plan)(duration_s=duration, handlers=_HANDLERS[handler], say=progress(), **options)

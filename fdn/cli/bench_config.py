@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, bench_options, progress
+from fdn.cli.bench_options import BenchReporter, bench_options, progress
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration
 
@@ -25,4 +25,4 @@ def command(invocation: Invocation, /, save: Path | None, nodes: int, changes: i
     from fdn.bench.config import measure_config
 
     result = measure_config(nodes, changes, trials, watch, progress())
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result))

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, bench_options, check_duration, disk_option, number, progress, size
+from fdn.cli.bench_options import BenchReporter, bench_options, check_duration, disk_option, number, progress, size
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
@@ -46,7 +46,7 @@ def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: A
         Column("what", " "),
         *(Column(key, show=number) for key in ("p50_ms", "p99_ms", "writes_per_s", "p50_to_etcd")),
     )
-    status = Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    status = BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
     if not invocation.is_json:
         for name, reason in result["skipped"].items():
             note(f"{name} was not measured: {reason}")
@@ -86,7 +86,7 @@ def _failover(invocation: Invocation, /, save: Path | None, **plan: Any) -> int:
     from fdn.bench.failover import FailoverPlan, measure_failover
 
     result = measure_failover(FailoverPlan(say=progress(), **plan))
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: _show(invocation, result))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: _show(invocation, result))
 
 
 def _show(invocation: Invocation, result: Mapping[str, Any]) -> None:

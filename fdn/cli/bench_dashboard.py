@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, bench_options
+from fdn.cli.bench_options import BenchReporter, bench_options
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration
 from fdn.cli.output import note
@@ -26,4 +26,4 @@ def command(invocation: Invocation, /, save: Path | None, nodes: int, seconds: f
     from fdn.bench.dashboard import measure_dashboard
 
     result = measure_dashboard(nodes, seconds, note, paint=not no_browser)
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result))

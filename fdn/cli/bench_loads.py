@@ -6,13 +6,13 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fdn.cli.benching import (
-    Keep,
+from fdn.cli.bench_options import (
+    BenchReporter,
     bench_options,
     check_duration,
     number,
-    own_processes_only,
     progress,
+    refuse_running_cluster,
     save_option,
     size,
 )
@@ -29,7 +29,7 @@ _HANDLERS: Final = {**{kind: (kind,) for kind in _KINDS}, "both": ("def", "async
 _SIZE_MAX: Final = 1024 * 1024 * 1024
 
 
-def _sizes(text: str) -> tuple[int, ...]:
+def _parse_sizes(text: str) -> tuple[int, ...]:
     sizes = tuple(size(part) for part in text.split(","))
     if not all(1 <= each <= _SIZE_MAX for each in sizes):
         raise click.BadParameter(f"{text!r}: expected sizes from 1 to {format_size(_SIZE_MAX)}")
@@ -75,9 +75,11 @@ def _mixed(invocation: Invocation, /, duration: float, peers: tuple[str, ...], s
     """
     from fdn.bench.mixed import MixedPlan, measure_mixed
 
-    plan: Any = MixedPlan(duration_s=_seconds(invocation, duration), peers=("b0", *peers), say=progress(), **load)
+    plan: Any = MixedPlan(
+        duration_s=_checked_duration(invocation, duration), peers=("b0", *peers), say=progress(), **load
+    )
     result = measure_mixed(plan)
-    status = Keep(save, None, 0.0).emit(invocation, result, lambda: _show_mixed(invocation, result))
+    status = BenchReporter(save, None, 0.0).emit(invocation, result, lambda: _show_mixed(invocation, result))
     if not invocation.is_json:
         for name, reason in result["skipped"].items():
             note(f"{name} was not measured: {reason}")
@@ -151,7 +153,7 @@ def _overload(
     if not 0.01 <= deadline <= 60.0:
         raise click.BadParameter(f"{deadline:g} s: expected 10ms to 60s", param_hint="--deadline")
     plan: Any = OverloadPlan(
-        duration_s=_seconds(invocation, duration),
+        duration_s=_checked_duration(invocation, duration),
         work_s=work,
         deadline_s=deadline,
         handlers=_HANDLERS[handler],
@@ -159,7 +161,7 @@ def _overload(
         **load,
     )
     result = measure_overload(plan)
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: _show_overload(invocation, result))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: _show_overload(invocation, result))
 
 
 def _show_overload(invocation: Invocation, result: Mapping[str, Any]) -> None:
@@ -180,7 +182,12 @@ def _show_overload(invocation: Invocation, result: Mapping[str, Any]) -> None:
 @click.command("large")
 @_options
 @click.option(
-    "--sizes", type=_sizes, default="64KiB,1MiB,4MiB,16MiB", show_default=True, metavar="SIZE,SIZE", help="Body sizes."
+    "--sizes",
+    type=_parse_sizes,
+    default="64KiB,1MiB,4MiB,16MiB",
+    show_default=True,
+    metavar="SIZE,SIZE",
+    help="Body sizes.",
 )
 @click.option("--in-flight", type=click.IntRange(1, 64), default=4, show_default=True, help="Calls at once.")
 @click.option("--count", type=click.IntRange(1), help="Messages for each figure, in place of a duration.")
@@ -195,11 +202,11 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
     """
     from fdn.bench.large import LargePlan, measure_large
 
-    plan: Any = LargePlan(duration_s=_seconds(invocation, duration), say=progress(), **load)
+    plan: Any = LargePlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
     result = measure_large(plan)
     keys = ("mb_s", "lowest", "highest", "to_raw", "sent", "received")
     columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=number) for key in keys))
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result["rows"], *columns))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result["rows"], *columns))
 
 
 @examples("fdn bench shared", "fdn bench shared --sizes 1MiB --handles 1MiB,256MiB --json")
@@ -207,7 +214,7 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
 @_options
 @click.option(
     "--sizes",
-    type=_sizes,
+    type=_parse_sizes,
     default="1MiB,4MiB,16MiB",
     show_default=True,
     metavar="SIZE,SIZE",
@@ -216,7 +223,7 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
 @click.option(
     "--handles",
     "handle_sizes",
-    type=_sizes,
+    type=_parse_sizes,
     default="1MiB,32MiB,1023MiB",
     show_default=True,
     metavar="SIZE,SIZE",
@@ -233,12 +240,12 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
 
     if any(each % 8 for each in load["sizes"]):
         raise click.BadParameter("expected multiples of 8: the receiver sums 8-byte words", param_hint="--sizes")
-    plan: Any = SharedPlan(duration_s=_seconds(invocation, duration), say=progress(), **load)
+    plan: Any = SharedPlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
     result = measure_shared(plan)
     rows = [*result["rows"], *({"kind": "handle", **row} for row in result["handles"])]
     keys = ("mb_s", "lowest", "highest", "to_raw", "sent", "received", "p50_us", "p99_us")
     columns = (Column("size", show=format_size), Column("kind"), *(Column(key, show=number) for key in keys))
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench blob", "fdn bench blob --cuts 2", "fdn bench blob --size 64MiB --times 1 --json")
@@ -273,7 +280,7 @@ def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     columns = [Column("way"), *(Column(key, show=number) for key in keys)]
     if plan.cuts:
         columns.append(Column("whole"))
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench load", "fdn bench load --nodes 3 --load 0.8 --json")
@@ -307,21 +314,21 @@ def _load(invocation: Invocation, /, duration: float, save: Path | None, **load:
     """
     from fdn.bench.load import LoadPlan, measure_load
 
-    plan: Any = LoadPlan(duration_s=_seconds(invocation, duration), say=progress(), **load)
+    plan: Any = LoadPlan(duration_s=_checked_duration(invocation, duration), say=progress(), **load)
     result = measure_load(plan)
     rows = [{"beside": state, **result[state]} for state in ("quiet", "bulk", "by_rate")]
     keys = ("offered_per_s", "busy", "p50_us", "p99_us", "p999_us", "max_us", "bulk_mb_s")
     columns = (Column("beside"), *(Column(key, show=number) for key in keys))
-    status = Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    status = BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
     if not invocation.is_json:
         capacity = result["capacity_per_s"]
         note(f"{plan.nodes} nodes keep up with {capacity:,} calls a second")
     return status
 
 
-def _seconds(invocation: Invocation, seconds: float) -> float:
+def _checked_duration(invocation: Invocation, seconds: float) -> float:
     """Return the `--duration` after validating it, and refuse options that name a running cluster."""
-    own_processes_only(invocation)
+    refuse_running_cluster(invocation)
     check_duration(seconds)
     return seconds
 

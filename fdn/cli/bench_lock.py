@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, bench_options, number, progress
+from fdn.cli.bench_options import BenchReporter, bench_options, number, progress
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column
@@ -46,13 +46,13 @@ def command(
         raise click.BadParameter(f"{duration:g} s: expected up to {_DURATION_S_MAX:g} s", param_hint="--duration")
     plan = LockPlan(voters=voters, contenders=contenders, ttl_s=ttl, duration_s=duration, say=progress())
     result = measure_lock(plan)
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: _show(invocation, result))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: _show(invocation, result))
 
 
 def _show(invocation: Invocation, result: Mapping[str, Any]) -> None:
     rows = [
-        *_locks("", result),
-        *(_locks("etcd: ", result["etcd"]) if result["etcd"] else ()),
+        *_lock_rows("", result),
+        *(_lock_rows("etcd: ", result["etcd"]) if result["etcd"] else ()),
         *({"what": f"a barrier of {size}", **taken} for size, taken in result["barriers"].items()),
         {"what": f"after a death, ttl {result['ttl_s']:g} s", "p50_ms": result["after_death_s"] * 1000},
     ]
@@ -61,13 +61,13 @@ def _show(invocation: Invocation, result: Mapping[str, Any]) -> None:
     invocation.emit(rows, Column("what", " "), *(Column(key, show=number) for key in keys))
 
 
-def _locks(whose: str, result: Mapping[str, Any]) -> list[dict[str, Any]]:
+def _lock_rows(prefix: str, result: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the table rows for the uncontended and the contended lock of one system."""
     contended = result["contended"]
     return [
-        {"what": f"{whose}a lock, alone", **{key: result[key] for key in ("locks_per_s", "p50_ms", "p99_ms")}},
+        {"what": f"{prefix}a lock, alone", **{key: result[key] for key in ("locks_per_s", "p50_ms", "p99_ms")}},
         {
-            "what": f"{whose}handed on among {contended['contenders']}",
+            "what": f"{prefix}handed on among {contended['contenders']}",
             "locks_per_s": contended["locks_per_s"],
             "p50_ms": contended["hand_over_p50_ms"],
             "p99_ms": contended["hand_over_p99_ms"],

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, bench_options
+from fdn.cli.bench_options import BenchReporter, bench_options
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
@@ -50,9 +50,9 @@ def command(invocation: Invocation, /, save: Path | None, changes: float, durati
     from fdn.bench.lookup import LookupPlan, measure_lookups
 
     result = measure_lookups(LookupPlan(changes_per_s=changes, duration_s=duration, **sizes))
-    rows: list[dict[str, Any]] = [{"what": said, **result[kind]} for kind, said in _KINDS.items()]
+    rows: list[dict[str, Any]] = [{"what": label, **result[kind]} for kind, label in _KINDS.items()]
     times = (Column(key, show=lambda us: f"{us:,.1f}") for key in ("p50_us", "p99_us", "p999_us", "max_us"))
-    status = Keep(save, None, 0.0).emit(
+    status = BenchReporter(save, None, 0.0).emit(
         invocation, result, lambda: invocation.emit(rows, Column("what", " "), Column("count"), *times)
     )
     if not invocation.is_json:

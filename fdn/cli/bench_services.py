@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.benching import Keep, bench_options, check_duration, number, progress
+from fdn.cli.bench_options import BenchReporter, bench_options, check_duration, number, progress
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
@@ -46,7 +46,7 @@ def _balance(invocation: Invocation, /, duration: float, save: Path | None, **lo
     rows = [{**picks.get(row["balance"], {}), **row} for row in result["rows"]]
     keys = ("count", "mean_us", "p50_us", "p90_us", "p99_us", "slow_share", "failed", "max_to_mean", "us")
     columns = (Column("balance"), *(Column(key, show=number) for key in keys))
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
 
 
 @examples("fdn bench storm", "fdn bench storm --slow 10 --json")
@@ -72,7 +72,7 @@ def _storm(invocation: Invocation, /, duration: float, save: Path | None, **load
     During the storm, `storm per s` counts answers, `begun per s` counts requests, and `could do per s` is the capacity.
     `recovery s` is the time from the end of the slowdown until throughput is restored.
     """
-    from fdn.bench.storm import StormPlan, measure_storm
+    from fdn.bench.retry_storm import StormPlan, measure_storm
 
     check_duration(duration)
     plan: Any = StormPlan(storm_s=duration, say=progress(), **load)
@@ -84,7 +84,7 @@ def _storm(invocation: Invocation, /, duration: float, save: Path | None, **load
         invocation.emit(result["rows"], *columns)
         note(f"{plan.rate:,.0f} calls a second; medians of {plan.rounds} rounds")
 
-    return Keep(save, None, 0.0).emit(invocation, result, show)
+    return BenchReporter(save, None, 0.0).emit(invocation, result, show)
 
 
 COMMANDS: Final = (_balance, _storm)

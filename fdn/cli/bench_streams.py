@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, bench_options, check_duration, disk_option, number, progress, size
+from fdn.cli.bench_options import BenchReporter, bench_options, check_duration, disk_option, number, progress, size
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration
 from fdn.cli.output import Column, note
@@ -40,7 +40,7 @@ def command(invocation: Invocation, /, save: Path | None, duration: float, scale
     JetStream runs in turns on the same disk with `sync_interval: always`. It needs nats-server and nats-py; a checkout
     installs both into `.venv/peers`. Each ratio is fdn's rate divided by JetStream's.
     """
-    from fdn.bench.durable import DurablePlan, measure_scale, measure_streams
+    from fdn.bench.durable_streams import DurablePlan, measure_scale, measure_streams
 
     check_duration(duration)
     if load["size"] > 65_536:
@@ -53,4 +53,4 @@ def command(invocation: Invocation, /, save: Path | None, duration: float, scale
     columns = (Column("figure"), *(Column(side, show=number) for side in sides))
     for name, reason in result.get("skipped", {}).items():
         note(f"{name} was not measured: {reason}")
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))

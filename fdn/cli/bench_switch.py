@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from fdn.cli.benching import Keep, bench_options, progress
+from fdn.cli.bench_options import BenchReporter, bench_options, progress
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation
@@ -45,7 +45,7 @@ def command(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
 
     result = measure_switches(SwitchPlan(say=progress(), **load))
     shown = {key: value for key, value in result.items() if key != "switches"}
-    Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(shown))
+    BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(shown))
     bad = sum(result[key] for key in ("lost", "duplicated", "reordered", "errors", "given_up"))
     if not invocation.is_json:
         note(f"{len(result['switches'])} changes, the slowest in {result['slowest_s']:.2f} s")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from fdn.cli.benching import Keep, bench_options
+from fdn.cli.bench_options import BenchReporter, bench_options
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation
 
@@ -23,4 +23,4 @@ def command(invocation: Invocation, /, save: Path | None, rounds: int) -> int:
     from fdn.bench.telemetry import measure_telemetry
 
     result = measure_telemetry(rounds)
-    return Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result))
+    return BenchReporter(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(result))

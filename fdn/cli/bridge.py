@@ -8,9 +8,9 @@ from pathlib import Path
 
 import click
 
-from fdn.bridge.ends import BridgeEnd
+from fdn.bridge.bridge_end import BridgeEnd
+from fdn.bridge.bridge_lifecycle import run_bridge
 from fdn.bridge.options import BridgeOptions, parse_socket, read_sockets
-from fdn.bridge.running import run_bridge
 from fdn.cli.examples import examples
 from fdn.cli.log_setup import configure
 from fdn.cli.options import Invocation, UserPath, cluster_options
@@ -57,11 +57,11 @@ def command(
     CURVE, give secret=FILE and keys=FILE. Between two ZeroMQ programs, --tunnel carries every pattern. At its end, the
     command prints each socket's counts of messages.
     """
-    described = [parse_socket(f"{kind} {text}", f"--{kind} {text!r}") for kind in kinds for text in kinds[kind]]
-    described += read_sockets(file) if file else []
-    if not described:
+    socket_options = [parse_socket(f"{kind} {text}", f"--{kind} {text!r}") for kind in kinds for text in kinds[kind]]
+    socket_options += read_sockets(file) if file else []
+    if not socket_options:
         raise click.UsageError("describe a socket, such as --req 'bind=5555 call=greet'")
-    for options in described:
+    for options in socket_options:
         exposed = [it for it in options.endpoints if options.binds and not it.is_loopback]
         if exposed and not (options.secret or insecure):
             curve = "" if options.kind == "tunnel" else " add secret=FILE keys=FILE for CURVE,"
@@ -69,7 +69,7 @@ def command(
                 f"every host that reaches {exposed[0]} could act with the bridge's permissions",
                 hint=f"bind 127.0.0.1,{curve} or pass --insecure",
             )
-    _report(invocation, asyncio.run(_run(invocation, described, key_file)))
+    _report(invocation, asyncio.run(_run(invocation, socket_options, key_file)))
 
 
 def _report(invocation: Invocation, sockets: list[BridgeEnd]) -> None:
@@ -80,7 +80,7 @@ def _report(invocation: Invocation, sockets: list[BridgeEnd]) -> None:
         invocation.emit(rows, *map(Column, rows[0]))
 
 
-async def _run(invocation: Invocation, described: list[BridgeOptions], key_file: str | None) -> list[BridgeEnd]:
+async def _run(invocation: Invocation, socket_options: list[BridgeOptions], key_file: str | None) -> list[BridgeEnd]:
     settings = invocation.load({"key_file": key_file}).settings
     configure(settings.log)
     new_client = functools.partial(
@@ -111,4 +111,4 @@ async def _run(invocation: Invocation, described: list[BridgeOptions], key_file:
         if invocation.is_json:
             _report(invocation, sockets)
 
-    return await run_bridge(described, new_client, on_ready, stopped, invocation.timeout_s)
+    return await run_bridge(socket_options, new_client, on_ready, stopped, invocation.timeout_s)

@@ -5,12 +5,12 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_channels, node_option
-from fdn.cli.connection import ask, node_client
+from fdn.cli.completers import complete_channels, node_option
+from fdn.cli.connection import node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
-from fdn.cli.watching import watch_option, watch_rows
+from fdn.cli.watch_loop import watch_option, watch_rows
 from fdn.transports.channel import Channel
 from fdn.values.units import format_size
 
@@ -117,17 +117,17 @@ def _reasons(link: dict[str, Any]) -> Sequence[str]:
 
 
 def _channels(client: Any) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = ask(client, "fdn.node.channels")
+    rows: list[dict[str, Any]] = send_request(client, "fdn.node.channels")
     if not all(row["answered"] for row in rows):
         note(f"note: the event loop of {client.node['name']} is blocked; its channels are omitted")
     return rows
 
 
 def _print(
-    invocation: Invocation, node: str | None, columns: Sequence[Column], go_on: bool, fetch: Any, key: Sequence[str]
+    invocation: Invocation, node: str | None, columns: Sequence[Column], watch: bool, fetch: Any, key: Sequence[str]
 ) -> None:
-    """Print the rows that `fetch` returns: once, or with `go_on` each change until Ctrl-C."""
-    if go_on:
+    """Print the rows that `fetch` returns: once, or with `watch` each change until Ctrl-C."""
+    if watch:
         watch_rows(invocation, columns, lambda: node_client(invocation, node), fetch, key)
     with node_client(invocation, node) as client:
         rows = fetch(client)

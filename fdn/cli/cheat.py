@@ -105,7 +105,9 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
 @examples("fdn cheat", "fdn cheat events", "fdn cheat trouble --json")
 @click.command("cheat")
 @output_options
-@click.argument("topic", required=False, metavar="[TOPIC]", shell_complete=lambda ctx, param, begun: _begun(begun))
+@click.argument(
+    "topic", required=False, metavar="[TOPIC]", shell_complete=lambda ctx, param, begun: _complete_topics(begun)
+)
 @click.pass_obj
 def command(invocation: Invocation, /, topic: str | None) -> None:
     """Show worked examples, by topic.
@@ -130,8 +132,8 @@ def command(invocation: Invocation, /, topic: str | None) -> None:
                     click.echo(f"  {line}")
 
 
-def _begun(begun: str) -> list[str]:
-    return [topic for topic in TOPICS if topic.startswith(begun)]
+def _complete_topics(prefix: str) -> list[str]:
+    return [topic for topic in TOPICS if topic.startswith(prefix)]
 
 
 def _colored(invocation: Invocation) -> bool:

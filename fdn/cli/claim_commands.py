@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 import click
 
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import Column, note, printable
@@ -27,13 +27,14 @@ from fdn.values.units import format_duration
 
 if TYPE_CHECKING:
     from fdn.sync import Client
-    from fdn.sync.claims import ClientClaim
+    from fdn.sync.blocking_lock import ClientClaim
 
-__all__ = ("add_ls", "ask_line", "break_line", "claim_options", "run_held", "runs")
+__all__ = ("add_ls", "claim_options", "request_wait_queue", "revoke_holders", "run_held", "run_subcommand")
 
-_SHARE: Final = 0.9  # the node's share of --timeout, so that its specific error arrives before the client times out
-_LOOK_S: Final = 0.05
-_AGAIN_S: Final = 1.0  # before the next attempt of --follow, after an error
+# the node's share of --timeout, so that its specific error arrives before the client times out
+_TIMEOUT_SHARE: Final = 0.9
+_POLL_INTERVAL_S: Final = 0.05
+_BACKOFF_S: Final = 1.0  # before the next attempt of --follow, after an error
 _GRACE_S: Final = 2.0  # between SIGTERM and SIGKILL, for a command whose lease has already ended
 _CLEAN_UP_S: Final = 5.0  # for a stopped command's processes to exit before the next signal, while the lock is held
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -49,9 +50,9 @@ _HOLDERS: Final = (
 )
 
 
-def ask_line(client: "Client", verb: str, **fields: Any) -> Any:
+def request_wait_queue(client: "Client", operation: str, **fields: Any) -> Any:
     """Send `fdn.line.VERB` with a time limit, so that the node's error arrives within `--timeout`."""
-    return ask(client, f"fdn.line.{verb}", fields | {"timeout_s": client.timeout * _SHARE})
+    return send_request(client, f"fdn.line.{operation}", fields | {"timeout_s": client.timeout * _TIMEOUT_SHARE})
 
 
 def claim_options(command: _Command) -> _Command:
@@ -75,7 +76,7 @@ def claim_options(command: _Command) -> _Command:
     return ttl(wait(command))
 
 
-def runs(group: click.Group) -> Callable[[Callable[..., int]], click.Command]:
+def run_subcommand(group: click.Group) -> Callable[[Callable[..., int]], click.Command]:
     """Return a decorator that makes a function the group's command `run`, with NAME, COMMAND and claim options."""
 
     def make(function: Callable[..., int]) -> click.Command:
@@ -97,7 +98,7 @@ def add_ls(group: click.Group, kind: str, example: str, summary: str) -> None:
     @click.argument("name", required=False)
     @click.pass_obj
     def ls(invocation: Invocation, /, name: str | None) -> None:
-        _list_lines(invocation, kind, name)
+        _list_claims(invocation, kind, name)
 
 
 def run_held(
@@ -128,7 +129,7 @@ def run_held(
 
     def run_once(client: "Client") -> int:
         claim = client.claim(kind, name, ttl=ttl, waits=wait > 0, **fields)
-        with signals.ending_the_wait():
+        with signals.interruptible():
             if not claim.acquire(wait or None):
                 raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` shows the holder")
         done = False
@@ -156,46 +157,50 @@ def run_held(
                     raise
                 if not isinstance(error, DeadlineExceeded):
                     note(printable(f"note: {error.message}"))
-                    time.sleep(_AGAIN_S)
+                    time.sleep(_BACKOFF_S)
     return 0 if signals.received[0] == signal.SIGTERM else 128 + signals.received[0]
 
 
-def _list_lines(invocation: Invocation, kind: str, name: str | None) -> None:
+def _list_claims(invocation: Invocation, kind: str, name: str | None) -> None:
     """Print the holders and waiters of one name, or of all."""
     with connected(invocation) as client:
-        lines = ask_line(client, "look", kind=kind, name=name or "")
+        wait_queues = request_wait_queue(client, "look", kind=kind, name=name or "")
     now_ms = time.time() * 1000
     rows = [
         {
-            "name": line["name"],
+            "name": wait_queue["name"],
             "state": "held" if claim["token"] > 0 else "delayed" if claim["token"] < 0 else "waiting",
             **claim,
             "value": claim["value"].decode(errors="replace"),
             "age_s": max(0.0, now_ms - claim["asked_ms"]) / 1000,
         }
-        for line in lines
-        for claim in (*line["holders"], *line["waiting"])
+        for wait_queue in wait_queues
+        for claim in (*wait_queue["holders"], *wait_queue["waiting"])
     ]
     invocation.emit(rows, *_HOLDERS)
-    total = sum(line["held"] + line["waits"] for line in lines)
+    total = sum(wait_queue["held"] + wait_queue["waits"] for wait_queue in wait_queues)
     if total > len(rows):
         note(f"note: {len(rows)} of {total} holders and waiters are shown")
 
 
-def break_line(invocation: Invocation, kind: str, name: str, yes: bool) -> None:
+def revoke_holders(invocation: Invocation, kind: str, name: str, yes: bool) -> None:
     """Revoke the claims of all current holders of `name`, after the user has confirmed.
 
     Raises:
         NotFound: `name` has no holder.
     """
     with connected(invocation) as client:
-        holders = [claim for line in ask_line(client, "look", kind=kind, name=name) for claim in line["holders"]]
+        holders = [
+            claim
+            for wait_queue in request_wait_queue(client, "look", kind=kind, name=name)
+            for claim in wait_queue["holders"]
+        ]
         if not holders:
             raise NotFound(f'nobody holds {kind} "{name}"', hint=f"`fdn {kind} ls` lists what is held", name=name)
         owners = ", ".join(claim["owner"] or "?" for claim in holders)
         confirm(f'{owners} may still work under {kind} "{name}". Take it away?', yes)
         for claim in holders:
-            ask_line(client, "leave", kind=kind, name=name, claim=claim["claim"], done=False)
+            request_wait_queue(client, "leave", kind=kind, name=name, claim=claim["claim"], done=False)
     invocation.emit({"name": name, "owners": owners})
 
 
@@ -215,24 +220,24 @@ def _run(
         "FDN_LOCK_TOKEN": str(claim.token),
         **variables,
     }
-    with run_tree(command, environment) as tree, signals.passed_on(tree.root):
+    with run_tree(command, environment) as tree, signals.forwarding_to(tree.root):
         while tree.root.returncode is None:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                tree.root.wait(_LOOK_S)
+                tree.root.wait(_POLL_INTERVAL_S)
             tree.reap()
             if claim.state is not LeaseState.SAFE and tree.root.returncode is None:
                 note(f'{kind} "{name}" is about to be lost, or was taken away: the command is ended')
-                _end(claim, tree)
+                _stop_tree(claim, tree)
         status = tree.root.wait()
         if signal.SIGINT in signals.received:  # the descendants have got Ctrl-C too, and may be cleaning up
             _wait(tree, _CLEAN_UP_S, lambda: claim.state is LeaseState.SAFE)
         # A command that ends by itself may have started a daemon on purpose.
         if status < 0 or signals.has_stopped_command:
-            _end(claim, tree)
+            _stop_tree(claim, tree)
     return status if status >= 0 else 128 - status
 
 
-def _end(claim: "ClientClaim", tree: CommandTree) -> None:
+def _stop_tree(claim: "ClientClaim", tree: CommandTree) -> None:
     """Stop the command's process tree with SIGTERM, then SIGKILL, and return when no process is left.
 
     While the lease is valid, no other holder can have the lock, so the processes get time to clean up. After the lease
@@ -248,14 +253,14 @@ def _end(claim: "ClientClaim", tree: CommandTree) -> None:
         note(f"note: waiting for the command's process {refused[0]}, which belongs to another user")
     while living := tree.living():  # a process may have forked meanwhile
         send_signal(living, signal.SIGKILL)
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _wait(tree: CommandTree, seconds: float, may_wait: Callable[[], bool] = lambda: True) -> None:
     """Wait up to `seconds` until all processes have exited. Stop early when `may_wait` returns False."""
     ends_at = time.monotonic() + seconds
     while may_wait() and time.monotonic() < ends_at and tree.living():
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 class _StopSignals:
@@ -274,10 +279,12 @@ class _StopSignals:
         self._child: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> None:
-        self._before = {number: signal.signal(number, self._on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
+        self._previous_handlers = {
+            number: signal.signal(number, self._on_signal) for number in (signal.SIGTERM, signal.SIGINT)
+        }
 
     def __exit__(self, *exception: object) -> None:
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
 
     @property
@@ -286,21 +293,21 @@ class _StopSignals:
         return signal.SIGINT in self.received or self.received.count(signal.SIGTERM) > self._drains
 
     @contextlib.contextmanager
-    def ending_the_wait(self) -> Iterator[None]:
+    def interruptible(self) -> Iterator[None]:
         """Inside the block, let a signal end this process at once. An earlier signal ends it on entry."""
         self._is_waiting = True
         try:
             if self.received:
-                self._end(self.received[0])
+                self._exit(self.received[0])
             yield
         finally:
             self._is_waiting = False
 
     @contextlib.contextmanager
-    def passed_on(self, child: "subprocess.Popen[bytes]") -> Iterator[None]:
+    def forwarding_to(self, child: "subprocess.Popen[bytes]") -> Iterator[None]:
         """Inside the block, forward SIGTERM to the command, which may stop its children in its own order."""
         self._child = child
-        self._tell_child()
+        self._forward_sigterm()
         try:
             yield
         finally:
@@ -309,13 +316,13 @@ class _StopSignals:
     def _on_signal(self, number: int, frame: object) -> None:
         self.received.append(number)
         if self._is_waiting:
-            self._end(number)
+            self._exit(number)
         if number == signal.SIGTERM:
-            self._tell_child()
+            self._forward_sigterm()
 
-    def _tell_child(self) -> None:
+    def _forward_sigterm(self) -> None:
         if self._child is not None and self.received.count(signal.SIGTERM) > self._drains:
             self._child.terminate()
 
-    def _end(self, number: int) -> NoReturn:
+    def _exit(self, number: int) -> NoReturn:
         raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(0 if self._drains else 128 + number)

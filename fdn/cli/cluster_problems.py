@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.cli.connection import ask
+from fdn.cli.connection import send_request
 from fdn.errors import NotFound
-from fdn.problems import Problem, ProblemList
+from fdn.warnings.problems import Problem, ProblemList
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -24,11 +24,11 @@ def cluster_problems(client: "Client", wait_s: float = _WAIT_MAX_S) -> ProblemLi
         Error: The node's release is too old to list problems, or the key lacks `admin alerts.problems`.
     """
     try:
-        answer = ask(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
+        reply = send_request(client, "fdn.alerts.problems", {"wait_s": min(wait_s, 0.8 * client.timeout)})
     except NotFound as error:
         error.hint = "the node runs fdn 0.1.0, which lists no problems; use `fdn members` and `fdn doctor`"
         raise
-    return msgspec.convert(answer, ProblemList)
+    return msgspec.convert(reply, ProblemList)
 
 
 def problems_of(member: Mapping[str, Any], found: Iterable[Problem] = ()) -> list[str]:
@@ -40,5 +40,8 @@ def problems_of(member: Mapping[str, Any], found: Iterable[Problem] = ()) -> lis
     if member["status"] == "left":
         return []
     gossiped = (member.get("standing") or {}).get("problems", {}) if member["status"] != "dead" else {}
-    shown = ("consensus",) if member["status"] == "alive" else ("consensus", "node_gone", "node_unwell")
-    return [*gossiped.values(), *(it.sentence for it in found if it.node == member["name"] and it.kind not in shown)]
+    skipped_kinds = ("consensus",) if member["status"] == "alive" else ("consensus", "node_gone", "node_unwell")
+    return [
+        *gossiped.values(),
+        *(it.sentence for it in found if it.node == member["name"] and it.kind not in skipped_kinds),
+    ]

@@ -7,7 +7,7 @@ from typing import Final
 import click
 from click.shell_completion import get_completion_class, shell_complete
 
-from fdn.cli.completing import COMPLETE_VARIABLE
+from fdn.cli.completers import COMPLETE_VARIABLE
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 

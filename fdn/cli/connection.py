@@ -11,31 +11,31 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, overload
 
+from fdn.cli.member_versions import warn_of_old_members
 from fdn.cli.options import Invocation, default_target
-from fdn.cli.versions import warn_of_old_members
 from fdn.errors import ConfigError, DeadlineExceeded, Denied, Error, NotFound, Unreachable, VersionMismatch
 from fdn.runtime.membership.view import FIRST_VERSION
 
 if TYPE_CHECKING:
-    from fdn.port import A, Request
     from fdn.sync import Client
+    from fdn.system_requests.typed import A, Request
 
 __all__ = (
-    "ask",
-    "ask_each",
     "connected",
     "find_member",
     "member_client",
     "members_of",
     "node_client",
+    "request_each_member",
+    "send_request",
     "versioned_members",
 )
 
-_ASKED_MAX: Final = 16  # members to query for versions when the connected node lists none
-_OBSTACLE_S: Final = 2.0
-_OBSTACLES: Final = ("restore_unfinished", "store_full", "store_hanging", "partition_majority", "consensus")
+_VERSION_QUERIES_MAX: Final = 16  # members to query for versions when the connected node lists none
+_DIAGNOSIS_TIMEOUT_S: Final = 2.0
+_BLOCKING_PROBLEMS: Final = ("restore_unfinished", "store_full", "store_hanging", "partition_majority", "consensus")
 
-_NOBODY_HINT = "start a cluster (fdn up), or name a node that runs: --join HOST:PORT"
+_NO_NODE_HINT = "start a cluster (fdn up), or name a node that runs: --join HOST:PORT"
 
 
 @contextlib.contextmanager
@@ -82,52 +82,54 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
             try:
                 yield client
             except DeadlineExceeded as error:
-                error.hint = "; ".join(filter(None, (_obstacle(client), error.hint)))
+                error.hint = "; ".join(filter(None, (_diagnose_timeout(client), error.hint)))
                 raise
         return
-    raise _none_answers(targets, failures)
+    raise _combined_error(targets, failures)
 
 
-def _obstacle(client: "Client") -> str:
+def _diagnose_timeout(client: "Client") -> str:
     """Return the problem of the cluster that best explains a missed deadline, or an empty string."""
-    client.timeout = min(client.timeout, _OBSTACLE_S)
+    client.timeout = min(client.timeout, _DIAGNOSIS_TIMEOUT_S)
     with contextlib.suppress(Error):
-        for it in ask(client, "fdn.alerts.problems", {"wait_s": client.timeout / 2}).get("problems", ()):
-            if it["kind"] in _OBSTACLES:
+        for it in send_request(client, "fdn.alerts.problems", {"wait_s": client.timeout / 2}).get("problems", ()):
+            if it["kind"] in _BLOCKING_PROBLEMS:
                 return f"{it['sentence']}: see `{it.get('look') or 'fdn problems'}`"
     return ""
 
 
 @overload
-def ask(client: "Client", target: "Request[A]", *, timeout: float | None = None) -> "A": ...
+def send_request(client: "Client", target: "Request[A]", *, timeout: float | None = None) -> "A": ...
 @overload
-def ask(client: "Client", target: str, payload: Any = None) -> Any: ...
-def ask(client: "Client", target: "str | Request", payload: Any = None, *, timeout: float | None = None) -> Any:
+def send_request(client: "Client", target: str, payload: Any = None) -> Any: ...
+def send_request(
+    client: "Client", target: "str | Request", payload: Any = None, *, timeout: float | None = None
+) -> Any:
     """Send a system request to the connected node, which answers even while its user code is stuck."""
     if isinstance(target, str):
         return client.call(target, payload, channel="coordination")
-    return target.read_answer(client.call(target.NAME, target.to_payload(), channel="coordination", timeout=timeout))
+    return target.read_reply(client.call(target.NAME, target.to_payload(), channel="coordination", timeout=timeout))
 
 
-def ask_each(client: "Client", target: str) -> tuple[list[tuple[str, Any]], list[str]]:
+def request_each_member(client: "Client", target: str) -> tuple[list[tuple[str, Any]], list[str]]:
     """Send a system request directly to each alive or suspect member.
 
     Returns:
         The replies, each with its member's name, and an error message for each member that failed.
     """
-    answers, silent = [], []
+    replies, failures = [], []
     for member in (it for it in members_of(client) if it["status"] in ("alive", "suspect")):
         try:
             with member_client(client, member) as other:
-                answers.append((member["name"], ask(other, target)))
+                replies.append((member["name"], send_request(other, target)))
         except Error as error:
-            silent.append(f"{member['name']}: {error.message}")
-    return answers, silent
+            failures.append(f"{member['name']}: {error.message}")
+    return replies, failures
 
 
 def members_of(client: "Client") -> list[dict[str, Any]]:
     """Return the members in the connected node's view, sorted by name."""
-    rows: list[dict[str, Any]] = ask(client, "fdn.node.members")
+    rows: list[dict[str, Any]] = send_request(client, "fdn.node.members")
     return sorted(rows, key=lambda row: (row["name"], row["node"]))
 
 
@@ -137,11 +139,11 @@ def versioned_members(client: "Client") -> list[dict[str, Any]]:
     if "version" in rows[0]:
         return rows
     versions: dict[str, dict[str, Any]] = {}  # the connected node is too old to list versions
-    for row in [it for it in rows if it["status"] == "alive"][:_ASKED_MAX]:
-        with contextlib.suppress(Error), member_client(client, row) as own:
-            theirs = members_of(own)
-            if "version" in theirs[0]:
-                versions = {it["node"]: {key: it[key] for key in ("version", "pid", "standing")} for it in theirs}
+    for row in [it for it in rows if it["status"] == "alive"][:_VERSION_QUERIES_MAX]:
+        with contextlib.suppress(Error), member_client(client, row) as other:
+            other_rows = members_of(other)
+            if "version" in other_rows[0]:
+                versions = {it["node"]: {key: it[key] for key in ("version", "pid", "standing")} for it in other_rows}
                 break
             versions[row["node"]] = {"version": FIRST_VERSION}
     return [it | versions.get(it["node"], {"version": ""}) for it in rows]
@@ -168,11 +170,11 @@ def member_client(client: "Client", member: dict[str, Any]) -> contextlib.Abstra
     if not endpoint:
         raise Unreachable(f"node {member['name']} has advertised no address", hint="try again in a second")
     # Behind forwarded ports, the address in use reaches the node and its advertised address does not.
-    return _dialled(client, client.endpoint if member.get("me") else endpoint, member)
+    return _connect_to_member(client, client.endpoint if member.get("me") else endpoint, member)
 
 
 @contextlib.contextmanager
-def _dialled(via: "Client", endpoint: str, member: dict[str, Any]) -> Iterator["Client"]:
+def _connect_to_member(via: "Client", endpoint: str, member: dict[str, Any]) -> Iterator["Client"]:
     """Yield a client connected to `endpoint`, after checking that the node there has the member's name."""
     from fdn.sync import Client
 
@@ -207,17 +209,19 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
             yield other
 
 
-def _none_answers(targets: Sequence[str], failures: Sequence[Error]) -> Error:
+def _combined_error(targets: Sequence[str], failures: Sequence[Error]) -> Error:
     """Combine the connection failures of all targets into one error."""
     for error in failures:
         if isinstance(error, Unreachable) and not any(it in error.hint for it in ("key", "name server", "event loop")):
-            error.hint = _NOBODY_HINT
+            error.hint = _NO_NODE_HINT
     if len(failures) == 1:
         return failures[0]
     kinds = {type(error) for error in failures}
     kind = kinds.pop() if len(kinds) == 1 else Unreachable
     reasons = "; ".join(error.message for error in failures)  # each names its target
-    hints = dict.fromkeys(error.hint for error in failures if error.hint not in ("", _NOBODY_HINT))
+    hints = dict.fromkeys(error.hint for error in failures if error.hint not in ("", _NO_NODE_HINT))
     return kind(
-        f"{len(targets)} nodes were tried: {reasons}", hint="; ".join(hints) or _NOBODY_HINT, targets=", ".join(targets)
+        f"{len(targets)} nodes were tried: {reasons}",
+        hint="; ".join(hints) or _NO_NODE_HINT,
+        targets=", ".join(targets),
     )

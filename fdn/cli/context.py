@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_contexts
+from fdn.cli.completers import complete_contexts
 from fdn.cli.confirmation import confirm
-from fdn.cli.contexts import ClusterContext, ContextStore
+from fdn.cli.context_store import ClusterContext, ContextStore
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, note
@@ -74,12 +74,12 @@ def add(
     store.path(name)  # raises for an invalid name
     if name in store.names() and not replace:
         raise Conflict(f'there is a context "{name}" already', hint="pass --replace, or choose another name")
-    made = ClusterContext(join=join, cluster=cluster, key_file=os.path.abspath(key_file) if key_file else "")
+    context = ClusterContext(join=join, cluster=cluster, key_file=os.path.abspath(key_file) if key_file else "")
     if not dry_run:
-        store.write(name, made)
+        store.write(name, context)
         if use_it:
             store.use(name)
-    row = _row(name, made, (name if use_it else store.current()))
+    row = _row(name, context, (name if use_it else store.current()))
     invocation.emit(row, *(Column(key, key) for key in ("context", "in_use", "cluster", "join")))
 
 

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.calling import read_body
-from fdn.cli.completing import complete_members
-from fdn.cli.connection import ask, node_client
+from fdn.cli.call_payloads import read_body
+from fdn.cli.completers import complete_members
+from fdn.cli.connection import node_client, send_request
 from fdn.cli.debug_cluster import print_all_stacks, profile, trace
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
@@ -55,7 +55,7 @@ def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> Non
         print_all_stacks(invocation)
         return
     with node_client(invocation, node) as client:
-        rows = ask(client, "fdn.node.stacks")
+        rows = send_request(client, "fdn.node.stacks")
     if len(rows) >= THREADS_MAX or any(len(row["frames"]) >= FRAMES_MAX for row in rows):
         note(f"note: at most {THREADS_MAX} threads are shown, each with its innermost {FRAMES_MAX} frames")
     if invocation.is_json:
@@ -64,7 +64,7 @@ def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> Non
     for row in rows:
         _print(f"thread {row['thread'] or '?'} ({row['ident']}{', daemon' if row['daemon'] else ''})")
         for frame in row["frames"]:
-            _print(f"  {_place(frame)}", f"      {frame['code']}" if frame["code"] else "")
+            _print(f"  {_format_location(frame)}", f"      {frame['code']}" if frame["code"] else "")
 
 
 @examples("fdn debug loop", "fdn debug loop n2 --json")
@@ -78,23 +78,26 @@ def loop(invocation: Invocation, /, node: str | None) -> None:
     The command also works while the loop is blocked. The last line of WHERE then shows the blocking code.
     """
     with node_client(invocation, node) as client:
-        told = ask(client, "fdn.node.loop")
+        report = send_request(client, "fdn.node.loop")
     if invocation.is_json:
-        invocation.emit(told)
+        invocation.emit(report)
         return
     _print(
-        f"state   {told['state']}",
-        f"lag     {told['lag_ms']:g} ms now, {told['lag_worst_ms']:g} ms at worst",
-        f"where   {told['where']}",
-        f"ready   {_or_unknown(told['ready'])}",
-        f"timers  {_or_unknown(told['timers'])}",
-        f"tasks   {told['tasks']}",
+        f"state   {report['state']}",
+        f"lag     {report['lag_ms']:g} ms now, {report['lag_worst_ms']:g} ms at worst",
+        f"where   {report['where']}",
+        f"ready   {_or_unknown(report['ready'])}",
+        f"timers  {_or_unknown(report['timers'])}",
+        f"tasks   {report['tasks']}",
     )
-    for task in told["shown"]:
+    for task in report["shown"]:
         waits = f", waits for {task['waits_for']}" if task["waits_for"] else ""
-        _print(f"task {task['name']}: {task['coroutine']}{waits}", *(f"  {_place(frame)}" for frame in task["frames"]))
-    if told["tasks"] > len(told["shown"]):
-        note(f"note: {len(told['shown'])} of {told['tasks']} tasks are shown")
+        _print(
+            f"task {task['name']}: {task['coroutine']}{waits}",
+            *(f"  {_format_location(frame)}" for frame in task["frames"]),
+        )
+    if report["tasks"] > len(report["shown"]):
+        note(f"note: {len(report['shown'])} of {report['tasks']} tasks are shown")
 
 
 @examples(
@@ -116,20 +119,20 @@ def frames(invocation: Invocation, /, frames: str, raw: bool, name: str | None) 
     FRAMES are batch frames in hex, one a line; white space and colons inside one do not matter. @FILE reads them from
     a file, - from standard input. Exit status 9 when something is wrong with one.
     """
-    from fdn.cli.frames import explain_frame
+    from fdn.cli.frame_decoder import explain_frame
 
     content = read_body(frames, raw=True)
-    told = [explain_frame(frame) for frame in ([content] if raw else _frames(decode(content), name))]
+    decoded = [explain_frame(frame) for frame in ([content] if raw else _parse_frames(decode(content), name))]
     if invocation.is_json:
-        invocation.emit([_plain(frame) for frame in told])
+        invocation.emit([_to_jsonable(frame) for frame in decoded])
     else:
-        for frame in told:
+        for frame in decoded:
             _print(*_frame_lines(frame))
-    good = all(not part["problems"] for frame in told for part in (frame, *frame["envelopes"]))
+    good = all(not part["problems"] for frame in decoded for part in (frame, *frame["envelopes"]))
     return ExitCode.OK if good else ExitCode.DEGRADED
 
 
-def _frames(text: str, name: str | None) -> Iterator[bytes]:
+def _parse_frames(text: str, name: str | None) -> Iterator[bytes]:
     """Yield the frames in `text`: one for each line of hex digits, or the golden vector called `name`."""
     if name is not None:
         yield from _vector(text, name)
@@ -156,9 +159,9 @@ def _vector(text: str, name: str) -> Iterator[bytes]:
     yield bytes.fromhex(vectors[name])
 
 
-def _frame_lines(told: Mapping[str, Any]) -> Iterator[str]:
-    yield f"frame of {told['bytes']} bytes, {len(told['envelopes'])} envelopes read"
-    for envelope in told["envelopes"]:
+def _frame_lines(decoded: Mapping[str, Any]) -> Iterator[str]:
+    yield f"frame of {decoded['bytes']} bytes, {len(decoded['envelopes'])} envelopes read"
+    for envelope in decoded["envelopes"]:
         kind = f"{envelope.get('kind_name', '?')} ({envelope.get('kind', '?')})"
         yield f"  at {envelope['at']}, {envelope['bytes']} bytes: {kind}"
         for key in ("to", "id", "deadline_ms", "meta", "body"):
@@ -166,7 +169,7 @@ def _frame_lines(told: Mapping[str, Any]) -> Iterator[str]:
                 shown = repr(envelope[key])
                 yield f"    {key:<11}  {shown if len(shown) <= _SHOWN_MAX else shown[:_SHOWN_MAX] + '...'}"
         yield from _problem_lines(envelope["problems"], "    ")
-    yield from _problem_lines(told["problems"], "  ")
+    yield from _problem_lines(decoded["problems"], "  ")
 
 
 def _problem_lines(problems: Sequence[Mapping[str, Any]], indent: str) -> Iterator[str]:
@@ -174,15 +177,15 @@ def _problem_lines(problems: Sequence[Mapping[str, Any]], indent: str) -> Iterat
         yield f"{indent}wrong at {problem['at']}: {problem['what']}"
 
 
-def _plain(value: Any) -> Any:
+def _to_jsonable(value: Any) -> Any:
     """Convert a decoded value for JSON: bytes become hex, and map keys become text."""
     match value:
         case bytes():
             return {"hex": value.hex()}
         case dict():
-            return {str(key): _plain(item) for key, item in value.items()}
+            return {str(key): _to_jsonable(item) for key, item in value.items()}
         case list() | tuple():
-            return [_plain(item) for item in value]
+            return [_to_jsonable(item) for item in value]
         case str():
             return value.encode("utf-8", "replace").decode()  # replaces the surrogates of invalid UTF-8
         case None | bool() | int() | float():
@@ -190,7 +193,7 @@ def _plain(value: Any) -> Any:
     return repr(value)
 
 
-def _place(frame: Mapping[str, Any]) -> str:
+def _format_location(frame: Mapping[str, Any]) -> str:
     return f"{frame['function']}  {frame['file']}:{frame['line']}"
 
 

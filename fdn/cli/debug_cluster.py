@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_members
+from fdn.cli.cluster_queries import echo, format_clock, format_milliseconds, note_missing, print_frames, request_cluster
+from fdn.cli.completers import complete_members
 from fdn.cli.connection import connected, find_member, members_of
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_cluster, clock, echo, milliseconds, note_missing, print_frames
 from fdn.cli.options import Invocation, UserPath, cluster_options, duration
 from fdn.cli.output import Output, Printer, note, printable
 from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
@@ -28,7 +28,7 @@ _POLL_S: Final = 0.2
 _FRAMES_SHOWN: Final = 12
 
 
-def _length(text: str) -> float:
+def _parse_duration(text: str) -> float:
     seconds = duration(text)
     if not 0 < seconds <= 600:
         raise click.BadParameter("expected a duration above 0, and at most 10m")
@@ -36,36 +36,36 @@ def _length(text: str) -> float:
 
 
 _for_option = click.option(
-    "--for", "for_s", type=_length, default="10s", metavar="DURATION", help="How long to record (default 10s)."
+    "--for", "for_s", type=_parse_duration, default="10s", metavar="DURATION", help="How long to record (default 10s)."
 )
 
 
 def print_all_stacks(invocation: Invocation) -> None:
     """Print the folded stacks of all members. Without `-o wide`, an idle stack takes one line."""
     with connected(invocation) as client:
-        answer = ask_cluster(client, "fdn.debug.stacks")
-    note_missing(answer)
+        reply = request_cluster(client, "fdn.debug.stacks")
+    note_missing(reply)
     if invocation.is_json:
-        invocation.emit(answer["stacks"])
+        invocation.emit(reply["stacks"])
         return
-    for stack in answer["stacks"]:
+    for stack in reply["stacks"]:
         nodes = ", ".join(f"{node} ({count})" for node, count in stack["nodes"].items())
         if stack["idle"] and invocation.output is not Output.WIDE:
-            echo(f"{_counted(stack)} on {nodes}: idle in {stack['frames'][-1]['function']}")
+            echo(f"{_format_count(stack)} on {nodes}: idle in {stack['frames'][-1]['function']}")
         else:
-            echo(f"{_counted(stack)} on {nodes}")
+            echo(f"{_format_count(stack)} on {nodes}")
             print_frames(stack["frames"][0 if invocation.output is Output.WIDE else -_FRAMES_SHOWN :])
             echo("")
 
 
 def print_black_box(box: Mapping[str, Any]) -> None:
     """Print one black box from a reply to `fdn.blackbox.get`."""
-    echo("", f"black box of {box['name']} at {clock(box['at'])}, held by {', '.join(box['held_by'])}")
+    echo("", f"black box of {box['name']} at {format_clock(box['at'])}, held by {', '.join(box['held_by'])}")
     if curve := box["memory"]:
         sizes = " ".join(f"{size / 2**20:.0f}" for _, size in curve)
         echo(f"memory in MiB over the last {box['at'] - curve[0][0]:.0f} s: {sizes}")
     for stack in box["stacks"]:
-        echo(_counted(stack))
+        echo(_format_count(stack))
         print_frames(stack["frames"])
     if not box["stacks"]:
         echo("stacks: all threads and tasks were idle")
@@ -99,12 +99,12 @@ def profile(invocation: Invocation, /, nodes: tuple[str, ...], everywhere: bool,
     with connected(invocation) as client:
         members = members_of(client)
         chosen = None if everywhere else [find_member(members, it)["node"] for it in nodes or [client.node["name"]]]
-        answer = ask_cluster(client, "fdn.debug.profile", extra_s=2 * how["for_s"], nodes=chosen, **how)
-    note_missing(answer)
-    if not answer["answered"]:
+        reply = request_cluster(client, "fdn.debug.profile", extra_s=2 * how["for_s"], nodes=chosen, **how)
+    note_missing(reply)
+    if not reply["answered"]:
         raise Unreachable("no node has sent a profile", hint="`fdn members` shows their state")
-    stacks, total = answer.pop("stacks"), sum(answer["samples"].values())
-    title = f"{total} samples of {', '.join(answer['answered'])} in {how['for_s']:g} s"
+    stacks, total = reply.pop("stacks"), sum(reply["samples"].values())
+    title = f"{total} samples of {', '.join(reply['answered'])} in {how['for_s']:g} s"
     folded = "".join(f"{printable(stack)} {count}\n" for stack, count in stacks.items())
     path.write_text(folded if path.suffix == ".folded" else flame_graph(stacks, title), encoding="utf-8")
     leaves: collections.Counter[str] = collections.Counter()
@@ -112,7 +112,7 @@ def profile(invocation: Invocation, /, nodes: tuple[str, ...], everywhere: bool,
         leaves[stack.rpartition(";")[2]] += count
     top = leaves.most_common(10)
     if invocation.is_json:
-        invocation.emit({"file": str(path), "top": [{"frame": it, "samples": count} for it, count in top], **answer})
+        invocation.emit({"file": str(path), "top": [{"frame": it, "samples": count} for it, count in top], **reply})
     else:
         echo(f"{path}: {title}", *(f"  {count / total:4.0%}  {frame}" for frame, count in top))
     if not total:
@@ -134,35 +134,35 @@ def trace(invocation: Invocation, /, target: str, condition: str, values: bool, 
     CONDITION compares arguments or their fields with constants, joined by `and` and `or`. With keys, CONDITION and
     --values need the permission `admin values.METHOD`, and are written to the audit log.
     """
-    tap_id, told, printed = os.urandom(16).hex(), set[str](), 0
+    tap_id, reported, printed = os.urandom(16).hex(), set[str](), 0
     query: dict[str, Any] = {"target": target, "calls_max": calls_max, "for_s": for_s}
     request = "fdn.debug.values" if values or condition else "fdn.debug.tap"
     with connected(invocation) as client:
-        begun = ask_cluster(client, request, id=tap_id, condition=condition, values=values, **query)
-        if not begun["tapped"]:
-            for node, why in begun["missing"].items():
+        started = request_cluster(client, request, id=tap_id, condition=condition, values=values, **query)
+        if not started["tapped"]:
+            for node, why in started["missing"].items():
                 if why["reason"] in ("denied", "failed"):
                     raise (Denied if why["reason"] == "denied" else Error)(f"{node}: {why['detail']}")
-        note_missing(begun)
-        if not begun["tapped"]:
+        note_missing(started)
+        if not started["tapped"]:
             raise NotFound(f'no node serves the method "{target}"', hint="`fdn service ls` lists the methods")
-        note(printable(f"tracing {target} on {', '.join(begun['tapped'])}"))
+        note(printable(f"tracing {target} on {', '.join(started['tapped'])}"))
         ends_at, is_last = time.monotonic() + for_s, False
         try:
             while printed < calls_max and not is_last:
                 time.sleep(_POLL_S)
                 is_last = time.monotonic() >= ends_at
-                answer = ask_cluster(client, "fdn.debug.tapped", id=tap_id, nodes=begun["tapped"])
-                note_missing(answer, told)
-                for call in sorted(answer["calls"], key=lambda call: call["at"])[: calls_max - printed]:
+                reply = request_cluster(client, "fdn.debug.tapped", id=tap_id, nodes=started["tapped"])
+                note_missing(reply, reported)
+                for call in sorted(reply["calls"], key=lambda call: call["at"])[: calls_max - printed]:
                     _print_call(invocation, call)
                     printed += 1
         finally:
             with contextlib.suppress(Error):  # the nodes also stop by themselves
-                ask_cluster(client, "fdn.debug.tapped", id=tap_id, nodes=begun["tapped"], stop=True)
-    note(f"{printed} of {answer['seen']} calls shown")
-    if answer["incomparable"]:
-        note(f"note: in {answer['incomparable']} calls, a field of the condition was absent or of another type")
+                request_cluster(client, "fdn.debug.tapped", id=tap_id, nodes=started["tapped"], stop=True)
+    note(f"{printed} of {reply['seen']} calls shown")
+    if reply["incomparable"]:
+        note(f"note: in {reply['incomparable']} calls, a field of the condition was absent or of another type")
 
 
 def _print_call(invocation: Invocation, call: Mapping[str, Any]) -> None:
@@ -175,8 +175,9 @@ def _print_call(invocation: Invocation, call: Mapping[str, Any]) -> None:
 
 def _call_line(call: Mapping[str, Any], what: str) -> str:
     trace_id = f"  trace={call['trace_id']}" if call["trace_id"] else ""
-    return f"{clock(call['at'])}  {what}  {milliseconds(call['duration_ms'])}  {call['error'] or 'ok'}{trace_id}"
+    duration = format_milliseconds(call["duration_ms"])
+    return f"{format_clock(call['at'])}  {what}  {duration}  {call['error'] or 'ok'}{trace_id}"
 
 
-def _counted(stack: Mapping[str, Any]) -> str:
+def _format_count(stack: Mapping[str, Any]) -> str:
     return f"{stack['count']} {stack['kind']}{'s' * (stack['count'] != 1)}"

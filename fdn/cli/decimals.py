@@ -8,7 +8,7 @@ from fdn.cli.output import note
 from fdn.errors import Error
 from fdn.values.json_numbers import WrittenNumber, read_number
 
-__all__ = ("note_rounded", "read_float", "with_digits")
+__all__ = ("note_rounded", "preserve_decimals", "read_float")
 
 
 def read_float(text: str) -> float:
@@ -17,7 +17,7 @@ def read_float(text: str) -> float:
     return number if math.isinf(number) or decimal.Decimal(text) == decimal.Decimal(repr(number)) else read_number(text)
 
 
-def with_digits(client: Any, target: str, payload: Any) -> Any:
+def preserve_decimals(client: Any, target: str, payload: Any) -> Any:
     """Return the payload with high-precision numbers as text, wherever the handler's signature has a `Decimal`.
 
     The signature is fetched only if the payload has a number that a float would round. A note warns if such a number
@@ -25,12 +25,12 @@ def with_digits(client: Any, target: str, payload: Any) -> Any:
     """
     if not _rounded(payload):
         return payload
-    from fdn.cli.gathered import ask_members
+    from fdn.cli.cluster_queries import request_cluster_typed
     from fdn.services.gateway.bodies import input_of, with_decimals
     from fdn.services.schema.requests import DescribeCluster
 
     try:
-        document = ask_members(client, DescribeCluster()).document
+        document = request_cluster_typed(client, DescribeCluster()).document
     except Error:
         pass  # without a signature, the note below warns of the rounding
     else:

@@ -7,15 +7,15 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_services
-from fdn.cli.connection import ask, ask_each, connected
+from fdn.cli.completers import complete_services
+from fdn.cli.connection import connected, request_each_member, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import NotFound
-from fdn.services.dependencies.graph import Dependencies, service_of
-from fdn.services.dependencies.service import CALLED
+from fdn.services.dependencies.graph import DependencyGraph, service_of
+from fdn.services.dependencies.part import CALLED
 
 __all__ = ("deps",)
 
@@ -26,7 +26,7 @@ _COLUMNS: Final = (
     Column("called_by", "CALLED BY"),
     Column("impact", show=lambda hit: str(len(hit) or "-")),
 )
-_HIT: Final = (Column("service"), Column("away", "CALLS AWAY"))
+_IMPACT_COLUMNS: Final = (Column("service"), Column("away", "CALLS AWAY"))
 
 
 @examples(
@@ -50,40 +50,40 @@ def deps(invocation: Invocation, /, name: str | None, impact: str | None, dot: b
     status 9 when a node did not answer.
     """
     with connected(invocation) as client:
-        graph, silent = _learn(client)
-    for line in silent:
+        graph, failures = _fetch_graph(client)
+    for line in failures:
         note(f"not asked: {line}")
     if impact is not None:
-        hit = graph.impact(_known(graph, impact))
-        invocation.emit([{"service": each, "away": away} for each, away in hit.items()], *_HIT)
-        note(f"{impact} takes {len(hit)} with it" if hit else f"no service depends on {impact}")
+        affected = graph.impact(_require_service(graph, impact))
+        invocation.emit([{"service": each, "away": away} for each, away in affected.items()], *_IMPACT_COLUMNS)
+        note(f"{impact} takes {len(affected)} with it" if affected else f"no service depends on {impact}")
     elif dot:
         click.echo("\n".join(graph.dot()))
     else:
-        names = [_known(graph, name)] if name else _by_weight(graph)
+        names = [_require_service(graph, name)] if name else _by_impact(graph)
         invocation.emit([_row(graph, each) for each in names], *_COLUMNS)
         _warn(graph)
-    return ExitCode.DEGRADED if silent else ExitCode.OK
+    return ExitCode.DEGRADED if failures else ExitCode.OK
 
 
-def _learn(client: Any) -> tuple[Dependencies, Sequence[str]]:
+def _fetch_graph(client: Any) -> tuple[DependencyGraph, Sequence[str]]:
     """Build the call graph from each member's observed calls. Also return the errors of members that failed."""
-    offered = collections.Counter(row["service"] for row in ask(client, "fdn.node.services"))
+    offered = collections.Counter(row["service"] for row in send_request(client, "fdn.node.services"))
     edges: list[tuple[str, str]] = []
-    answers, silent = ask_each(client, CALLED)
-    for name, called in answers:
+    replies, failures = request_each_member(client, CALLED)
+    for name, called in replies:
         callers = {**called["services"], f"@{name}": called["others"]}
         edges += [(caller, service_of(target, offered)) for caller, targets in callers.items() for target in targets]
-    return Dependencies(edges, offered), silent
+    return DependencyGraph(edges, offered), failures
 
 
-def _by_weight(graph: Dependencies) -> list[str]:
+def _by_impact(graph: DependencyGraph) -> list[str]:
     """Return all service names, those with the most dependants first."""
     heavy = [name for name, _ in graph.critical()]
     return heavy + [name for name in graph.names() if name not in set(heavy)]
 
 
-def _row(graph: Dependencies, name: str) -> dict[str, Any]:
+def _row(graph: DependencyGraph, name: str) -> dict[str, Any]:
     return {
         "service": name,
         "nodes": graph.services.get(name, 0),
@@ -93,16 +93,16 @@ def _row(graph: Dependencies, name: str) -> dict[str, Any]:
     }
 
 
-def _warn(graph: Dependencies) -> None:
+def _warn(graph: DependencyGraph) -> None:
     """Warn of call cycles, and of services that run on one node and have several dependants."""
-    for circle in graph.cycles():
-        note(f"warning: {', '.join(circle)} call each other in a cycle: none of them can do without the others")
+    for cycle in graph.cycles():
+        note(f"warning: {', '.join(cycle)} call each other in a cycle: none of them can do without the others")
     for name, count in graph.critical():
         if graph.services.get(name) == 1 and count > 1:
             note(f"warning: one node offers {name}, and {count} depend on it")
 
 
-def _known(graph: Dependencies, name: str) -> str:
+def _require_service(graph: DependencyGraph, name: str) -> str:
     """Return `name` if the graph has that service, and raise `NotFound` otherwise."""
     if name not in graph:
         near = difflib.get_close_matches(name, graph.names(), n=1, cutoff=0.6)

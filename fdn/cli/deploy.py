@@ -21,7 +21,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 _Option = Callable[[Any], Any]
 
 
-def _size(written: str) -> int:
+def _parse_size(written: str) -> int:
     text = written.strip()
     try:
         if found := re.fullmatch(r"([\d.,]+)\s*([kmgt])i?b?", text.lower()):  # 1G, 1Gi, 1GB and 1GiB are all binary
@@ -31,7 +31,7 @@ def _size(written: str) -> int:
         raise click.BadParameter(str(error)) from None
 
 
-def _cores(written: str) -> float:
+def _parse_cores(written: str) -> float:
     text = written.strip()
     try:
         cores = parse_number(text.removesuffix("m")) / (1000 if text.endswith("m") else 1)
@@ -69,9 +69,15 @@ _SHARED: Final[tuple[_Option, ...]] = (
     click.option(
         "--workers", type=click.IntRange(0, 1000), default=0, help="Stateless nodes, which alone run the app."
     ),
-    click.option("--memory", type=_size, default="0", metavar="SIZE", help="Limit of a node with the app; 1G is 1GiB."),
-    click.option("--cpu", type=_cores, default="0", metavar="CORES", help="Limit of a node with the app, as 0.5."),
-    click.option("--state-memory", type=_size, default="1GiB", metavar="SIZE", help="Limit of a state node (1GiB)."),
+    click.option(
+        "--memory", type=_parse_size, default="0", metavar="SIZE", help="Limit of a node with the app; 1G is 1GiB."
+    ),
+    click.option(
+        "--cpu", type=_parse_cores, default="0", metavar="CORES", help="Limit of a node with the app, as 0.5."
+    ),
+    click.option(
+        "--state-memory", type=_parse_size, default="1GiB", metavar="SIZE", help="Limit of a state node (1GiB)."
+    ),
     click.option("--metrics", is_flag=True, help="Serve /metrics to the network, without a key."),
     click.option("--dashboard", is_flag=True, help="Serve the dashboard, behind tokens."),
     click.option("--backups", is_flag=True, help="Write a daily backup to /var/backups/fdn."),
@@ -162,7 +168,7 @@ def systemd(invocation: Invocation, /, app: str, name: str, program: str, direct
 @click.pass_obj
 def grafana(invocation: Invocation, /) -> None:
     """Print a Grafana dashboard for the nodes' metrics."""
-    _print(invocation, _shipped("grafana-dashboard.json"))
+    _print(invocation, _read_static("grafana-dashboard.json"))
 
 
 @examples("fdn deploy prometheus > /etc/prometheus/fdn.rules.yml")
@@ -171,10 +177,10 @@ def grafana(invocation: Invocation, /) -> None:
 @click.pass_obj
 def prometheus(invocation: Invocation, /) -> None:
     """Print alerting rules for Prometheus."""
-    _print(invocation, _shipped("prometheus-rules.yml"))
+    _print(invocation, _read_static("prometheus-rules.yml"))
 
 
-def _shipped(name: str) -> str:
+def _read_static(name: str) -> str:
     """Return the text of a static file that ships with `fdn.deployment`."""
     return (resources.files("fdn.deployment") / "static" / name).read_text(encoding="utf-8")
 

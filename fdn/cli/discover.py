@@ -11,7 +11,7 @@ from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, duration, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import ConfigError, NotFound
-from fdn.values.sources import KINDS, Source, parse_source
+from fdn.values.discovery_sources import KINDS, Source, parse_source
 
 __all__ = ("command",)
 
@@ -23,7 +23,9 @@ _COLUMNS: Final = (Column("node"), Column("source"))
 @output_options
 @click.option("--explain", is_flag=True, help="Show how each node was found, and why addresses were skipped.")
 @click.option("--timeout", "timeout_s", type=duration, default="5s", help="How long a source may take (default 5s).")
-@click.argument("sources", metavar="[SOURCE]...", nargs=-1, shell_complete=lambda ctx, param, begun: _begun(begun))
+@click.argument(
+    "sources", metavar="[SOURCE]...", nargs=-1, shell_complete=lambda ctx, param, begun: _complete_kinds(begun)
+)
 @click.pass_obj
 def command(invocation: Invocation, /, sources: tuple[str, ...], explain: bool, timeout_s: float) -> int:
     """Look for the nodes of a cluster, and say how each was found.
@@ -42,27 +44,31 @@ def command(invocation: Invocation, /, sources: tuple[str, ...], explain: bool, 
     etcd://HOST:PORT/PREFIX         the nodes that write themselves down in etcd
     """  # noqa: D301 - click looks for that character
     settings = invocation.load().settings
-    from fdn.discovery.looking import look_once
+    from fdn.discovery.lookup_once import lookup_once
     from fdn.discovery.strategies import sources_of
 
-    chosen = _chosen(sources, sources_of(settings.discovery)[0])
+    chosen = _select_sources(sources, sources_of(settings.discovery)[0])
 
-    looks = asyncio.run(look_once(chosen, settings.cluster, timeout_s))
+    results = asyncio.run(lookup_once(chosen, settings.cluster, timeout_s))
     rows = [
-        {"node": node, "source": look.source, "how": how} for look in looks for node, how in look.found.nodes.items()
+        {"node": node, "source": result.source, "how": how}
+        for result in results
+        for node, how in result.found.nodes.items()
     ]
     invocation.emit(rows, *_COLUMNS, Column("how", wide=not explain))
-    for look in looks:
-        for text in look.found.notes if explain or not look.found.nodes else ():
-            note(f"{look.source}: {text}")
-        if len(look.found.nodes) > (most := settings.discovery.nodes_max):
-            note(f"{look.source} names {len(look.found.nodes)} nodes; a node takes only {most} (discovery.nodes_max)")
-        if look.failure:
-            note(f"{look.source} failed{' in part' if look.found.nodes else ''}: {look.failure}")
-    return ExitCode.DEGRADED if any(look.failure for look in looks) else ExitCode.OK
+    for result in results:
+        for text in result.found.notes if explain or not result.found.nodes else ():
+            note(f"{result.source}: {text}")
+        if len(result.found.nodes) > (most := settings.discovery.nodes_max):
+            note(
+                f"{result.source} names {len(result.found.nodes)} nodes; a node takes only {most} (discovery.nodes_max)"
+            )
+        if result.failure:
+            note(f"{result.source} failed{' in part' if result.found.nodes else ''}: {result.failure}")
+    return ExitCode.DEGRADED if any(result.failure for result in results) else ExitCode.OK
 
 
-def _chosen(named: Sequence[str], known: Sequence[Source]) -> list[Source]:
+def _select_sources(named: Sequence[str], known: Sequence[Source]) -> list[Source]:
     """Resolve the SOURCE arguments. A bare kind selects from the configured sources, and no argument selects all."""
     chosen: list[Source] = []
     for name in named or ("",):
@@ -81,5 +87,5 @@ def _chosen(named: Sequence[str], known: Sequence[Source]) -> list[Source]:
     return chosen
 
 
-def _begun(begun: str) -> Iterator[str]:
-    return (kind for kind in KINDS if kind.startswith(begun))
+def _complete_kinds(prefix: str) -> Iterator[str]:
+    return (kind for kind in KINDS if kind.startswith(prefix))

@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.claim_commands import add_ls, break_line, run_held, runs
+from fdn.cli.claim_commands import add_ls, revoke_holders, run_held, run_subcommand
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 
@@ -16,7 +16,7 @@ def command() -> None:
 
 
 @examples("fdn election run scheduler --wait 7d --value 10.0.0.7:8000 -- ./scheduler")
-@runs(command)
+@run_subcommand(command)
 @click.option("--value", default="", help="The value that observers see while this machine leads.")
 def run(invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: float, wait: float, value: str) -> int:
     """Wait to be elected, and run COMMAND while this machine leads; see `fdn lock run`."""
@@ -34,4 +34,4 @@ add_ls(command, "election", "scheduler", "List leaders and candidates.")
 @click.pass_obj
 def depose(invocation: Invocation, /, name: str, yes: bool) -> None:
     """Depose the leader of election NAME; the next candidate leads immediately."""
-    break_line(invocation, "election", name, yes)
+    revoke_holders(invocation, "election", name, yes)

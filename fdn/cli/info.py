@@ -2,8 +2,8 @@
 
 import click
 
-from fdn.cli.completing import complete_members
-from fdn.cli.connection import ask, node_client
+from fdn.cli.completers import complete_members
+from fdn.cli.connection import node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
@@ -24,5 +24,5 @@ def command(invocation: Invocation, /, node: str | None) -> None:
     With --json, `stats` holds the counters of the node's control plane.
     """
     with node_client(invocation, node) as client:
-        info, stats = ask(client, "fdn.node.info"), ask(client, "fdn.node.stats")
+        info, stats = send_request(client, "fdn.node.info"), send_request(client, "fdn.node.stats")
     invocation.emit({**info, "stats": stats}, *(Column(key, key) for key in _SHOWN))

@@ -18,10 +18,8 @@ __all__ = ("PAYLOAD_BYTES_MAX", "lines_of", "opened", "read_all", "read_stdin", 
 
 PAYLOAD_BYTES_MAX: Final = 2 * 1024**3  # the highest value of `tasks.value_bytes_max`
 _MEMORY_BYTES_MAX: Final = 64 * 1024**2  # more than any key, queue item, register or setting holds
-_PIECE_BYTES: Final = 1024**2
-_APPENDED_ASCII: Final = re.compile(
-    rb"[\t\r\n -~]*[ -~]{2}\r?\n"
-)  # ASCII lines that `>>` appended to a UTF-16 file
+_CHUNK_BYTES: Final = 1024**2
+_APPENDED_ASCII: Final = re.compile(rb"[\t\r\n -~]*[ -~]{2}\r?\n")  # ASCII lines that `>>` appended to a UTF-16 file
 _UNDECODED: Final = re.compile("[\ud800-\udfff]")
 
 
@@ -44,11 +42,11 @@ def spooled(stream: IO[bytes], name: str, bytes_max: int) -> Iterator[IO[bytes]]
 
     with tempfile.SpooledTemporaryFile(_MEMORY_BYTES_MAX) as copy:
         try:
-            while piece := stream.read(_PIECE_BYTES):
-                if copy.tell() + len(piece) > bytes_max:
+            while chunk := stream.read(_CHUNK_BYTES):
+                if copy.tell() + len(chunk) > bytes_max:
                     raise click.UsageError(f"{name} has more than {format_size(bytes_max)}; pass less at once")
-                copy.write(piece)
-                if len(piece) < _PIECE_BYTES and stream.isatty():  # another read would wait for a second Ctrl-D
+                copy.write(chunk)
+                if len(chunk) < _CHUNK_BYTES and stream.isatty():  # another read would wait for a second Ctrl-D
                     break
             copy.seek(0)
         except OSError as error:
@@ -73,12 +71,12 @@ def text_of(content: bytes, name: str) -> str:
 
 
 def lines_of(
-    stream: IO[bytes], name: str, length_max: int = _MEMORY_BYTES_MAX, tell: Callable[[str], None] = note
+    stream: IO[bytes], name: str, length_max: int = _MEMORY_BYTES_MAX, on_note: Callable[[str], None] = note
 ) -> Iterator[tuple[int, str]]:
     """Yield the number and text of each line as soon as it is read, without byte order marks and line ends.
 
-    The text may be UTF-8, UTF-16 or UTF-32. Other text is read as Windows-1252, and `tell` is called with a note that
-    quotes one line.
+    The text may be UTF-8, UTF-16 or UTF-32. Other text is read as Windows-1252, and `on_note` is called with a note
+    that quotes one line.
 
     Raises:
         click.UsageError: A line is not text, has another encoding than an earlier line, or exceeds `length_max`.
@@ -87,7 +85,7 @@ def lines_of(
     encoding = json.detect_encoding(buffered.peek(4)[:4])
     errors = "surrogateescape" if encoding.startswith("utf-8") else "surrogatepass"
     reader = io.TextIOWrapper(buffered, encoding, errors)
-    meant: str = "" if encoding == "utf-8" else encoding  # without a BOM, the first non-ASCII line decides
+    detected: str = "" if encoding == "utf-8" else encoding  # without a BOM, the first non-ASCII line decides
     try:
         for number in itertools.count(1):
             place = f"line {number} of {name}"
@@ -97,13 +95,13 @@ def lines_of(
                 raise UnicodeError
             if len(line := line.removesuffix("\n")) > length_max:
                 raise click.UsageError(f"{place} is longer than {format_size(length_max)}")
-            if not meant and not line.isascii():
-                meant = "cp1252" if _UNDECODED.search(line) else "utf-8"
-                if meant == "cp1252":
-                    example = _from_windows(line, place)
-                    tell(f"note: {name} is not UTF-8, and is read as Windows-1252; line {number} is {example!r:.80}")
-            if meant == "cp1252" and not line.isascii():
-                line = _from_windows(line, place)
+            if not detected and not line.isascii():
+                detected = "cp1252" if _UNDECODED.search(line) else "utf-8"
+                if detected == "cp1252":
+                    example = _decode_cp1252(line, place)
+                    on_note(f"note: {name} is not UTF-8, and is read as Windows-1252; line {number} is {example!r:.80}")
+            if detected == "cp1252" and not line.isascii():
+                line = _decode_cp1252(line, place)
             if "\0" in line or _UNDECODED.search(line):
                 raise UnicodeError
             yield number, line.lstrip("\ufeff").removesuffix("\x1a")  # `cat` leaves BOMs in mid-file; DOS adds Ctrl-Z
@@ -116,7 +114,7 @@ def lines_of(
                 buffered.detach()
 
 
-def _from_windows(line: str, place: str) -> str:
+def _decode_cp1252(line: str, place: str) -> str:
     """Re-decode as Windows-1252 a line that was read with `surrogateescape`. Raise `UnicodeError` on failure."""
     if not _UNDECODED.search(line):
         raise click.UsageError(f"{place} is UTF-8, and an earlier line is not; save the whole file as UTF-8")

@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.connection import ask, connected, members_of
+from fdn.cli.connection import connected, members_of, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
@@ -30,7 +30,7 @@ def command(invocation: Invocation, /, seeds: tuple[str, ...], dry_run: bool) ->
         if dry_run:
             note(f"node {client.node['name']} would join")
         else:
-            ask(client, "fdn.node.join", endpoints)
+            send_request(client, "fdn.node.join", endpoints)
         living = [member["name"] for member in members_of(client) if member["status"] == "alive"]
         invocation.emit(
             {

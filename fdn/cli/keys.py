@@ -8,13 +8,13 @@ from typing import Any, Final
 import click
 
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, UserPath, cluster_options, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
-from fdn.keys.files import AUTHORIZED, KeyFolder, write_authorized
+from fdn.keys.key_files import AUTHORIZED, KeyFolder, write_authorized
 from fdn.values.units import parse_long_duration
 
 __all__ = ("command", "folder_option", "key_folder", "refuse_bad_lines")
@@ -38,13 +38,13 @@ def _read_days(text: str) -> float | None:
     return None if days == math.inf else days
 
 
-_days = click.option(
+_days_option = click.option(
     "--days",
     type=_read_days,
     metavar="DAYS",
     help="Expire after this many days, or a duration such as 12h (default: never).",
 )
-_client = click.option(
+_client_option = click.option(
     "--client", is_flag=True, help="Authorise a client, which can use the cluster but cannot join it."
 )
 
@@ -82,8 +82,8 @@ def init(invocation: Invocation, /, folder: Path | None) -> None:
 @command.command("issue")
 @output_options
 @folder_option
-@_days
-@_client
+@_days_option
+@_client_option
 @click.argument("name")
 @click.pass_obj
 def issue(invocation: Invocation, /, name: str, client: bool, folder: Path | None, days: float | None) -> None:
@@ -91,14 +91,14 @@ def issue(invocation: Invocation, /, name: str, client: bool, folder: Path | Non
 
     NAME.key is secret: it belongs on the machine of NAME, and nowhere else.
     """
-    _issue(invocation, folder, name, days, client=client, anew=False)
+    _issue(invocation, folder, name, days, client=client, rotate=False)
 
 
 @examples("fdn keys rotate n1", "fdn keys ls n1", "fdn keys revoke 8f1c03ab")
 @command.command("rotate")
 @output_options
 @folder_option
-@_days
+@_days_option
 @click.argument("name")
 @click.pass_obj
 def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: float | None) -> None:
@@ -106,7 +106,7 @@ def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: floa
 
     To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
-    former = _issue(invocation, folder, name, days, client=False, anew=True)
+    former = _issue(invocation, folder, name, days, client=False, rotate=True)
     note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
 
 
@@ -125,8 +125,8 @@ def rotate_storage(invocation: Invocation, /, folder: Path | None) -> None:
 @command.command("authorize")
 @output_options
 @folder_option
-@_days
-@_client
+@_days_option
+@_client_option
 @click.argument("name")
 @click.argument("key")
 @click.pass_obj
@@ -186,7 +186,7 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
     refuse_bad_lines(keys)
     entries = keys.authorized()
     with connected(invocation) as client:
-        revision = ask(client, "fdn.keys.put", str(entries))
+        revision = send_request(client, "fdn.keys.put", str(entries))
     write_authorized(keys.path, Authorized(entries.entries, revision, entries.rules.all))
     invocation.emit({"revision": revision, "keys": len(entries.entries)})
 
@@ -201,15 +201,15 @@ def pull(invocation: Invocation, /, folder: Path | None) -> None:
     keys = key_folder(invocation, folder)
     keys.authorized()  # raises unless this is a readable key folder
     with connected(invocation) as client:
-        held = Authorized.parse(ask(client, "fdn.keys.get"))
-    write_authorized(keys.path, held)
-    invocation.emit({"revision": held.revision, "keys": len(held.entries)})
+        authorized = Authorized.parse(send_request(client, "fdn.keys.get"))
+    write_authorized(keys.path, authorized)
+    invocation.emit({"revision": authorized.revision, "keys": len(authorized.entries)})
 
 
 def _issue(
-    invocation: Invocation, folder: Path | None, name: str, days: float | None, *, client: bool, anew: bool
+    invocation: Invocation, folder: Path | None, name: str, days: float | None, *, client: bool, rotate: bool
 ) -> AuthorizedKey:
-    """Create and authorise a key pair for `name`, and print its entry. `anew` rotates an existing name's key.
+    """Create and authorise a key pair for `name`, and print its entry. `rotate` rotates an existing name's key.
 
     Returns:
         The name's last entry from before this call, or the new entry if it had none.
@@ -220,11 +220,11 @@ def _issue(
     public, secret = new_keypair()
     entry = _entry("client" if client else "node", name, public.hex(), days)
     name = entry.name
-    former = keys.authorized().of(name)
-    path = keys.issue(entry, secret, anew=anew)
-    (made,) = [each for each in keys.authorized().of(name) if each.key == public]
-    invocation.emit(_row(made) | {"file": str(path)}, *_COLUMNS, Column("file"))
-    return former[-1] if former else made
+    former = keys.authorized().entries_of(name)
+    path = keys.issue(entry, secret, is_rotation=rotate)
+    (issued,) = [each for each in keys.authorized().entries_of(name) if each.key == public]
+    invocation.emit(_row(issued) | {"file": str(path)}, *_COLUMNS, Column("file"))
+    return former[-1] if former else issued
 
 
 def _entry(role: str, name: str, key: str, days: float | None) -> AuthorizedKey:

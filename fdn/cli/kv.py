@@ -8,23 +8,24 @@ from typing import Any, Final
 import click
 
 from fdn.cli.arguments import value_bytes
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.input_files import read_stdin, text_of
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
-from fdn.coordination.key_value.cursor import continued, revision_of
+from fdn.coordination.key_value.kv_validation import ttl_seconds, warn_of_ignored_fields
 from fdn.coordination.key_value.paging import pages
-from fdn.coordination.key_value.rows import ttl_seconds, warn_of_ignored_fields
+from fdn.coordination.key_value.watch_cursor import revision_of, with_cursor
 from fdn.errors import BadRequest, Conflict, NotFound, Unreachable
-from fdn.reasons import reason_of
+from fdn.system_requests.reason_codes import reason_of
 
-__all__ = ("command", "shown_value", "write_value")
+__all__ = ("command", "value_fields", "write_value")
 
-_ROWS: Final = (Column("key"), Column("value"), Column("modified", "REVISION"), Column("version"))
+_COLUMNS: Final = (Column("key"), Column("value"), Column("modified", "REVISION"), Column("version"))
 
-_SHARE: Final = 0.9  # the node's share of --timeout, so that its specific error arrives before the client times out
-_WAIT_S: Final = 2.0
+# the node's share of --timeout, so that its specific error arrives before the client times out
+_TIMEOUT_SHARE: Final = 0.9
+_LONG_POLL_S: Final = 2.0
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 _consistency = click.option(
@@ -36,7 +37,7 @@ _consistency = click.option(
 )
 
 
-def _revision(text: str) -> int:
+def _parse_revision(text: str) -> int:
     try:
         return int(text)
     except ValueError:
@@ -64,14 +65,14 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
     A binary value goes to a pipe or file byte for byte. Text gets a final line end if it has none.
     """
     with connected(invocation) as client:
-        wanted = {"key": key, "consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
-        rows = ask(client, "fdn.kv.get", wanted)["rows"]
-    if not rows:
+        request = {"key": key, "consistency": consistency, "timeout_s": invocation.timeout_s * _TIMEOUT_SHARE}
+        entries = send_request(client, "fdn.kv.get", request)["rows"]
+    if not entries:
         raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists the keys", key=key)
     if invocation.is_json:
-        invocation.emit(_shown(rows[0]))
+        invocation.emit(_format_entry(entries[0]))
     else:
-        write_value(rows[0]["value"], raw)
+        write_value(entries[0]["value"], raw)
 
 
 @examples(
@@ -97,12 +98,12 @@ def put(invocation: Invocation, /, key: str, value: str, revision: int | None, t
     content = value_bytes(value)
     when = [] if revision is None else [{"key": key, "modified": revision}]
     expiry = {} if (ttl_s := ttl_seconds(ttl)) is None else {"ttl_s": ttl_s}
-    done = _txn(invocation, {"when": when, "then": [{"op": "put", "key": key, "value": content}], **expiry})
-    if not done["succeeded"]:
+    result = _txn(invocation, {"when": when, "then": [{"op": "put", "key": key, "value": content}], **expiry})
+    if not result["succeeded"]:
         raise Conflict(
             f'"{key}" was changed since revision {revision}', hint=f"read it: fdn kv get {key} --json", key=key
         )
-    invocation.emit({"key": key, "revision": done["revision"]})
+    invocation.emit({"key": key, "revision": result["revision"]})
 
 
 @examples("fdn kv del color", "fdn kv del jobs/ --prefix")
@@ -114,15 +115,15 @@ def put(invocation: Invocation, /, key: str, value: str, revision: int | None, t
 def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
     """Remove KEY."""
     try:
-        done = _txn(invocation, {"then": [{"op": "delete", "key": key, "prefix": prefix}]})
+        result = _txn(invocation, {"then": [{"op": "delete", "key": key, "prefix": prefix}]})
     except BadRequest as error:
         if reason_of(error) != "too_large" or "count" not in error.facts:
             raise
-        done = dict(error.facts)
-    deleted = done["count"] if "count" in done else len(done["rows"][0])  # older nodes send no count
+        result = dict(error.facts)
+    deleted = result["count"] if "count" in result else len(result["rows"][0])  # older nodes send no count
     if not deleted and not prefix:
         raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists the keys", key=key)
-    invocation.emit({"key": key, "deleted": deleted, "revision": done["revision"]})
+    invocation.emit({"key": key, "deleted": deleted, "revision": result["revision"]})
 
 
 @examples("fdn kv ls", "fdn kv ls jobs/ --json")
@@ -135,13 +136,13 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
     """List all keys, or those that begin with PREFIX."""
     from fdn.sync.blocking import at_once
 
-    async def read(wanted: dict[str, Any]) -> Any:
-        options = {"consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
-        return ask(client, "fdn.kv.get", wanted | options)
+    async def read(request: dict[str, Any]) -> Any:
+        options = {"consistency": consistency, "timeout_s": invocation.timeout_s * _TIMEOUT_SHARE}
+        return send_request(client, "fdn.kv.get", request | options)
 
     with connected(invocation) as client:
-        rows = [_shown(row) for page in at_once(pages(read, prefix)) for row in page["rows"]]
-    invocation.emit(rows, *_ROWS)
+        rows = [_format_entry(row) for page in at_once(pages(read, prefix)) for row in page["rows"]]
+    invocation.emit(rows, *_COLUMNS)
 
 
 @examples("fdn kv watch", "fdn kv watch jobs/ --json", "fdn kv watch --since 17")
@@ -151,7 +152,7 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
     "--since",
     "--from-revision",
     "since",
-    type=_revision,
+    type=_parse_revision,
     metavar="REVISION",
     default=0,
     help="Begin with the changes of this revision, in place of new ones.",
@@ -162,36 +163,36 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
     """Print each change of keys that begin with PREFIX, until Ctrl-C."""
     with connected(invocation, reconnect=True) as client:
         # no wait at first: the first reply pins the start revision for a failover
-        wanted = {"key": prefix, "since": since, "wait_s": 0.0}
+        request = {"key": prefix, "since": since, "wait_s": 0.0}
         while True:
             try:
-                changes = continued(since, ask(client, "fdn.kv.watch", wanted))
+                changes = with_cursor(since, send_request(client, "fdn.kv.watch", request))
             except Unreachable as lost:
                 if not lost.facts.get("maybe_carried_out"):
                     raise  # no node is left to fail over to
                 note(f"note: {lost.message}; looking for another node")
                 continue
             except BadRequest as error:
-                if "skip" in wanted or reason_of(error) != "too_large":
+                if "skip" in request or reason_of(error) != "too_large":
                     raise
-                wanted["skip"] = 0  # one revision's changes exceed a message: request them in pages
+                request["skip"] = 0  # one revision's changes exceed a message: request them in pages
                 continue
             if changes["compacted"]:
                 raise NotFound(
-                    f"changes from revision {wanted['since']} on are not kept any more",
+                    f"changes from revision {request['since']} on are not kept any more",
                     hint="watch without --since, and then read the current keys with `fdn kv ls`; "
                     f"changes are kept from revision {changes['compacted']} on",
                 )
             since = changes["next"]
-            wanted |= {"since": revision_of(since), "wait_s": min(_WAIT_S, invocation.timeout_s / 2)}
-            wanted.pop("skip", None)
+            request |= {"since": revision_of(since), "wait_s": min(_LONG_POLL_S, invocation.timeout_s / 2)}
+            request.pop("skip", None)
             if changes.get("skip"):
-                wanted["skip"] = changes["skip"]
+                request["skip"] = changes["skip"]
             rows = [
                 {
                     "revision": it["revision"],
                     "key": it["key"],
-                    **shown_value(None if it["now"] is None else it["now"]["value"]),
+                    **value_fields(None if it["now"] is None else it["now"]["value"]),
                 }
                 for it in changes["changes"]
             ]
@@ -224,24 +225,26 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
         raise BadRequest(
             "the transaction is not a JSON object", hint='expected {"when": [], "then": [], "otherwise": []}'
         )
-    done = _txn(invocation, given)
-    invocation.emit(done | {"rows": [[_shown(row) for row in rows] for rows in done["rows"]]})
-    if (shown := sum(map(len, done["rows"]))) < done.get("count", 0):
-        note(f"note: {shown} of {done['count']} rows are shown; `fdn kv ls` lists all keys")
+    result = _txn(invocation, given)
+    invocation.emit(result | {"rows": [[_format_entry(row) for row in rows] for rows in result["rows"]]})
+    if (shown := sum(map(len, result["rows"]))) < result.get("count", 0):
+        note(f"note: {shown} of {result['count']} rows are shown; `fdn kv ls` lists all keys")
 
 
-def _txn(invocation: Invocation, wanted: Mapping[str, Any]) -> dict[str, Any]:
+def _txn(invocation: Invocation, request: Mapping[str, Any]) -> dict[str, Any]:
     with connected(invocation) as client:
-        warn_of_ignored_fields(wanted.values(), lambda: client._warnings)
-        done: dict[str, Any] = ask(client, "fdn.kv.txn", {**wanted, "timeout_s": invocation.timeout_s * _SHARE})
-    return done
+        warn_of_ignored_fields(request.values(), lambda: client._warnings)
+        result: dict[str, Any] = send_request(
+            client, "fdn.kv.txn", {**request, "timeout_s": invocation.timeout_s * _TIMEOUT_SHARE}
+        )
+    return result
 
 
-def _shown(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {**row, **shown_value(row["value"])}
+def _format_entry(entry: Mapping[str, Any]) -> dict[str, Any]:
+    return {**entry, **value_fields(entry["value"])}
 
 
-def shown_value(value: bytes | None) -> dict[str, Any]:
+def value_fields(value: bytes | None) -> dict[str, Any]:
     """Return a stored value's output fields: its text, or hex digits and `encoding` if it is not UTF-8."""
     if value is None:
         return {"value": None}
@@ -253,5 +256,5 @@ def shown_value(value: bytes | None) -> dict[str, Any]:
 
 def write_value(value: bytes, is_raw: bool) -> None:
     """Print a stored value. Unless `is_raw`, text gets a final line end."""
-    is_binary = "encoding" in shown_value(value) or _CONTROL.search(value)
+    is_binary = "encoding" in value_fields(value) or _CONTROL.search(value)
     write_raw(value if is_raw or is_binary or value.endswith(b"\n") else value + b"\n")

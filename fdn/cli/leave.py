@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fdn.cli.completing import complete_members
+from fdn.cli.completers import complete_members
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected, find_member, member_client, members_of
+from fdn.cli.connection import connected, find_member, member_client, members_of, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 __all__ = ("command",)
 
-_INTERVAL_S: Final = 0.05
-_RISKS_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 0.05
+_RISKS_TIMEOUT_S: Final = 1.0
 
 
 @examples("fdn leave n2", "fdn leave n2 --yes --timeout 30s")
@@ -53,7 +53,7 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
             invocation.emit(result)
             return
         confirm(f"Node {leaver['name']} ({leaver['endpoints'].get('coordination', '?')}) will leave, and end.", yes)
-        _ask_to_leave(client, leaver)
+        _request_leave(client, leaver)
         result["status"] = _await_end(client, members, leaver, monotonic() + invocation.timeout_s)
     if result["status"] != "left":
         note(f"node {leaver['name']} still drains")
@@ -62,16 +62,18 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
 
 def _risks(client: "Client", leaver: dict[str, Any]) -> list[str]:
     """Return descriptions of what the cluster loses with this node. An old or blocked node reports none."""
-    with contextlib.suppress(Error), member_client(client, leaver) as asked:
-        risks: list[str] = asked.call("fdn.node.retire", {"action": "risks"}, channel="coordination", timeout=_RISKS_S)
+    with contextlib.suppress(Error), member_client(client, leaver) as leaver_client:
+        risks: list[str] = leaver_client.call(
+            "fdn.node.retire", {"action": "risks"}, channel="coordination", timeout=_RISKS_TIMEOUT_S
+        )
         return risks
     return []
 
 
-def _ask_to_leave(client: "Client", leaver: dict[str, Any]) -> None:
-    with contextlib.nullcontext(client) if leaver["me"] else member_client(client, leaver) as asked:
+def _request_leave(client: "Client", leaver: dict[str, Any]) -> None:
+    with contextlib.nullcontext(client) if leaver["me"] else member_client(client, leaver) as leaver_client:
         try:
-            ask(asked, "fdn.node.leave")
+            send_request(leaver_client, "fdn.node.leave")
         except Unreachable:
             # An idle node may exit before its reply is sent. `_await_end` checks whether it has left.
             pass
@@ -90,10 +92,10 @@ def _await_end(client: "Client", members: list[dict[str, Any]], leaver: dict[str
             return _await_left(witness, leaver["node"], give_up_at)
     while monotonic() < give_up_at:
         try:
-            ask(client, "fdn.node.ping")
+            send_request(client, "fdn.node.ping")
         except UNANSWERED:
             return "left"
-        sleep(_INTERVAL_S)
+        sleep(_POLL_INTERVAL_S)
     return "draining"
 
 
@@ -102,5 +104,5 @@ def _await_left(witness: "Client", node: str, give_up_at: float) -> str:
         found = [member for member in members_of(witness) if member["node"] == node]
         if not found or found[0]["status"] in ("left", "dead"):
             return "left"
-        sleep(_INTERVAL_S)
+        sleep(_POLL_INTERVAL_S)
     return "draining"

@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.claim_commands import add_ls, break_line, run_held, runs
+from fdn.cli.claim_commands import add_ls, revoke_holders, run_held, run_subcommand
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 
@@ -20,7 +20,7 @@ def command() -> None:
     "fdn lock run nightly --wait 0 --ttl 1m -- ./report.sh",
     "fdn lock run catalogue --shared -- ./read.sh",
 )
-@runs(command)
+@run_subcommand(command)
 @click.option("--shared", is_flag=True, help="Take a shared (read) lock.")
 def run(invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: float, wait: float, shared: bool) -> int:
     """Run COMMAND while this machine holds lock NAME; its exit status becomes that of fdn.
@@ -43,4 +43,4 @@ add_ls(command, "lock", "nightly", "List the holders and waiters of locks, with 
 @click.pass_obj
 def break_(invocation: Invocation, /, name: str, yes: bool) -> None:
     """Revoke lock NAME from its holder; the next waiter gets it immediately."""
-    break_line(invocation, "lock", name, yes)
+    revoke_holders(invocation, "lock", name, yes)

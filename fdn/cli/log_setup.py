@@ -10,7 +10,7 @@ import logging
 import sys
 from typing import Any, Final, TextIO
 
-from fdn.runtime.diagnostics.log_limit import ROOMS, LogLimit
+from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.settings import LogSettings
 from fdn.values.text import indented
@@ -39,8 +39,8 @@ def configure(settings: LogSettings, stream: TextIO | None = None, color: bool |
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(max(level, logging.WARNING))
-    for room in ROOMS:
-        logging.getLogger(room).setLevel(level)
+    for package in LIBRARY_LOGGERS:
+        logging.getLogger(package).setLevel(level)
     logging.captureWarnings(True)
 
 

@@ -7,15 +7,15 @@ from typing import Any, Final
 import click
 
 from fdn.cli.cluster_problems import cluster_problems, problems_of
-from fdn.cli.completing import complete_members
+from fdn.cli.command_aliases import advice_for
+from fdn.cli.completers import complete_members
 from fdn.cli.connection import connected, find_member, members_of, versioned_members
 from fdn.cli.examples import examples
-from fdn.cli.guesses import advice_for
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, note
-from fdn.cli.watching import watch_option, watch_rows
+from fdn.cli.watch_loop import watch_option, watch_rows
 from fdn.errors import Error, NotFound
-from fdn.problems import Problem
+from fdn.warnings.problems import Problem
 
 __all__ = ("command",)
 
@@ -91,7 +91,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
             lambda: connected(invocation),
             fetch,
             key=("node",),
-            passing=("rtt_us", "lag_ms", "gone_s"),
+            volatile=("rtt_us", "lag_ms", "gone_s"),
         )
     with connected(invocation) as client:
         rows = fetch(client)

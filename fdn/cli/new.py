@@ -31,7 +31,7 @@ def app(invocation: Invocation, name: str) -> None:
     from fdn.cli.scaffold import new_app
 
     files = new_app(name, Path())
-    _tell(invocation, files)
+    _print_files(invocation, files)
     # Suggest `python -m pytest`: a bare `pytest` may belong to another environment, without fdn.
     missing = "" if importlib.util.find_spec("pytest") else "pip install pytest; "
     note(f"next: cd {name}; {missing}python -m pytest; fdn run {name.replace('-', '_')}.app:app")
@@ -50,8 +50,8 @@ def service(invocation: Invocation, name: str, package: str) -> None:
     """
     from fdn.cli.scaffold import new_service
 
-    _tell(invocation, new_service(name, Path(), package))
+    _print_files(invocation, new_service(name, Path(), package))
 
 
-def _tell(invocation: Invocation, files: list[Path]) -> None:
+def _print_files(invocation: Invocation, files: list[Path]) -> None:
     invocation.emit([{"file": str(file)} for file in files])

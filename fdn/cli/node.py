@@ -5,8 +5,8 @@ from typing import Any
 import click
 
 from fdn.cli.examples import examples
+from fdn.cli.node_launcher import NodeOptions, node_options, serve
 from fdn.cli.options import Invocation, output_options
-from fdn.cli.serving import NodeOptions, node_options, serve
 
 __all__ = ("command", "run")
 

@@ -23,8 +23,8 @@ from fdn.values.text_files import user_path
 from fdn.values.units import parse_duration, parse_long_duration
 
 if TYPE_CHECKING:  # imported at first use, because `fdn --help` needs no settings
-    from fdn.cli.contexts import ContextStore
-    from fdn.config_file import Loaded
+    from fdn.cli.context_store import ContextStore
+    from fdn.settings.config_file import LoadedSettings
 
 __all__ = (
     "DEFAULT_TARGET",
@@ -93,7 +93,7 @@ class Invocation:
     join: tuple[str, ...] = ()
     timeout_s: float = 5.0
     env: Mapping[str, str] = dataclasses.field(default_factory=lambda: os.environ)
-    _noted: bool = False
+    _has_noted_ignored_context: bool = False
 
     @property
     def is_json(self) -> bool:
@@ -120,7 +120,7 @@ class Invocation:
     @property
     def contexts(self) -> "ContextStore":
         """The user's contexts."""
-        from fdn.cli.contexts import ContextStore
+        from fdn.cli.context_store import ContextStore
 
         return ContextStore.of_user(self.env)
 
@@ -144,15 +144,15 @@ class Invocation:
             if named:
                 raise Unreachable(text, hint="start the cluster again (fdn up), or name a node: --join HOST:PORT")
             # The user did not name this context: a killed `fdn up` has left it behind.
-            if not self._noted:
-                self._noted = True
+            if not self._has_noted_ignored_context:
+                self._has_noted_ignored_context = True
                 note(f"note: {text}; it is ignored")
             return None
         return store.path(name)
 
     def load(
         self, flags: Mapping[str, object] | None = None, config: Path | None = None, *, serves: bool = False
-    ) -> "Loaded":
+    ) -> "LoadedSettings":
         """Load the effective settings from the flags, the environment, the context and the settings files.
 
         Args:
@@ -161,15 +161,15 @@ class Invocation:
             serves: Whether the command runs a node. The current context is then ignored if the settings files name
                 another cluster. A context that `--context` or `FDN_CONTEXT` names always applies.
         """
-        from fdn.config_file import load
+        from fdn.settings.config_file import load
 
         given = {"join": self.join or None, **(flags or {})}
         context, files = self.context_file(), None if config is None else [config]
         if serves and context is not None and not (self.context or unquote(self.env.get("FDN_CONTEXT", ""))):
             own = load(given, self.env, None, files)
-            if _leads_elsewhere(context, own):
-                if not self._noted:
-                    self._noted = True
+            if _names_other_cluster(context, own):
+                if not self._has_noted_ignored_context:
+                    self._has_noted_ignored_context = True
                     note(
                         f'note: the current context "{context.stem}" is ignored, because {own.files[0]} names another '
                         f"cluster; pass --context {context.stem} to join the context's cluster"
@@ -182,15 +182,15 @@ class Invocation:
         return self.load().settings.join or (default_target(),)
 
 
-def _leads_elsewhere(context: Path, own: "Loaded") -> bool:
+def _names_other_cluster(context: Path, own: "LoadedSettings") -> bool:
     """Return whether a context names another cluster than the settings files do, by name or else by addresses."""
-    from fdn.config_file import load
+    from fdn.settings.config_file import load
 
-    files, theirs = load(files=own.files), load(context=context, files=())
+    files, from_context = load(files=own.files), load(context=context, files=())
     if files.origins["cluster"] != "default":
-        return theirs.origins["cluster"] != "default" and theirs.settings.cluster != own.settings.cluster
+        return from_context.origins["cluster"] != "default" and from_context.settings.cluster != own.settings.cluster
     has_addresses = bool(files.settings.join or files.settings.discovery.sources)
-    return has_addresses and not set(files.settings.join) & set(theirs.settings.join)
+    return has_addresses and not set(files.settings.join) & set(from_context.settings.join)
 
 
 def default_target() -> str:

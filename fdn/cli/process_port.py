@@ -11,8 +11,8 @@ from typing import cast
 import fdn.sync
 from fdn.cli.options import Invocation, default_target
 from fdn.errors import DeadlineExceeded, Unreachable
-from fdn.port import Port
-from fdn.runner.current import current_node
+from fdn.runner.current_node import current_node
+from fdn.system_requests.typed import Port
 
 __all__ = ("process_port",)
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from fdn.cli.calling import header_option, items_of, items_option, key_option, priority_option, read_payload
+from fdn.cli.call_payloads import header_option, items_of, items_option, key_option, priority_option, read_payload
 from fdn.cli.connection import connected
 from fdn.cli.decimals import note_rounded
 from fdn.cli.examples import examples

@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from fdn.cli.arguments import value_bytes
-from fdn.cli.claim_commands import ask_line, run_held, runs
+from fdn.cli.claim_commands import request_wait_queue, run_held, run_subcommand
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
-from fdn.coordination.job_queue.failed_items import TRIES, failed_queue
+from fdn.coordination.job_queue.dead_letter_queue import DEFAULT_TRIES, dead_letter_queue
 from fdn.errors import Denied
 
 if TYPE_CHECKING:
-    from fdn.sync.claims import ClientClaim
+    from fdn.sync.blocking_lock import ClientClaim
 
 __all__ = ("command",)
 
-_IDLE_S: Final = 3600.0  # with --follow, an idle consumer re-enters the wait queue after this time
+_IDLE_WAIT_S: Final = 3600.0  # with --follow, an idle consumer re-enters the wait queue after this time
 _VARIABLE_BYTES_MAX: Final = 128 * 1024 - len("FDN_ITEM=\0")  # MAX_ARG_STRLEN in execve(2)
 
 
@@ -40,7 +40,7 @@ def put(invocation: Invocation, /, name: str, value: str) -> None:
     """Put VALUE at the end of queue NAME; - reads it from standard input."""
     content = value_bytes(value)
     with connected(invocation) as client:
-        number = ask_line(client, "push", kind="queue", name=name, value=content)
+        number = request_wait_queue(client, "push", kind="queue", name=name, value=content)
     invocation.emit({"name": name, "item": number})
 
 
@@ -49,11 +49,11 @@ def put(invocation: Invocation, /, name: str, value: str) -> None:
     "fdn queue run invoices --follow -- ./send.sh",
     "fdn queue run scans --file --tries 3 -- ./convert.sh",
 )
-@runs(command)
+@run_subcommand(command)
 @click.option(
     "--tries",
     type=click.IntRange(min=0),
-    default=TRIES,
+    default=DEFAULT_TRIES,
     show_default=True,
     help="Set an item aside for good after this number of tries; 0 means no limit. Without it, the item returns later.",
 )
@@ -79,7 +79,7 @@ def run(
     import tempfile
 
     if click.get_current_context().get_parameter_source("tries") is click.core.ParameterSource.DEFAULT:
-        tries = TRIES
+        tries = DEFAULT_TRIES
 
     with contextlib.ExitStack() as files:
 
@@ -105,7 +105,7 @@ def run(
             name,
             command,
             ttl=ttl,
-            wait=_IDLE_S if follow else wait,
+            wait=_IDLE_WAIT_S if follow else wait,
             follow=follow,
             variables=variables,
             tries=tries,
@@ -133,9 +133,9 @@ def retry(invocation: Invocation, /, name: str) -> None:
 def ls(invocation: Invocation, /, name: str | None) -> None:
     """List job queues with their waiting items, running items and waiting consumers."""
     with connected(invocation) as client:
-        lines = ask_line(client, "look", kind="queue", name=name or "")
+        queues = request_wait_queue(client, "look", kind="queue", name=name or "")
         if name:
             with contextlib.suppress(Denied):  # the permission may not cover the dead-letter queue
-                lines += ask_line(client, "look", kind="queue", name=failed_queue(name))
+                queues += request_wait_queue(client, "look", kind="queue", name=dead_letter_queue(name))
     columns = (Column("name"), Column("items"), Column("held", "UNDER WAY"), Column("waits", "TAKERS WAITING"))
-    invocation.emit([{key: line[key] for key in ("name", "items", "held", "waits")} for line in lines], *columns)
+    invocation.emit([{key: queue[key] for key in ("name", "items", "held", "waits")} for queue in queues], *columns)

@@ -8,7 +8,7 @@ import click
 from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.kv import shown_value, write_value
+from fdn.cli.kv import value_fields, write_value
 from fdn.cli.options import Invocation, cluster_options, split_addresses
 from fdn.errors import NotFound
 
@@ -56,7 +56,7 @@ def get(invocation: Invocation, /, name: str, key: str, raw: bool, **quorum: Any
     if row is None:
         raise NotFound(f'"{name}" has no register "{key}"', hint="write it with `fdn quorum put`", key=key)
     if invocation.is_json:
-        invocation.emit({"name": name, "key": key, **row._asdict(), **shown_value(row.value)})
+        invocation.emit({"name": name, "key": key, **row._asdict(), **value_fields(row.value)})
     else:
         write_value(row.value, raw)
 

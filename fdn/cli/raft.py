@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_members
+from fdn.cli.completers import complete_members
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected, find_member, member_client, members_of, node_client
+from fdn.cli.connection import connected, find_member, member_client, members_of, node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, output_options
@@ -43,8 +43,8 @@ _SURVEY: Final = (
     Column("chosen"),
     Column("written_at", "DATA UP TO"),
 )
-_TRIES: Final = 40  # attempts of `verify` to find all members at one index despite concurrent writes
-_PAUSE_S: Final = 0.05
+_VERIFY_ATTEMPTS: Final = 40  # attempts of `verify` to find all members at one index despite concurrent writes
+_VERIFY_BACKOFF_S: Final = 0.05
 _node = click.argument("node", shell_complete=complete_members)
 
 
@@ -63,21 +63,21 @@ def command() -> None:
 def status(invocation: Invocation, /, explain: bool, node: str | None) -> None:
     """Show the Raft state of the node that answers, or of the member named NODE."""
     with node_client(invocation, node) as client:
-        told = ask(client, "fdn.raft.status")
+        report = send_request(client, "fdn.raft.status")
         names = {member["node"]: member["name"] for member in members_of(client)}
-    history = told.pop("history", [])
+    history = report.pop("history", [])
     if invocation.is_json:
-        invocation.emit(told | {"history": history})
+        invocation.emit(report | {"history": history})
         return
     for key in ("voters", "learners"):
-        told[key] = [names.get(each, each) for each in told.get(key, ())]
-    told["leader"] = names.get(told["leader"], told["leader"])
-    told["missing"] = told["missing"] or "nobody"
+        report[key] = [names.get(each, each) for each in report.get(key, ())]
+    report["leader"] = names.get(report["leader"], report["leader"])
+    report["missing"] = report["missing"] or "nobody"
     if explain:
-        note(f"{told['name']} is {told['role']}; led by {told['leader'] or 'nobody'}")
+        note(f"{report['name']} is {report['role']}; led by {report['leader'] or 'nobody'}")
         invocation.emit(history, *_HISTORY)
     else:
-        invocation.emit(told)
+        invocation.emit(report)
 
 
 @examples("fdn raft peers", "fdn raft peers --json")
@@ -87,7 +87,7 @@ def status(invocation: Invocation, /, explain: bool, node: str | None) -> None:
 def peers(invocation: Invocation, /) -> None:
     """List the voters and learners, as the leader sees them."""
     with connected(invocation) as client:
-        invocation.emit(ask(client, "fdn.raft.peers"), *_PEERS)
+        invocation.emit(send_request(client, "fdn.raft.peers"), *_PEERS)
 
 
 @examples("fdn raft transfer", "fdn raft transfer n2")
@@ -100,7 +100,7 @@ def transfer(invocation: Invocation, /, node: str | None) -> None:
     with connected(invocation) as client:
         members = members_of(client)
         target = None if node is None else find_member(members, node)["node"]
-        leader = ask(client, "fdn.raft.transfer", {"target": target})["leader"]
+        leader = send_request(client, "fdn.raft.transfer", {"target": target})["leader"]
     invocation.emit({"leader": next((it["name"] for it in members if it["node"] == leader), leader), "node": leader})
 
 
@@ -112,7 +112,7 @@ def transfer(invocation: Invocation, /, node: str | None) -> None:
 def snapshot(invocation: Invocation, /, node: str | None) -> None:
     """Make a member take a snapshot now, and drop the log entries before it."""
     with node_client(invocation, node) as client:
-        invocation.emit({"name": client.node["name"], **ask(client, "fdn.raft.snapshot")})
+        invocation.emit({"name": client.node["name"], **send_request(client, "fdn.raft.snapshot")})
 
 
 @examples("fdn raft verify", "fdn raft verify --json")
@@ -123,13 +123,13 @@ def verify(invocation: Invocation, /) -> int:
     """Compare the state of all members that hold the log, by digest. Exit status 9 if they differ."""
     with connected(invocation) as client:
         members = members_of(client)
-        holders = [find_member(members, peer["node"]) for peer in ask(client, "fdn.raft.peers")]
+        replicas = [find_member(members, peer["node"]) for peer in send_request(client, "fdn.raft.peers")]
         rows: list[dict[str, Any]] = []
-        for _ in range(_TRIES):
-            rows = [_digest(client, holder) for holder in holders if holder["status"] == "alive"]
+        for _ in range(_VERIFY_ATTEMPTS):
+            rows = [_digest(client, replica) for replica in replicas if replica["status"] == "alive"]
             if len({row["index"] for row in rows}) == 1:
                 break
-            time.sleep(_PAUSE_S)
+            time.sleep(_VERIFY_BACKOFF_S)
         else:
             raise Conflict("the members were never at the same index", hint="try again when there are fewer writes")
     invocation.emit(rows)
@@ -146,8 +146,8 @@ def add_voter(invocation: Invocation, /, node: str) -> None:
     with connected(invocation) as client:
         member = find_member(members_of(client), node)
         with member_client(client, member) as newcomer:
-            ask(newcomer, "fdn.raft.aside", False)
-        invocation.emit(_change(client, add=member["node"]))
+            send_request(newcomer, "fdn.raft.aside", False)
+        invocation.emit(_change_membership(client, add=member["node"]))
 
 
 @examples("fdn raft remove n4 --yes")
@@ -163,8 +163,8 @@ def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
         confirm(f"Remove {member['name']} from the consensus group?", yes)
         if member["status"] == "alive":
             with member_client(client, member) as leaving:
-                ask(leaving, "fdn.raft.aside", True)
-        invocation.emit(_change(client, remove=member["node"]))
+                send_request(leaving, "fdn.raft.aside", True)
+        invocation.emit(_change_membership(client, remove=member["node"]))
 
 
 @examples(
@@ -188,14 +188,14 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
     Then run `fdn stream recover '*'`, and
     `fdn partition recover` for tasks and actors. Writes that only the lost voters stored are lost.
     """
-    from fdn.coordination.raft_group.recovery import Remains, follow_recovery, recover_from
+    from fdn.coordination.raft_group.recovery import SurvivingLogs, follow_recovery, recover_from
 
     if into is not None:
-        invocation.emit([_follow(folder, into.strip().lower(), dry_run, yes) for folder in folders])
+        invocation.emit([_join_recovered(folder, into.strip().lower(), dry_run, yes) for folder in folders])
         return ExitCode.OK
-    with Remains(folders) as remains:
+    with SurvivingLogs(folders) as remains:
         rows = remains.survey()
-        if rows and (reach := remains.reach()):
+        if rows and (reach := remains.describe_newest()):
             note(reach)
         if remains.best is None:
             note(remains.why_none)
@@ -215,12 +215,12 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
     return ExitCode.OK if remains.best is not None else ExitCode.DEGRADED
 
 
-def _follow(folder: Path, cluster_id: str, dry_run: bool, yes: bool) -> dict[str, str]:
+def _join_recovered(folder: Path, cluster_id: str, dry_run: bool, yes: bool) -> dict[str, str]:
     """Prepare one data directory to join the recovered cluster `cluster_id`, and return its identity."""
     from fdn.coordination.raft_group.recovery import follow_recovery
-    from fdn.runtime.membership.identity import visit
+    from fdn.runtime.membership.identity import open_identity
 
-    identity = visit(str(folder))
+    identity = open_identity(str(folder))
     try:
         if not dry_run:
             confirm(f"Set the log of {identity.name} aside, so that it can join cluster {cluster_id}?", yes)
@@ -230,13 +230,13 @@ def _follow(folder: Path, cluster_id: str, dry_run: bool, yes: bool) -> dict[str
         identity.release()
 
 
-def _digest(client: Any, holder: dict[str, Any]) -> dict[str, Any]:
-    with member_client(client, holder) as one:
-        return {"name": holder["name"], **ask(one, "fdn.raft.digest")}
+def _digest(client: Any, replica: dict[str, Any]) -> dict[str, Any]:
+    with member_client(client, replica) as one:
+        return {"name": replica["name"], **send_request(one, "fdn.raft.digest")}
 
 
-def _change(client: Any, **what: str) -> dict[str, Any]:
+def _change_membership(client: Any, **what: str) -> dict[str, Any]:
     """Commit a change of the Raft membership, and return the names of the resulting voters and learners."""
     names = {member["node"]: member["name"] for member in members_of(client)}
-    after = ask(client, "fdn.raft.change", what)
+    after = send_request(client, "fdn.raft.change", what)
     return {key: [names.get(node, node) for node in after[key]] for key in ("voters", "learners")}

@@ -38,8 +38,8 @@ def command(invocation: Invocation) -> int:
     Exit status 9 when a member misses a peer or does not answer.
     """
     with connected(invocation) as client:
-        asked = [member for member in members_of(client) if member["status"] in _LIVING]
-        rows = [_ask_one(client, member, asked) for member in asked]
+        live_members = [member for member in members_of(client) if member["status"] in _LIVING]
+        rows = [_check_member(client, member, live_members) for member in live_members]
     invocation.emit(rows, *_COLUMNS)
     broken = [row for row in rows if row["missing"] or not row["answers"]]
     if broken:
@@ -47,9 +47,9 @@ def command(invocation: Invocation) -> int:
     return ExitCode.DEGRADED if broken else ExitCode.OK
 
 
-def _ask_one(client: Any, member: dict[str, Any], asked: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Fetch one member's view, and return its row: which of the `asked` members it reaches, misses or relays to."""
-    row: dict[str, Any] = {"node": member["node"], "name": member["name"], "of": len(asked)}
+def _check_member(client: Any, member: dict[str, Any], live_members: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Fetch one member's view, and return its row: which of the `live_members` it reaches, misses or relays to."""
+    row: dict[str, Any] = {"node": member["node"], "name": member["name"], "of": len(live_members)}
     try:
         if member["me"]:
             view = members_of(client)
@@ -59,7 +59,7 @@ def _ask_one(client: Any, member: dict[str, Any], asked: Sequence[dict[str, Any]
     except Error as error:
         return {**row, "answers": False, "reaches": None, "missing": [], "relayed": [], "error": error.message}
     reached = {seen["node"] for seen in view if seen["reachable"]}
-    missing = [other["name"] for other in asked if other["node"] not in reached]
+    missing = [other["name"] for other in live_members if other["node"] not in reached]
     names = {seen["node"]: seen["name"] for seen in view}
     relayed = [
         f"{seen['name']} over {', '.join(names.get(via, via) for via in seen['via'])}"
@@ -69,7 +69,7 @@ def _ask_one(client: Any, member: dict[str, Any], asked: Sequence[dict[str, Any]
     return {
         **row,
         "answers": True,
-        "reaches": len(asked) - len(missing),
+        "reaches": len(live_members) - len(missing),
         "missing": missing,
         "relayed": relayed,
         "error": "",

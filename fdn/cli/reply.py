@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.calling import read_payload
+from fdn.cli.call_payloads import read_payload
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
@@ -20,9 +20,9 @@ from fdn.cli.output import Output, Printer, jsonable, note, printable
 from fdn.client.handlers import ClientContext
 from fdn.errors import DeadlineExceeded, Error
 
-__all__ = ("Command", "command")
+__all__ = ("ReplyProgram", "command")
 
-_Answer = Callable[[Any, ClientContext], Any]
+_ReplyFunction = Callable[[Any, ClientContext], Any]
 _INTERVAL_S: Final = 0.01
 _RUN_S_MAX: Final = 24 * 3600.0  # a streaming caller's deadline may be a year away, which overflows poll()
 _ERROR_SHOWN_MAX: Final = 1000  # characters of a command's standard error that are sent to the caller
@@ -63,14 +63,14 @@ def command(
     """
     if [body is not None, echo, line is not None].count(True) != 1:
         raise click.UsageError("give a reply: BODY, --echo or --command")
-    answer = (
-        Command(line).answer
+    reply = (
+        ReplyProgram(line).reply
         if line is not None
         else _constant(read_payload(body, (), raw=False))
         if body is not None
         else _echo
     )
-    replier = _Replier(invocation, answer, count)
+    replier = _Replier(invocation, reply, count)
     with (
         connected(invocation, reconnect=True) as client,
         client.serve(name, replier.handle, concurrency=concurrency) as service,
@@ -79,7 +79,7 @@ def command(
         replier.wait(service)
 
 
-def _constant(value: Any) -> _Answer:
+def _constant(value: Any) -> _ReplyFunction:
     return lambda payload, context: value
 
 
@@ -87,7 +87,7 @@ def _echo(payload: Any, context: ClientContext) -> Any:
     return payload
 
 
-class Command:
+class ReplyProgram:
     """An external program that is run once for each request, and whose output is the reply.
 
     Args:
@@ -102,7 +102,7 @@ class Command:
         if not self._words:
             raise click.BadParameter("it names no program", param_hint="--command")
 
-    def answer(self, payload: Any, context: ClientContext) -> Any:
+    def reply(self, payload: Any, context: ClientContext) -> Any:
         """Run the program, and return its output: parsed if it is JSON, or else as text without the final newline.
 
         Raises:
@@ -127,8 +127,8 @@ class Command:
         except OSError as error:
             raise Error(f"{program} cannot be run: {error.strerror or error}") from None
         if done.returncode:
-            said = done.stderr.decode("utf-8", "replace").strip()[-_ERROR_SHOWN_MAX:]
-            raise Error(f"{program} ended with status {done.returncode}{': ' if said else ''}{said}")
+            stderr = done.stderr.decode("utf-8", "replace").strip()[-_ERROR_SHOWN_MAX:]
+            raise Error(f"{program} ended with status {done.returncode}{': ' if stderr else ''}{stderr}")
         try:
             return json.loads(done.stdout)
         except (ValueError, RecursionError):
@@ -148,11 +148,11 @@ def _environment(context: ClientContext) -> dict[str, str]:
 class _Replier:
     """The service handler of `fdn reply`: prints each request, replies, and stops after `count` requests."""
 
-    def __init__(self, invocation: Invocation, answer: _Answer, count: int | None) -> None:
+    def __init__(self, invocation: Invocation, reply: _ReplyFunction, count: int | None) -> None:
         self._invocation = invocation
-        self._answer = answer
+        self._reply = reply
         self._count = count
-        self._answered = 0
+        self._replied = 0
         self._lock = threading.Lock()
         self._ended = threading.Event()
         self._error: Error | OSError | None = None
@@ -161,16 +161,16 @@ class _Replier:
         """Print one request and return its reply. May be called from any thread."""
         with self._lock:
             try:
-                self._tell(payload, context)
-            except OSError as unwritten:  # the output is closed (`| head`): reply to this request, then stop
-                self._error = self._error or unwritten
+                self._print_request(payload, context)
+            except OSError as error:  # the output is closed (`| head`): reply to this request, then stop
+                self._error = self._error or error
                 self._ended.set()
         try:
-            return self._answer(payload, context)
+            return self._reply(payload, context)
         finally:
             with self._lock:
-                self._answered += 1
-                if self._answered == self._count:
+                self._replied += 1
+                if self._replied == self._count:
                     self._ended.set()
 
     def wait(self, service: Any) -> None:
@@ -198,12 +198,12 @@ class _Replier:
             self._error = error
         self._ended.set()
 
-    def _tell(self, payload: Any, context: ClientContext) -> None:
+    def _print_request(self, payload: Any, context: ClientContext) -> None:
         payload = jsonable(payload)
         if self._invocation.is_json:
-            told = {**context._asdict(), "payload": payload}
-            del told["deadline_at"]
-            Printer(Output.NDJSON).emit(told)
+            record = {**context._asdict(), "payload": payload}
+            del record["deadline_at"]
+            Printer(Output.NDJSON).emit(record)
             return
         shown = json.dumps(payload, default=repr, ensure_ascii=False)
         sys.stdout.write(printable(f"{context.target}  {shown}") + "\n")

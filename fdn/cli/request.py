@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from fdn.cli.calling import call, call_options
+from fdn.cli.call_payloads import call, call_options
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 

@@ -16,10 +16,10 @@ import click
 
 import fdn
 from fdn.cli.arguments import protect_values
-from fdn.cli.completing import COMPLETE_VARIABLE
+from fdn.cli.command_aliases import advice_for, find_command
+from fdn.cli.completers import COMPLETE_VARIABLE
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode, report
-from fdn.cli.guesses import advice_for, find_command
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import escape_unencodable
 from fdn.errors import BadRequest, Error
@@ -87,8 +87,8 @@ HEADINGS: Final = {
     "This command": "context completion version",
 }
 
-_TYPED: Final = "fdn.typed"  # key in `Context.meta`: the command's path and arguments
-_NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_TYPED_COMMAND_KEY: Final = "fdn.typed"  # key in `Context.meta`: the command's path and arguments
+_NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class _LazyGroup(click.Group):
@@ -116,16 +116,20 @@ class _LazyGroup(click.Group):
         if not path:  # `fdn help`
             click.echo(ctx.get_help())
             ctx.exit()
-        ctx.meta[_TYPED] = path, arguments
+        ctx.meta[_TYPED_COMMAND_KEY] = path, arguments
         return super().resolve_command(ctx, [*path, *protect_values(command, arguments)])
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
-            if _TYPED not in ctx.meta or error.ctx is None or error.format_message() == error.ctx.get_help():
+            if (
+                _TYPED_COMMAND_KEY not in ctx.meta
+                or error.ctx is None
+                or error.format_message() == error.ctx.get_help()
+            ):
                 raise
-            advice = advice_for(*ctx.meta[_TYPED])
+            advice = advice_for(*ctx.meta[_TYPED_COMMAND_KEY])
             takes_values = any(isinstance(each, click.Argument) for each in error.ctx.command.params)
             if not advice and takes_values and isinstance(error, click.NoSuchOption | click.BadOptionUsage):
                 advice = "write -- before a value that starts with a dash"
@@ -196,7 +200,7 @@ def run(args: Sequence[str]) -> int:
         _drop_output()  # the reader, such as `| head`, has closed the pipe
         return ExitCode.FAILED
     except OSError as error:
-        if error.errno not in _NO_ROOM:
+        if error.errno not in _NO_SPACE_ERRNOS:
             raise
         _drop_output()
         where = error.filename or "the output"
@@ -221,6 +225,6 @@ def main() -> None:
 
         sys.exit(complete(root, os.environ))
     status = run(sys.argv[1:])
-    if "fdn.hosting.loading" not in sys.modules:  # an app's objects may need their finalizers
+    if "fdn.hosting.app_loader" not in sys.modules:  # an app's objects may need their finalizers
         gc.freeze()  # the collections at exit would take about a sixth of a short command's time
     sys.exit(status)

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_channels, complete_members
-from fdn.cli.connection import ask, node_client
+from fdn.cli.completers import complete_channels, complete_members
+from fdn.cli.connection import node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
@@ -16,7 +16,7 @@ from fdn.transports.channel import Channel
 
 __all__ = ("command", "summary")
 
-_PINGS_SILENT_MAX: Final = 8  # consecutive unanswered pings that fit into --timeout
+_PING_TIMEOUTS_MAX: Final = 8  # consecutive unanswered pings that fit into --timeout
 
 
 def _milliseconds(us: float) -> str:
@@ -68,16 +68,16 @@ def command(
     The peer's control plane answers on coordination and gossip. On data and events, the round trip includes both nodes'
     application event loops. Exit status 9 when a member did not answer.
     """
-    wish = {
+    request = {
         "nodes": [] if node is None else [node],
         "channels": list(channels),
         "count": count,
-        "timeout_ms": max(1, min(60_000, int(invocation.timeout_s * 1000 / _PINGS_SILENT_MAX))),
+        "timeout_ms": max(1, min(60_000, int(invocation.timeout_s * 1000 / _PING_TIMEOUTS_MAX))),
     }
     with node_client(invocation, origin) as client:
-        answers = ask(client, "fdn.node.rtt", wish)
+        replies = send_request(client, "fdn.node.rtt", request)
         measured_by = client.node["name"]
-    rows = [summary(row) for row in answers]
+    rows = [summary(row) for row in replies]
     if not rows:
         note(f"{measured_by} knows no other member")
     invocation.emit(rows, *_COLUMNS)

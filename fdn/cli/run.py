@@ -16,12 +16,12 @@ from typing import Any, Final
 import click
 
 from fdn.cli.examples import examples
+from fdn.cli.node_launcher import NodeOptions, node_options, serve
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import note
-from fdn.cli.serving import NodeOptions, node_options, serve
-from fdn.config_file import Loaded
 from fdn.errors import Error
 from fdn.hosting.init_process import leave_pid_1
+from fdn.settings.config_file import LoadedSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_listen
 
@@ -69,36 +69,36 @@ def command(
     if workers > 1 and loaded.settings.key_file:
         raise click.UsageError("--workers: a key is for one node; start each with a key_file of its own")
     # The slow imports come after the settings have been validated.
-    from fdn.hosting.loading import source_folders
+    from fdn.hosting.app_loader import source_folders
     from fdn.hosting.processes import node_supervisor as processes
 
     folders = source_folders(apps)  # also rejects a bad app name before any process starts
-    order = processes.WorkerOptions(
-        plans=_plans(options, loaded, apps, workers),
+    worker_options = processes.WorkerOptions(
+        plans=_worker_plans(options, loaded, apps, workers),
         seeds=loaded.settings.join,
-        looks=loaded.settings.discovery.looks,
-        end_s=loaded.settings.drain_timeout_s + loaded.settings.stop_timeout_s + _KILL_AFTER_S,
-        watch=_watched(folders) if reload else None,
+        has_discovery=loaded.settings.discovery.looks,
+        stop_timeout_s=loaded.settings.drain_timeout_s + loaded.settings.stop_timeout_s + _KILL_AFTER_S,
+        watch=_watched_folders(folders) if reload else None,
     )
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
     leave_pid_1()
     return asyncio.run(
-        processes.supervise(order, processes.WorkerReporter(lambda rows: _ready(invocation, rows), note))
+        processes.supervise(worker_options, processes.WorkerReporter(lambda rows: _print_ready(invocation, rows), note))
     )
 
 
-def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int) -> "list[Any]":
+def _worker_plans(options: NodeOptions, loaded: LoadedSettings, apps: Sequence[str], count: int) -> "list[Any]":
     """Return the name and command line of each worker. Each has its own ports and data folder."""
     from fdn.hosting.processes.node_supervisor import WorkerPlan
-    from fdn.keys.files import read_key
-    from fdn.runtime.membership.identity import default_name, kept_name
+    from fdn.keys.key_files import read_key
+    from fdn.runtime.membership.identity import default_name, stored_name
 
     settings = loaded.settings
     base = settings.name
     if not base and count == 1:
-        base = read_key(settings.key_file).entry.name if settings.key_file else kept_name(settings.data_dir)
-    idle = _idle_workers(settings.data_dir) if count > 1 else []
+        base = read_key(settings.key_file).entry.name if settings.key_file else stored_name(settings.data_dir)
+    idle = _stopped_workers(settings.data_dir) if count > 1 else []
     base = base or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
     base = base or default_name()  # chosen here, so that a worker keeps its name across restarts
     plans = []
@@ -107,9 +107,9 @@ def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int
         folder = settings.data_dir and (os.path.join(settings.data_dir, name) if count > 1 else settings.data_dir)
         arguments = options.arguments(
             name=name,
-            bind=_next(settings.bind, settings.bind_address, number * len(Channel)),
-            http=settings.http and _next(settings.http, parse_listen(settings.http), number),
-            dns=settings.dns and _next(settings.dns, parse_listen(settings.dns), number),
+            bind=_offset_address(settings.bind, settings.bind_address, number * len(Channel)),
+            http=settings.http and _offset_address(settings.http, parse_listen(settings.http), number),
+            dns=settings.dns and _offset_address(settings.dns, parse_listen(settings.dns), number),
             data_dir=folder,
         )
         plans.append(WorkerPlan(name, ("node", "run", *arguments, *apps)))
@@ -118,27 +118,27 @@ def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int
     return plans
 
 
-def _idle_workers(data_dir: str) -> list[str]:
+def _stopped_workers(data_dir: str) -> list[str]:
     """Return the subfolders that belong to a stopped worker, the most recently changed first."""
-    from fdn.runtime.membership.identity import visit
+    from fdn.runtime.membership.identity import open_identity
 
     found: dict[str, float] = {}
     for folder in Path(data_dir).glob("*-[0-9]*") if data_dir else ():
         with contextlib.suppress(Error, OSError):
-            visit(str(folder)).release()
+            open_identity(str(folder)).release()
             found[folder.name] = folder.stat().st_mtime
     return sorted(found, key=found.__getitem__, reverse=True)
 
 
-def _next(written: str, bind: Bind, further: int) -> str:
+def _offset_address(written: str, bind: Bind, offset: int) -> str:
     """Return a worker's address: the first worker's port plus an offset."""
     if bind.port == 0:
         return written
     stem = written.removesuffix("+").rpartition(":")[0]
-    return f"{stem}:{bind.port + further}{'+' * bind.search}"
+    return f"{stem}:{bind.port + offset}{'+' * bind.search}"
 
 
-def _watched(folders: Sequence[Path]) -> list[Path]:
+def _watched_folders(folders: Sequence[Path]) -> list[Path]:
     """Return the folders that `--reload` watches.
 
     If any source folder is inside the current directory, that is the current directory alone, because it also holds
@@ -150,7 +150,7 @@ def _watched(folders: Sequence[Path]) -> list[Path]:
     return [*folders]
 
 
-def _ready(invocation: Invocation, rows: Sequence[Mapping[str, Any]]) -> None:
+def _print_ready(invocation: Invocation, rows: Sequence[Mapping[str, Any]]) -> None:
     """Announce on standard output that the workers are ready."""
     if invocation.is_json:
         line = {

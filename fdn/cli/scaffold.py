@@ -23,9 +23,9 @@ _NAME_CHARACTERS_MAX: Final = 40
 # Each app gets a group of ports, enough for five nodes. The groups lie above the default port 7400.
 _PORT_MIN: Final = 7500
 _PORT_GROUPS: Final = 400
-_PORTS_EACH: Final = 20
-_OURS: Final = frozenset({"fdn", "transports", "topologies", "consensus", "tests"})
-_MODULES_OF_AN_APP: Final = frozenset({"app", "contracts", "greeter", "counter"})
+_PORTS_PER_APP: Final = 20
+_RESERVED_NAMES: Final = frozenset({"fdn", "transports", "topologies", "consensus", "tests"})
+_APP_MODULES: Final = frozenset({"app", "contracts", "greeter", "counter"})
 
 _APP: Final[Mapping[str, str]] = {
     "README.md": """# $name
@@ -265,11 +265,11 @@ def new_app(name: str, parent: Path) -> list[Path]:
         Conflict: The folder exists and is not empty.
         ConfigError: A file cannot be written.
     """
-    package = _module(name, _OURS)
+    package = _module_name(name, _RESERVED_NAMES)
     folder = parent / name
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise Conflict(f"{folder} is there already", hint="choose another name, or delete it")
-    return _write(parent, _fill(_APP, Path(name), name=name, package=package, port=str(_port(name))))
+    return _write(parent, _render(_APP, Path(name), name=name, package=package, port=str(_base_port(name))))
 
 
 def new_service(name: str, folder: Path, package: str = "") -> list[Path]:
@@ -288,13 +288,13 @@ def new_service(name: str, folder: Path, package: str = "") -> list[Path]:
         ConfigError: There is no app, or more than one, or a file cannot be read or written.
         Conflict: The module or its test exists already.
     """
-    module = _module(name, _OURS | _MODULES_OF_AN_APP)
+    module = _module_name(name, _RESERVED_NAMES | _APP_MODULES)
     package = package or _only_package(folder)
     app = Path(package, "app.py")
     class_name = "".join(part.capitalize() for part in module.split("_"))
     imported = {f"{package}.app": "app", f"{package}.{module}": class_name}
     imports = "\n".join(f"from {source} import {what}" for source, what in sorted(imported.items()))
-    files = _fill(_SERVICE, Path(), name=name, package=package, module=module, class_name=class_name, imports=imports)
+    files = _render(_SERVICE, Path(), name=name, package=package, module=module, class_name=class_name, imports=imports)
     taken = next((path for path in files if (folder / path).exists()), None)
     if taken is not None:
         raise Conflict(f"{folder / taken} is there already", hint="choose another name, or delete it")
@@ -306,7 +306,7 @@ def new_service(name: str, folder: Path, package: str = "") -> list[Path]:
     return _write(folder, files)
 
 
-def _module(name: str, taken: frozenset[str]) -> str:
+def _module_name(name: str, taken: frozenset[str]) -> str:
     """Return the Python module name for `name`. Raise `BadRequest` if it is invalid or reserved."""
     module = name.replace("-", "_")
     if not _NAME.fullmatch(name) or len(name) > _NAME_CHARACTERS_MAX:
@@ -321,9 +321,9 @@ def _module(name: str, taken: frozenset[str]) -> str:
     return module
 
 
-def _port(name: str) -> int:
+def _base_port(name: str) -> int:
     """Return an app's base port. It is a hash of the name, so it is stable, and two apps seldom collide."""
-    return _PORT_MIN + zlib.crc32(name.encode()) % _PORT_GROUPS * _PORTS_EACH
+    return _PORT_MIN + zlib.crc32(name.encode()) % _PORT_GROUPS * _PORTS_PER_APP
 
 
 def _only_package(folder: Path) -> str:
@@ -359,11 +359,11 @@ def _with_service(source: str, module: str, class_name: str, name: str) -> str:
     lines = source.splitlines()
     # Insert the later line first, so that the line number for the import stays valid.
     lines.insert((services or assigned)[-1].end_lineno or 0, f'app.service("{name}")({class_name})')
-    lines.insert(_place_of_import(body, module), f"from {module} import {class_name}")
+    lines.insert(_import_position(body, module), f"from {module} import {class_name}")
     return "\n".join(lines) + "\n"
 
 
-def _place_of_import(body: list[ast.stmt], module: str) -> int:
+def _import_position(body: list[ast.stmt], module: str) -> int:
     """Return the line index for a new import: sorted among its package's imports, or else after all imports."""
     package = module.partition(".")[0]
     imports = [statement for statement in body if isinstance(statement, ast.Import | ast.ImportFrom)]
@@ -378,7 +378,7 @@ def _place_of_import(body: list[ast.stmt], module: str) -> int:
     return next((statement.end_lineno or 0 for statement in reversed(earlier or imports)), 0)
 
 
-def _fill(templates: Mapping[str, str], below: Path, **names: str) -> dict[Path, str]:
+def _render(templates: Mapping[str, str], below: Path, **names: str) -> dict[Path, str]:
     return {
         below / string.Template(path).substitute(names): string.Template(text).substitute(names)
         for path, text in templates.items()

@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.claim_commands import add_ls, ask_line, run_held, runs
+from fdn.cli.claim_commands import add_ls, request_wait_queue, run_held, run_subcommand
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
@@ -17,7 +17,7 @@ def command() -> None:
 
 
 @examples("fdn semaphore run downloads -n 3 -- ./fetch.sh")
-@runs(command)
+@run_subcommand(command)
 @click.option(
     "-n", "--permits", type=int, required=True, help="Total number of permits; all users must pass the same number."
 )
@@ -48,5 +48,5 @@ add_ls(command, "semaphore", "downloads", "List the holders and waiters of semap
 def resize(invocation: Invocation, /, name: str, permits: int) -> None:
     """Set the number of permits of semaphore NAME. Current holders keep their permits."""
     with connected(invocation) as client:
-        size = ask_line(client, "resize", name=name, size=permits)
+        size = request_wait_queue(client, "resize", name=name, size=permits)
     invocation.emit({"name": name, "permits": size})

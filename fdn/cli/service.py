@@ -7,18 +7,18 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.calling import call, call_options
-from fdn.cli.completing import complete_services
-from fdn.cli.connection import ask, connected, member_client, members_of
+from fdn.cli.call_payloads import call, call_options
+from fdn.cli.completers import complete_services
+from fdn.cli.connection import connected, member_client, members_of, send_request
 from fdn.cli.dependencies import deps
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import Column, note, printable
-from fdn.cli.service_health import tending
+from fdn.cli.service_health import HEALTH_COMMANDS
 from fdn.cli.service_policy import command as policy_command
 from fdn.cli.service_rates import GROUPINGS, emit_rates, read_rates
-from fdn.cli.watching import watch_option, watch_rows
+from fdn.cli.watch_loop import watch_option, watch_rows
 from fdn.errors import Error, NotFound
 
 __all__ = ("command",)
@@ -49,7 +49,7 @@ def command() -> None:
     """List, call and inspect the cluster's services."""
 
 
-for _command in (policy_command, *tending):
+for _command in (policy_command, *HEALTH_COMMANDS):
     command.add_command(_command)
 
 
@@ -71,10 +71,12 @@ def ls(invocation: Invocation, /, name: str | None, match: str | None, watch: bo
     With --match a word asks for a capability or a label, and `=`, `!=`, `<`, `<=`, `>`, `>=` compare a label or
     `version`, `weight`, `load`, `health`, `status`, `node`, `service`.
     """
-    fits = _fits(match)
+    matches = _match_predicate(match)
 
     def fetch(client: Any) -> list[dict[str, Any]]:
-        rows = [row for row in ask(client, "fdn.node.services") if name in (None, row["service"]) and fits(row)]
+        rows = [
+            row for row in send_request(client, "fdn.node.services") if name in (None, row["service"]) and matches(row)
+        ]
         return sorted(rows, key=lambda row: (row["service"], row["node"]))
 
     if watch:
@@ -161,7 +163,7 @@ def stats(invocation: Invocation, /, name: str | None, by: str | None, last: flo
     is blocked.
     """
     with connected(invocation) as client:
-        offers = _offers(client, name) if name else ask(client, "fdn.node.services")
+        offers = _offers(client, name) if name else send_request(client, "fdn.node.services")
         if by or last is not None:
             return emit_rates(invocation, read_rates(client, name, by or "method", last), by or "method", last)
         rates = None
@@ -192,17 +194,17 @@ def stats(invocation: Invocation, /, name: str | None, by: str | None, last: flo
 
 def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str], name: str | None) -> dict[str, Any]:
     row = {"node": member["node"], "name": member["name"], "services": services}
-    nothing = dict.fromkeys(_COUNTERS)
+    no_counters = dict.fromkeys(_COUNTERS)
     try:
         with member_client(client, member) as other:
-            work = ask(other, "fdn.node.work")
+            work = send_request(other, "fdn.node.work")
     except Error as error:
-        return {**row, **nothing, "error": error.message}
+        return {**row, **no_counters, "error": error.message}
     if work is None:
-        return {**row, **nothing, "error": "its event loop is blocked"}
+        return {**row, **no_counters, "error": "its event loop is blocked"}
     counts = work["dispatch"]
     if name and "services" in counts:
-        counts = counts["services"].get(name, nothing)  # an external service has no counters
+        counts = counts["services"].get(name, no_counters)  # an external service has no counters
     elif name:
         note(printable(f"note: {member['name']} runs an older version, and counts all its services together"))
     return {**row, **{key: counts[key] for key in _COUNTERS}, "error": ""}
@@ -225,14 +227,14 @@ def service_call(invocation: Invocation, /, **options: Any) -> None:
     call(invocation, **options)
 
 
-def _fits(match: str | None) -> Callable[[dict[str, Any]], bool]:
+def _match_predicate(match: str | None) -> Callable[[dict[str, Any]], bool]:
     """Return a predicate that tests a row of `fdn.node.services` against a `--match` expression."""
     if match is None:
         return lambda row: True
-    from fdn.registry.answers import instance_from  # imported late: only --match needs the registry
-    from fdn.registry.matching import match_of
+    from fdn.registry.matching import parse_match
+    from fdn.registry.registry_handlers import instance_from  # imported late: only --match needs the registry
 
-    test = match_of(match).test
+    test = parse_match(match).test
     return lambda row: test(instance_from(row))
 
 
@@ -245,7 +247,7 @@ def _living(client: Any) -> list[dict[str, Any]]:
 
 def _offers(client: Any, name: str) -> list[dict[str, Any]]:
     """Return the instances of service `name`, sorted by node. Raise `NotFound` if there is none."""
-    rows = ask(client, "fdn.node.services")
+    rows = send_request(client, "fdn.node.services")
     found = sorted((row for row in rows if row["service"] == name), key=lambda row: str(row["node"]))
     if not found:
         names = sorted({row["service"] for row in rows})

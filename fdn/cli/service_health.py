@@ -4,15 +4,15 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_services, node_option
-from fdn.cli.connection import ask, connected, member_client, members_of, node_client
+from fdn.cli.completers import complete_services, node_option
+from fdn.cli.connection import connected, member_client, members_of, node_client, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import BadRequest, Error, NotFound
 
-__all__ = ("tending",)
+__all__ = ("HEALTH_COMMANDS",)
 
 _HEALTH: Final = (
     Column("service"),
@@ -21,9 +21,9 @@ _HEALTH: Final = (
     Column("ready", show=lambda ready: "yes" if ready else "no"),
     Column("load", show=lambda load: f"{load:.0%}"),
     Column("note", "WHY", show=lambda why: why or "-"),
-    Column("checks", wide=True, show=lambda checks: ", ".join(map(_brief, checks)) or "-"),
+    Column("checks", wide=True, show=lambda checks: ", ".join(map(_format_check, checks)) or "-"),
 )
-_WHERE: Final = (Column("service"), Column("node"))
+_INSTANCE_COLUMNS: Final = (Column("service"), Column("node"))
 
 
 @examples("fdn service health", "fdn service health math -o wide", "fdn service health --json")
@@ -38,7 +38,7 @@ def health(invocation: Invocation, /, name: str | None) -> int:
     instance is critical.
     """
     with connected(invocation) as client:
-        rows = [row for row in ask(client, "fdn.node.services") if name in (None, row["service"])]
+        rows = [row for row in send_request(client, "fdn.node.services") if name in (None, row["service"])]
         if name is not None and not rows:
             raise NotFound(f'no node offers a service "{name}"', hint="`fdn service ls` shows what is offered")
         checks: dict[str, list[dict[str, Any]]] = {}
@@ -69,7 +69,9 @@ def health(invocation: Invocation, /, name: str | None) -> int:
 @click.option("--check", "checks", multiple=True, metavar="WHAT", help="tcp:, http:/PATH or a URL. May be repeated.")
 @click.argument("name")
 @click.pass_obj
-def register(invocation: Invocation, /, name: str, node: str | None, labels: tuple[str, ...], **said: Any) -> None:
+def register(
+    invocation: Invocation, /, name: str, node: str | None, labels: tuple[str, ...], **registration: Any
+) -> None:
     """Register the external service NAME at a node, which announces it and runs its health checks.
 
     The registration lasts until you deregister it or the node stops. `tcp:` and `http:/PATH` check the service's
@@ -77,8 +79,8 @@ def register(invocation: Invocation, /, name: str, node: str | None, labels: tup
     """
     pairs = {label: value for label, _, value in (label.partition("=") for label in labels)}
     with node_client(invocation, node) as client:
-        ask(client, "fdn.node.register", {"service": name, "labels": pairs, **said})
-        invocation.emit({"service": name, "node": client.node["name"]}, *_WHERE)
+        send_request(client, "fdn.node.register", {"service": name, "labels": pairs, **registration})
+        invocation.emit({"service": name, "node": client.node["name"]}, *_INSTANCE_COLUMNS)
 
 
 @examples("fdn service deregister db", "fdn service deregister db@n2")
@@ -88,7 +90,7 @@ def register(invocation: Invocation, /, name: str, node: str | None, labels: tup
 @click.pass_obj
 def deregister(invocation: Invocation, /, name: str) -> None:
     """Deregister the external service NAME. Write NAME@node if several nodes have registered it."""
-    _at_its_node(invocation, name, "fdn.node.deregister")
+    _request_at_instance(invocation, name, "fdn.node.deregister")
 
 
 @examples("fdn service drain math@n2", "fdn service drain math@n2 --undo")
@@ -102,35 +104,35 @@ def drain(invocation: Invocation, /, name: str, undo: bool) -> None:
 
     Its node's other services go on. It lasts until --undo, or until the node starts again.
     """
-    _at_its_node(invocation, name, "fdn.node.resume" if undo else "fdn.node.hold")
+    _request_at_instance(invocation, name, "fdn.node.resume" if undo else "fdn.node.hold")
 
 
-tending: Final = (health, register, deregister, drain)
+HEALTH_COMMANDS: Final = (health, register, deregister, drain)
 
 
-def _at_its_node(invocation: Invocation, name: str, request: str) -> None:
+def _request_at_instance(invocation: Invocation, name: str, request: str) -> None:
     """Send `request` to the node of one instance, named as SERVICE@NODE, or as SERVICE if it is on one node only."""
     service, _, node = name.partition("@")
     with connected(invocation) as client:
-        nodes = {row["node"] for row in ask(client, "fdn.node.services") if row["service"] == service}
+        nodes = {row["node"] for row in send_request(client, "fdn.node.services") if row["service"] == service}
     if not nodes:
         raise NotFound(f'no node offers a service "{service}"', hint="`fdn service ls` shows what is offered")
     if not node and len(nodes) > 1:
         raise BadRequest(f"{service} is on {', '.join(sorted(nodes))}", hint=f"say which: {service}@{min(nodes)}")
     with node_client(invocation, node or nodes.pop()) as client:
-        ask(client, request, service)
-        invocation.emit({"service": service, "node": client.node["name"]}, *_WHERE)
+        send_request(client, request, service)
+        invocation.emit({"service": service, "node": client.node["name"]}, *_INSTANCE_COLUMNS)
 
 
 def _checks(client: Any, member: dict[str, Any]) -> list[dict[str, Any]]:
     try:
         with member_client(client, member) as other:
-            checks: list[dict[str, Any]] = ask(other, "fdn.node.checks")
+            checks: list[dict[str, Any]] = send_request(other, "fdn.node.checks")
             return checks
     except Error as error:
         note(f"{member['name']} does not report its checks: {error.message}")
         return []
 
 
-def _brief(check: dict[str, Any]) -> str:
+def _format_check(check: dict[str, Any]) -> str:
     return f"{check['check']} {check['health'] or 'unknown'} ({check['note']})"

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_services
-from fdn.cli.connection import ask, connected, member_client, members_of
+from fdn.cli.completers import complete_services
+from fdn.cli.connection import connected, member_client, members_of, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
@@ -38,14 +38,14 @@ def command(invocation: Invocation, /, name: str | None, instances: bool) -> int
         for member in members:
             try:
                 with member_client(client, member) as other:
-                    work = ask(other, "fdn.node.work")
+                    work = send_request(other, "fdn.node.work")
             except Error as error:
                 rows.append({"caller": member["name"], "error": error.message})
                 continue
             services = ((work or {}).get("services") or {}).get("services", {})
-            for service, known in sorted(services.items()):
+            for service, service_state in sorted(services.items()):
                 if name in (None, service):
-                    found = _instances(known, names) if instances else _policies(known)
+                    found = _instances(service_state, names) if instances else _policies(service_state)
                     rows += [{"caller": member["name"], "service": service, **row, "error": ""} for row in found]
     shown = (
         (Column("instance"), Column("state"), Column("calls"), Column("latency_ms"), Column("failures"))
@@ -56,21 +56,21 @@ def command(invocation: Invocation, /, name: str | None, instances: bool) -> int
     invocation.emit(rows, Column("caller"), Column("service"), *shown, errors)
     if not rows:
         note("no caller has used a policy yet; callers set one in fdn.toml: [services.NAME]")
-    is_well = all(
+    is_healthy = all(
         not row["error"] and row.get("breaker", "closed") == "closed" and row.get("state") != "out" for row in rows
     )
-    return ExitCode.OK if is_well else ExitCode.DEGRADED
+    return ExitCode.OK if is_healthy else ExitCode.DEGRADED
 
 
-def _policies(known: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    for policy, counted in sorted(known["policies"].items()):
+def _policies(service_state: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    for policy, counted in sorted(service_state["policies"].items()):
         yield {"policy": policy, "limit": 0, **counted}
 
 
-def _instances(known: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[dict[str, Any]]:
+def _instances(service_state: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[dict[str, Any]]:
     from fdn.registry.balancing.pool import SHOWN_MAX
 
-    if len(known["instances"]) >= SHOWN_MAX:
+    if len(service_state["instances"]) >= SHOWN_MAX:
         note(f"note: a caller reports at most {SHOWN_MAX} instances: the failing ones, then the busiest")
-    for node, seen in sorted(known["instances"].items(), key=lambda one: names.get(one[0], one[0])):
+    for node, seen in sorted(service_state["instances"].items(), key=lambda one: names.get(one[0], one[0])):
         yield {"instance": names.get(node, node), **seen}

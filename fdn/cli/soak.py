@@ -29,7 +29,7 @@ __all__ = ("command",)
 _DURATION_MAX_S: Final = 7 * 86_400
 _RATE_MAX: Final = 1000
 _LINE_EVERY_S: Final = 10.0  # interval of progress lines without a terminal
-_CELLS: Final = 20
+_BAR_WIDTH: Final = 20
 
 
 def _number(text: str, unit: str, low: float, high: float) -> float:
@@ -99,14 +99,14 @@ def command(
         return _remove(invocation, remove.strip(), kinds)
     display = _SoakDisplay(extent["duration_s"])
     with contextlib.ExitStack() as stack:
-        plan = RunPlan(folder=_scratch(stack, folder), kinds=kinds, **extent)
+        plan = RunPlan(folder=_make_run_folder(stack, folder), kinds=kinds, **extent)
         ignored: dict[str, str] = {}
         if config is None:
-            target = _running(invocation, bind)
-            display.say(f"each name begins with {plan.prefix}")
+            target = _running_target(invocation, bind)
+            display.report(f"each name begins with {plan.prefix}")
         else:
-            target, ignored = _local(stack, invocation, plan, config, nodes or 3, display)
-        run = SoakRun(plan, target, display.say, display.progress)
+            target, ignored = _local_target(stack, invocation, plan, config, nodes or 3, display)
+        run = SoakRun(plan, target, display.report, display.progress)
         report = asyncio.run(_run(run)) | {"ignored_settings": ignored}
     status = ExitCode.OK if report["passed"] else ExitCode.FAILED
     if report["passed"] and availability and round(100 * report["availability"], 3) < availability:
@@ -125,7 +125,7 @@ def _kinds(skip: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(kind for kind in RATES if kind not in skipped)
 
 
-def _scratch(stack: contextlib.ExitStack, folder: Path | None) -> Path:
+def _make_run_folder(stack: contextlib.ExitStack, folder: Path | None) -> Path:
     """Create the run's folder, and send this process's log to a file there, because faults flood the log."""
     folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-soak-")))
     try:
@@ -141,9 +141,9 @@ def _scratch(stack: contextlib.ExitStack, folder: Path | None) -> Path:
     return folder.absolute()
 
 
-def _running(invocation: Invocation, bind: str) -> "SoakTarget":
+def _running_target(invocation: Invocation, bind: str) -> "SoakTarget":
     """Return the user's running cluster as the soak's target, after checking that it is reachable."""
-    from fdn.config_file import checked_value
+    from fdn.settings.config_file import checked_value
     from fdn.soak.running_cluster import RunningCluster
 
     if bind:
@@ -152,7 +152,7 @@ def _running(invocation: Invocation, bind: str) -> "SoakTarget":
         return RunningCluster(invocation.load(), (client.endpoint, *invocation.targets()), bind)
 
 
-def _local(
+def _local_target(
     stack: contextlib.ExitStack,
     invocation: Invocation,
     plan: "RunPlan",
@@ -161,7 +161,7 @@ def _local(
     display: "_SoakDisplay",
 ) -> tuple["SoakTarget", dict[str, str]]:
     """Start local nodes with the settings of `file`. Return the target, and the origin of each ignored setting."""
-    from fdn.config_file import live_sections, load
+    from fdn.settings.config_file import live_sections, load
     from fdn.soak.local_cluster import local_cluster
     from fdn.soak.settings import split_settings
 
@@ -169,8 +169,8 @@ def _local(
     values, ignored = split_settings(loaded)
     ignored |= {f"config.{name}": origin for name, origin in live_sections([file], invocation.env).items()}
     for key, origin in ignored.items():
-        display.say(f"note: {key} is ignored ({origin})")
-    cluster = local_cluster(plan, values, count, display.say, has_keys=bool(loaded.settings.key_file))
+        display.report(f"note: {key} is ignored ({origin})")
+    cluster = local_cluster(plan, values, count, display.report, has_keys=bool(loaded.settings.key_file))
     return stack.enter_context(cluster), ignored
 
 
@@ -194,7 +194,7 @@ def _remove(invocation: Invocation, prefix: str, kinds: tuple[str, ...]) -> int:
 
     if not re.fullmatch(PREFIX_PATTERN, prefix):
         raise click.BadParameter("expected the prefix of a run, such as soak-5f3a9c01", param_hint="--remove")
-    asyncio.run(remove(_running(invocation, "")))
+    asyncio.run(remove(_running_target(invocation, "")))
     invocation.emit({"prefix": prefix, "removed": True})
     return ExitCode.OK
 
@@ -230,20 +230,20 @@ class _SoakDisplay:
 
     def __init__(self, duration_s: float) -> None:
         self._duration_s = duration_s
-        self._wipe = "\r\x1b[K" if sys.stderr.isatty() else ""
+        self._clear_line = "\r\x1b[K" if sys.stderr.isatty() else ""
         self._line_at_s = _LINE_EVERY_S
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         with contextlib.suppress(OSError):
-            sys.stderr.write(self._wipe)
+            sys.stderr.write(self._clear_line)
             note(text)
 
     def progress(self, elapsed_s: float, counts: str) -> None:
         text = f"{elapsed_s:.0f}/{self._duration_s:.0f} s  {counts}"
-        if self._wipe:
-            cells = "#" * round(_CELLS * min(1, elapsed_s / self._duration_s))
+        if self._clear_line:
+            cells = "#" * round(_BAR_WIDTH * min(1, elapsed_s / self._duration_s))
             with contextlib.suppress(OSError):
-                click.echo(f"{self._wipe}[{cells:.<{_CELLS}}] {text}", nl=False, err=True)
+                click.echo(f"{self._clear_line}[{cells:.<{_BAR_WIDTH}}] {text}", nl=False, err=True)
         elif elapsed_s >= self._line_at_s:
             self._line_at_s = elapsed_s + _LINE_EVERY_S
-            self.say(text)
+            self.report(text)

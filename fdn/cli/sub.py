@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from fdn.cli.calling import write_value
+from fdn.cli.call_payloads import write_value
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
@@ -61,8 +61,8 @@ def command(
             note(f"these members have not confirmed the subscription yet: {', '.join(subscription.unaware)}")
         # The subscription ends with the client. Closing it explicitly would send a request to a node that may be lost.
         for event in itertools.islice(subscription, count):
-            told = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}
-            _show(invocation, told, headers_only, raw)
+            record = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}
+            _show(invocation, record, headers_only, raw)
             if event._number:
                 subscription.mark_handled()  # fetching the next event would do this, but the last of --count has none
 

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import node_option
-from fdn.cli.connection import ask, ask_each, connected, node_client
+from fdn.cli.completers import node_option
+from fdn.cli.connection import connected, node_client, request_each_member, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
@@ -14,7 +14,7 @@ from fdn.cli.output import Column, note
 
 __all__ = ("command",)
 
-_SWITCH_S: Final = 60.0  # a switch aborts by itself long before this timeout
+_SWITCH_TIMEOUT_S: Final = 60.0  # a switch aborts by itself long before this timeout
 _NAMES: Final = ("full-mesh", "hyparview", "client-server", "static")
 _LINKS: Final = (
     Column("name", "TO"),
@@ -57,11 +57,12 @@ def show(invocation: Invocation, /, node: str | None) -> None:
     Members without a link stay reachable: a message opens a connection on demand.
     """
     with node_client(invocation, node) as client:
-        found: dict[str, Any] = ask(client, "fdn.topology.show")
-        asked = client.node["name"]
+        found: dict[str, Any] = send_request(client, "fdn.topology.show")
+        node_name = client.node["name"]
     changing = f", changing to {found['preparing']}" if found["preparing"] else ""
     note(
-        f"{found['topology']} (epoch {found['epoch']}{changing}): {asked} has {found['neighbours']} neighbours among "
+        f"{found['topology']} (epoch {found['epoch']}{changing}): "
+        f"{node_name} has {found['neighbours']} neighbours among "
         f"{found['members']} members; {found['coordinator']} would lead a change"
     )
     if invocation.is_json:
@@ -82,14 +83,14 @@ def set_(invocation: Invocation, /, topology: str) -> int:
     9.
     """
     with connected(invocation) as client:
-        client.timeout = max(client.timeout, _SWITCH_S)
-        ended: dict[str, Any] = ask(client, "fdn.topology.set", topology)
-    invocation.emit(ended)
-    if ended["why_not"]:
-        note(f"the topology stays {ended['topology']}: {ended['why_not']}")
+        client.timeout = max(client.timeout, _SWITCH_TIMEOUT_S)
+        result: dict[str, Any] = send_request(client, "fdn.topology.set", topology)
+    invocation.emit(result)
+    if result["why_not"]:
+        note(f"the topology stays {result['topology']}: {result['why_not']}")
         return ExitCode.DEGRADED
-    late = f"; {', '.join(ended['late'])} had not confirmed" if ended["late"] else ""
-    note(f"{ended['topology']} since {ended['took_s']:.1f} s after it was asked for{late}")
+    late = f"; {', '.join(result['late'])} had not confirmed" if result["late"] else ""
+    note(f"{result['topology']} since {result['took_s']:.1f} s after it was asked for{late}")
     return ExitCode.OK
 
 
@@ -105,29 +106,29 @@ def plan(invocation: Invocation, /, explain: bool) -> None:
     round trips and the update rate are measured in this cluster. The prices of work were measured on loopback.
     """
     with connected(invocation) as client:
-        found: dict[str, Any] = ask(client, "fdn.topology.plan")
+        found: dict[str, Any] = send_request(client, "fdn.topology.plan")
     if invocation.is_json:
         invocation.emit(found)
         return
     invocation.emit(found["costs"], *_COSTS)
     if explain:
-        for line in _explained(found):
+        for line in _explain_costs(found):
             note(line)
     better = found["recommended"] != found["topology"]
     note(f"{found['topology']} runs; {found['recommended'] + ' would cost less' if better else 'nothing costs less'}")
 
 
-def _explained(found: dict[str, Any]) -> list[str]:
+def _explain_costs(found: dict[str, Any]) -> list[str]:
     """Return the lines of `plan --explain`: the measurements, the cost formula and the rule for switching."""
-    saw, prices = found["saw"], found["prices"]
+    measured, prices = found["saw"], found["prices"]
     changes = (
         "the topology changes automatically"
         if found["automatic"]
         else "it is only recommended (overlay.automatic is off)"
     )
-    rtt_ms, news = saw["rtt_s"] * 1000, saw["news_per_s"]
-    lines = [f"seen: {saw['members']} members, {saw['servers']} of them servers; round trip {rtt_ms:.2f} ms"]
-    lines += [f"seen: {news:.2f} broadcasts a second: changes of members, services and subscriptions"]
+    rtt_ms, broadcast_rate = measured["rtt_s"] * 1000, measured["news_per_s"]
+    lines = [f"seen: {measured['members']} members, {measured['servers']} of them servers; round trip {rtt_ms:.2f} ms"]
+    lines += [f"seen: {broadcast_rate:.2f} broadcasts a second: changes of members, services and subscriptions"]
     lines += [f"cost = peers * {prices['peer_us']:g} + broadcasts * copies * {prices['message_us']:g}"]
     lines += [f"     + delay in seconds * {prices['delay_us_per_s']:g} (+ {prices['detour_us']:g} where links are few)"]
     lines += [f"when another has cost {prices['factor']:g} times less for {prices['hold_s']:g} s, {changes}"]
@@ -142,7 +143,7 @@ def _explained(found: dict[str, Any]) -> list[str]:
 def history(invocation: Invocation, /, node: str | None) -> None:
     """List a node's topology changes, oldest first."""
     with node_client(invocation, node) as client:
-        invocation.emit(ask(client, "fdn.topology.history"), *_HISTORY)
+        invocation.emit(send_request(client, "fdn.topology.history"), *_HISTORY)
 
 
 @examples("fdn topology graph", "fdn topology graph --dot | dot -Tsvg > cluster.svg")
@@ -154,9 +155,9 @@ def graph(invocation: Invocation, /, dot: bool) -> int:
     """List the links between neighbours, as each member reports them."""
     edges: list[dict[str, Any]] = []
     with connected(invocation) as client:
-        answers, silent = ask_each(client, "fdn.topology.show")
-    for name, shown in answers:
-        edges += [{"from": name, "to": link["name"], "open": link["open"]} for link in _kept(shown["links"])]
+        replies, failures = request_each_member(client, "fdn.topology.show")
+    for name, shown in replies:
+        edges += [{"from": name, "to": link["name"], "open": link["open"]} for link in _neighbour_links(shown["links"])]
     if dot:
         click.echo("digraph cluster {")
         for edge in edges:
@@ -164,10 +165,10 @@ def graph(invocation: Invocation, /, dot: bool) -> int:
         click.echo("}")
     else:
         invocation.emit(edges, *_EDGES)
-    for line in silent:
+    for line in failures:
         note(f"not asked: {line}")
-    return ExitCode.DEGRADED if silent else ExitCode.OK
+    return ExitCode.DEGRADED if failures else ExitCode.OK
 
 
-def _kept(links: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _neighbour_links(links: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     return sorted((link for link in links if link["neighbour"]), key=lambda link: str(link["name"]))

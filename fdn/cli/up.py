@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from fdn.cli.contexts import ClusterContext, ContextStore, user_folder
+from fdn.cli.context_store import ClusterContext, ContextStore, user_folder
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, Output, Printer, note
-from fdn.config_file import load
 from fdn.errors import ConfigError
 from fdn.services.dashboard.commands.dashboard import DEFAULT_LISTEN
+from fdn.settings.config_file import load
 
 if TYPE_CHECKING:
-    from fdn.hosting.processes.cluster import ClusterPlan
+    from fdn.hosting.processes.child_cluster import ClusterPlan
 
 __all__ = ("command", "state_folder")
 
@@ -75,7 +75,7 @@ def command(
     loaded = load({}, invocation.env)
     # The slow imports come after the settings have been validated.
     from fdn.demo.up import ClusterReporter, UpOptions, up
-    from fdn.hosting.processes.cluster import ClusterPlan
+    from fdn.hosting.processes.child_cluster import ClusterPlan
 
     folder = state_folder(invocation.env, name)
     plan = ClusterPlan(
@@ -84,13 +84,17 @@ def command(
         base_port=_DEFAULT_PORT if base_port is None else base_port,
         search=base_port is None,
         apps=apps,
-        keys=_keys(folder / "keys", count) if keys else None,
+        keys=_ensure_keys(folder / "keys", count) if keys else None,
     )
     page = "" if no_dashboard else "127.0.0.1:0" if base_port == 0 else DEFAULT_LISTEN
-    order = UpOptions(plan, count, demo=demo, stay=not end, restart=restart, settings=loaded.settings, dashboard=page)
-    with contextlib.ExitStack() as held:
-        face = _Face(invocation, store, name, plan, demo, held)
-        return asyncio.run(up(order, ClusterReporter(face.ready, face.fact, note, face.result, face.dashboard)))
+    up_options = UpOptions(
+        plan, count, demo=demo, stay=not end, restart=restart, settings=loaded.settings, dashboard=page
+    )
+    with contextlib.ExitStack() as exit_stack:
+        console = _UpConsole(invocation, store, name, plan, demo, exit_stack)
+        return asyncio.run(
+            up(up_options, ClusterReporter(console.ready, console.fact, note, console.result, console.dashboard))
+        )
 
 
 def state_folder(env: Mapping[str, str], name: str) -> Path:
@@ -110,11 +114,11 @@ def state_folder(env: Mapping[str, str], name: str) -> Path:
     return folder
 
 
-def _keys(path: Path, count: int) -> Path:
+def _ensure_keys(path: Path, count: int) -> Path:
     """Return a folder with a key for each participant. The keys of an earlier run are reused."""
-    from fdn.hosting.processes.cluster import DRIVER, VIEWER
+    from fdn.hosting.processes.child_cluster import DRIVER, VIEWER
     from fdn.keys.authorized import AuthorizedKey
-    from fdn.keys.files import AUTHORIZED, KeyFolder
+    from fdn.keys.key_files import AUTHORIZED, KeyFolder
     from fdn.keys.rules import EVERYTHING, Rule
     from fdn.transports.zmq.keypair import new_keypair
 
@@ -123,14 +127,14 @@ def _keys(path: Path, count: int) -> Path:
         folder.init()
     known = folder.authorized()
     for name in [*(f"n{number + 1}" for number in range(count)), DRIVER, VIEWER]:
-        if not known.of(name):
+        if not known.entries_of(name):
             public, secret = new_keypair()
             folder.issue(AuthorizedKey("client" if name == VIEWER else "node", name, public), secret)
-    folder.rule(Rule("allow", VIEWER, EVERYTHING, ">"))  # this key is for the user that started the cluster
+    folder.set_rule(Rule("allow", VIEWER, EVERYTHING, ">"))  # this key is for the user that started the cluster
     return path
 
 
-class _Face:
+class _UpConsole:
     """Prints the progress of `fdn up`, and writes the context through which other commands find the cluster."""
 
     def __init__(
@@ -140,14 +144,14 @@ class _Face:
         name: str,
         plan: "ClusterPlan",
         demo: bool,
-        held: contextlib.ExitStack,
+        exit_stack: contextlib.ExitStack,
     ) -> None:
         self._invocation = invocation
         self._store = store
         self._name = name
         self._plan = plan
         self._demo = demo
-        self._held = held
+        self._exit_stack = exit_stack
         self._link: str | None = None
 
     def dashboard(self, link: str) -> None:
@@ -158,10 +162,10 @@ class _Face:
         addresses = tuple(row["endpoint"] for row in rows)
         key_file = self._plan.key_file()
         context = ClusterContext(join=addresses, cluster=self._plan.cluster, key_file=key_file, pid=os.getpid())
-        self._held.enter_context(self._store.temporary(self._name, context))
+        self._exit_stack.enter_context(self._store.temporary(self._name, context))
         if self._invocation.is_json:
             if not self._demo:  # the demo prints only one JSON object, its result
-                self._line(
+                self._print_json_line(
                     {
                         "event": "ready",
                         "pid": os.getpid(),
@@ -187,8 +191,8 @@ class _Face:
 
     def result(self, result: dict[str, Any]) -> None:
         if self._invocation.is_json:
-            self._line(result)
+            self._print_json_line(result)
 
-    def _line(self, data: dict[str, Any]) -> None:
+    def _print_json_line(self, data: dict[str, Any]) -> None:
         # Always one line of JSON, so that a parent process can read it while this process keeps running.
         Printer(Output.NDJSON).emit(data)

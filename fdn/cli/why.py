@@ -4,11 +4,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fdn.cli.completing import complete_members
-from fdn.cli.connection import ask, find_member, members_of, node_client
+from fdn.cli.cluster_queries import request_cluster
+from fdn.cli.completers import complete_members
+from fdn.cli.connection import find_member, members_of, node_client, send_request
 from fdn.cli.debug_cluster import print_black_box
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_cluster
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import DeadlineExceeded, Denied, NotFound
@@ -61,12 +61,12 @@ def command(invocation: Invocation, /, name: str, origin: str | None, black_box:
         members = members_of(client)
         is_member = any(name in (member["node"], member["name"]) for member in members)
         if not is_member and not black_box:
-            instances = [row for row in ask(client, "fdn.node.services") if row["service"] == name]
+            instances = [row for row in send_request(client, "fdn.node.services") if row["service"] == name]
             if instances:
                 _explain_service(invocation, instances)
                 return
         if black_box:
-            boxes = ask_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
+            boxes = request_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
             if not boxes:
                 raise NotFound(f'no member holds a black box of "{name}"', hint="`fdn members` lists the names")
         else:
@@ -75,19 +75,21 @@ def command(invocation: Invocation, /, name: str, origin: str | None, black_box:
             (invocation.emit if invocation.is_json else _print_boxes)(boxes)
             return
         member = find_member(members_of(client) if boxes else members, name)  # it may have been declared dead meanwhile
-        rows: list[dict[str, Any]] = ask(client, "fdn.node.why", member["node"])
-        told_by = client.node["name"]
-    note(f"{member['name']} is {member['status']} to {told_by}" + (f": {member['reason']}" if member["reason"] else ""))
+        rows: list[dict[str, Any]] = send_request(client, "fdn.node.why", member["node"])
+        observer = client.node["name"]
+    note(
+        f"{member['name']} is {member['status']} to {observer}" + (f": {member['reason']}" if member["reason"] else "")
+    )
     if not rows:
-        note(f"no suspicion of this member has reached {told_by}")
-    invocation.emit([row | {"said": _said(row)} for row in rows], *_COLUMNS)
+        note(f"no suspicion of this member has reached {observer}")
+    invocation.emit([row | {"said": _format_status(row)} for row in rows], *_COLUMNS)
     _print_boxes(boxes)
 
 
 def _box_of_last_death(client: "Client", name: str) -> list[dict[str, Any]]:
     """Return a list with at most one black box: that of the last death of the node `name`."""
     try:
-        boxes = ask_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
+        boxes = request_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
     except NotFound:  # the node runs an older version
         return []
     except (Denied, DeadlineExceeded) as error:
@@ -103,16 +105,16 @@ def _print_boxes(boxes: list[dict[str, Any]]) -> None:
 
 def _explain_service(invocation: Invocation, rows: list[dict[str, Any]]) -> None:
     """Print for each instance of a service whether it gets calls, and the reason if not."""
-    from fdn.registry.answers import instance_from  # imported late: only this needs the registry
-    from fdn.registry.instance import why_not
+    from fdn.registry.instance import unavailable_reason
+    from fdn.registry.registry_handlers import instance_from  # imported late: only this needs the registry
 
     found = [(row, instance_from(row)) for row in sorted(rows, key=lambda row: str(row["node"]))]
-    some_well = any(instance.is_well and not instance.external for _, instance in found)
+    any_healthy = any(instance.is_well and not instance.external for _, instance in found)
     shown = [
         {
             "node": row["node"],
-            "asked": not instance.external and (instance.is_well or (instance.ready and not some_well)),
-            "why": why_not(instance),
+            "asked": not instance.external and (instance.is_well or (instance.ready and not any_healthy)),
+            "why": unavailable_reason(instance),
         }
         for row, instance in found
     ]
@@ -124,5 +126,5 @@ def _explain_service(invocation: Invocation, rows: list[dict[str, Any]]) -> None
     )
 
 
-def _said(row: dict[str, Any]) -> str:
+def _format_status(row: dict[str, Any]) -> str:
     return f"{row['status']}, confirmed" if row["confirms"] else str(row["status"])

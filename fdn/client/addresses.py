@@ -19,16 +19,16 @@ class SeedAddresses:
 
     Args:
         seeds: The endpoints that the user has configured.
-        chance: Returns a random number from 0 to 1. Shuffling spreads the clients of a dead node over the other nodes.
+        rand: Returns a random number from 0 to 1. Shuffling spreads the clients of a dead node over the other nodes.
 
     Attributes:
         avoided_tag: The client remembers no member with this tag.
     """
 
-    def __init__(self, seeds: Sequence[str], chance: Callable[[], float]) -> None:
+    def __init__(self, seeds: Sequence[str], rand: Callable[[], float]) -> None:
         self.avoided_tag = ""
         self._seeds = tuple(dict.fromkeys(seeds))
-        self._chance = chance
+        self._rand = rand
         self._remembered: tuple[str, ...] = ()
         self._lost = self._preferred = ""
         self._failed_rounds = 0
@@ -47,22 +47,26 @@ class SeedAddresses:
         """Whether the user gave this endpoint. Every other endpoint came from a node."""
         return endpoint in self._seeds
 
-    def beside(self, endpoint: str) -> bool:
+    def has_other_than(self, endpoint: str) -> bool:
         """Return whether any endpoint other than `endpoint` is known."""
         return any(each != endpoint for each in (*self._remembered, *self._seeds))
 
-    def seeds_and(self, members: Sequence[str], beside: str) -> list[str]:
-        """Return the members and then the seeds, each once, without the endpoint `beside`."""
-        return [each for each in dict.fromkeys((*members, *self._seeds)) if each != beside]
+    def candidates(self, members: Sequence[str], excluded: str) -> list[str]:
+        """Return the members and then the seeds, each once, without the endpoint `excluded`."""
+        return [each for each in dict.fromkeys((*members, *self._seeds)) if each != excluded]
 
     def prefer(self, endpoint: str) -> None:
         """Try this endpoint first, until a round has succeeded."""
         self._preferred = endpoint
 
-    def on_members(self, rows: Any) -> None:
+    def on_members(self, members: Any) -> None:
         """Remember a random sample of the usable members in a reply to `fdn.node.members`."""
-        found = [usable_endpoint(row) for row in rows if not self._avoids(row)] if isinstance(rows, list) else []
-        usable = sorted((endpoint for endpoint in found if endpoint), key=lambda _: self._chance())
+        found = (
+            [usable_endpoint(member) for member in members if not self._avoids(member)]
+            if isinstance(members, list)
+            else []
+        )
+        usable = sorted((endpoint for endpoint in found if endpoint), key=lambda _: self._rand())
         if usable:
             self._remembered = tuple(usable[:_REMEMBERED_MAX])
 
@@ -74,7 +78,7 @@ class SeedAddresses:
         """Reset the backoff and the preferred endpoint after a successful round."""
         self._failed_rounds, self._preferred = 0, ""
 
-    def round(self) -> list[str]:
+    def next_round(self) -> list[str]:
         """Return the endpoints of the next round, in order.
 
         Until a connection is lost, these are the seeds as configured. Afterwards the members come first, then the
@@ -83,18 +87,18 @@ class SeedAddresses:
         if not self._lost:
             return list(self._seeds)
         members = [self._preferred, *self._shuffled()] if self._preferred else self._shuffled()
-        return [*self.seeds_and(members, self._lost), self._lost]
+        return [*self.candidates(members, self._lost), self._lost]
 
-    def pause_s(self) -> float:
+    def next_backoff_s(self) -> float:
         """Count a failed round, and return the backoff before the next one: exponential, with full jitter."""
         self._failed_rounds += 1
-        return _BACKOFF.pause_s(self._failed_rounds, self._chance())
+        return _BACKOFF.delay_s(self._failed_rounds, self._rand())
 
-    def _avoids(self, row: Any) -> bool:
-        return bool(self.avoided_tag) and self.avoided_tag in row.get("tags", ())
+    def _avoids(self, member: Any) -> bool:
+        return bool(self.avoided_tag) and self.avoided_tag in member.get("tags", ())
 
     def _shuffled(self) -> list[str]:
-        return sorted(self._remembered, key=lambda _: self._chance())
+        return sorted(self._remembered, key=lambda _: self._rand())
 
 
 def host_name(endpoint: str) -> str:
@@ -104,9 +108,9 @@ def host_name(endpoint: str) -> str:
     return host if endpoint.startswith("tcp://") and port.isdigit() and is_name else ""
 
 
-def usable_endpoint(row: Any) -> str:
+def usable_endpoint(member: Any) -> str:
     """Return the coordination endpoint of a member that is reachable and not draining, or else an empty string."""
-    match row:
+    match member:
         case {"endpoints": {"coordination": str(endpoint)}, "reachable": True, "state": state} if state != "draining":
             return endpoint
     return ""

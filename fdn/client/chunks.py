@@ -29,18 +29,19 @@ class SizeLimits:
     """The body sizes that a node accepts on one connection, as its WELCOME states them.
 
     Attributes:
-        whole_bytes: The largest body that fits into one frame.
-        body_bytes: The largest body at all, in chunks if necessary.
+        frame_bytes_max: The largest body that fits into one frame.
+        body_bytes_max: The largest body at all, in chunks if necessary.
     """
 
     def __init__(self, welcome: Mapping[str, Any]) -> None:
-        self.whole_bytes = _count(welcome.get("frame_bytes_max")) or _FRAME_BYTES_ASSUMED
-        self.body_bytes = max(self.whole_bytes, _count(welcome.get("body_bytes_max")))
+        self.frame_bytes_max = _count(welcome.get("frame_bytes_max")) or _FRAME_BYTES_ASSUMED
+        self.body_bytes_max = max(self.frame_bytes_max, _count(welcome.get("body_bytes_max")))
 
     def refusal(self, size: int) -> BadRequest:
-        """Return the error for a body above `body_bytes`."""
+        """Return the error for a body above `body_bytes_max`."""
         return BadRequest(
-            f"a body of {size} bytes exceeds {self.body_bytes}, the most that this client's node takes on this channel",
+            f"a body of {size} bytes exceeds {self.body_bytes_max}, "
+            "the most that this client's node takes on this channel",
             hint="send it in parts, as a stream (items=), or raise data.body_bytes_max on every node",
         )
 
@@ -56,7 +57,7 @@ class ChunkWriter:
     def __init__(self, welcome: Mapping[str, Any]) -> None:
         self.number = 0
         self.offset = 0
-        self._chunk_bytes = min(_CHUNK_BYTES, SizeLimits(welcome).whole_bytes)
+        self._chunk_bytes = min(_CHUNK_BYTES, SizeLimits(welcome).frame_bytes_max)
         self._granted = _count(welcome.get("bulk"))  # the total bytes of the transfers that may begin; 0 is no limit
         self._begun = 0
 
@@ -69,7 +70,7 @@ class ChunkWriter:
         """Raise the credit to `total`, the cumulative bytes of the transfers that may begin."""
         self._granted = self._granted and max(self._granted, total)
 
-    def piece(self, body: bytes) -> Frames:
+    def next_chunk(self, body: bytes) -> Frames:
         """Return the next chunk of a body. The first chunk begins a transfer."""
         if not self.offset:
             self.number += 1
@@ -95,13 +96,13 @@ class ChunkWriter:
 
 def reassembled(chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
     """Return the message of a batch that holds one whole transfer, or nothing if the batch is malformed."""
-    *pieces, end = chunks
+    *data_chunks, end = chunks
     parts: dict[int, list[bytes]] = {}
-    for piece, data in zip(pieces, attachments, strict=False):
-        match piece.body:
+    for chunk, data in zip(data_chunks, attachments, strict=False):
+        match chunk.body:
             case [_, int(part), _, _]:
                 parts.setdefault(part, []).append(data)
-    if type(end.body) is not bytes or not len(pieces) == len(attachments) == sum(map(len, parts.values())):
+    if type(end.body) is not bytes or not len(data_chunks) == len(attachments) == sum(map(len, parts.values())):
         return []
     return decode(batch([end.body]), [b"".join(each) for each in parts.values()])
 

@@ -1,7 +1,7 @@
 """`fdn.Client`, the asyncio driver of the thin client.
 
-It registers the sockets' descriptors with the running loop, and runs the generators of `Verbs` as coroutines. It
-imports `asyncio` only when a client is used, so that importing this module does not slow a script.
+It registers the sockets' descriptors with the running loop, and runs the generators of `ClientOperations` as
+coroutines. It imports `asyncio` only when a client is used, so that importing this module does not slow a script.
 
 Sends are batched by loop iteration. The first message after an idle period is sent at once, for latency. Further
 messages of the same iteration share frames, for throughput.
@@ -27,9 +27,10 @@ from collections.abc import (
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fdn.client.agreement import ClientVerbs
-from fdn.client.alarms import Alarms, delay_s
-from fdn.client.core import StartJob, Stop
+from fdn.client.client_methods import ClientMethods
+from fdn.client.client_operations import END, Steps
+from fdn.client.client_sockets import ClientSockets
+from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
 from fdn.client.jobs import feed
@@ -37,8 +38,7 @@ from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio, start_task
-from fdn.client.verbs import END, Steps
-from fdn.client.wires import Wires
+from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
 from fdn.values.durations import Duration
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
+    from fdn.client.client_lock import Acquisition, ClientClaim
     from fdn.client.handlers import Handler
-    from fdn.client.held import Acquisition, ClientClaim
     from fdn.client.job_tasks import JobTasks
     from fdn.messages.published import Published
 
@@ -58,8 +58,8 @@ __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
 _BURST_MESSAGES: Final = 8  # this many messages in one read are a burst, and the sends that they cause are batched
-_REQUESTS_SHARE: Final = 128  # messages per early frame; a smaller frame costs both ends more than its head start gains
-_ONE_WAY_SHARE: Final = 320
+_REQUEST_BATCH: Final = 128  # messages per early frame; a smaller frame costs both ends more than its head start gains
+_ONE_WAY_BATCH: Final = 320
 # messages of one loop iteration that are sent early; further ones fill the send queue, so that their sender waits and
 # the loop runs
 _EARLY_MAX: Final = 1024
@@ -67,7 +67,7 @@ _EXIT_S: Final = 1.0  # how long the program's exit waits for a client whose loo
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
-class Client(ClientVerbs):
+class Client(ClientMethods):
     """An asyncio client of a cluster. It is not a member, and binds no port.
 
     ```python
@@ -106,30 +106,30 @@ class Client(ClientVerbs):
     _BLOCKS = False
 
     @staticmethod
-    def _sender() -> object:
+    def _sender_id() -> object:
         return load_asyncio().current_task()
 
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._alarms: Alarms  # created when the client is bound to a loop
+        self._timeouts: WaitTimeouts  # created when the client is bound to a loop
         self._jobs: JobTasks | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
         self._checked_on = 0  # the thread that has passed `_bind` in this loop iteration, or 0
         self._queued = 0  # the messages queued after the first one in this loop iteration
-        self._reads_on = False  # whether `_read_on` is scheduled
+        self._is_read_scheduled = False  # whether `_resume_reading` is scheduled
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: float | None = None
-        self._soon: asyncio.Handle | None = None
-        self._wires = Wires(
+        self._flush_handle: asyncio.Handle | None = None
+        self._sockets = ClientSockets(
             self._core,
             self._clock,
             watch=self._watch,
             unwatch=self._unwatch,
-            run=self._run,
-            stop=self._stop,
+            start_job=self._start_job,
+            cancel_job=self._cancel_job,
             keys=self._keys,
         )
 
@@ -148,19 +148,19 @@ class Client(ClientVerbs):
             ConfigError: A seed belongs to another cluster, or an address is invalid.
             VersionMismatch: The two sides share no protocol version.
         """
-        await self._do(self._verbs.connect())
+        await self._run_steps(self._operations.connect())
 
     async def close(self) -> None:
         """Send the queued messages, and disconnect. Repeated calls are harmless. A later request reconnects."""
         if self._loop is None or self._pid != os.getpid():
             return
         try:
-            while self._durables:
-                await self._durables.pop()._abort()
-            await self._do(self._verbs.drain())
+            while self._durable_subscriptions:
+                await self._durable_subscriptions.pop()._abort()
+            await self._run_steps(self._operations.drain())
         finally:  # also when `close` is cancelled
             try:
-                await self._end()
+                await self._shut_down()
             finally:
                 if self._direct is not None:
                     await self._direct.close()
@@ -169,10 +169,10 @@ class Client(ClientVerbs):
         """Alias of `close`, for `contextlib.aclosing`."""
         await self.close()
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         """Fail all pending work, send BYE, cancel the handlers, and release the sockets."""
         tasks = self._jobs.tasks() if self._jobs else []
-        self._verbs.closed = True
+        self._operations.closed = True
         self._core.close()
         self._closing = True  # keeps `_pump` from releasing the context; the loop below waits for the last sends
         self._pump_all()
@@ -182,12 +182,12 @@ class Client(ClientVerbs):
         import asyncio
 
         await asyncio.gather(*tasks, return_exceptions=True)
-        while (context := self._wires.release()) is not None:  # a call in flight may have dialled again
+        while (context := self._sockets.release()) is not None:  # a call in flight may have dialled again
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
-        self._alarms.stop()
+        self._timeouts.stop()
         self._checked_on = 0
-        self._reads_on = False
+        self._is_read_scheduled = False
         self._loop = None
 
     # -- public methods
@@ -231,36 +231,40 @@ class Client(ClientVerbs):
             VersionMismatch: The connected node is too old for `match`.
         """
         convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
-        wishes = meta_of(self, target, headers, key, priority, match)
+        send_options = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
-            timeout = within_deadline(target, timeout, self._verbs.timeout_s)
+            timeout = within_deadline(target, timeout, self._operations.timeout_s)
             if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
-                result: Decoded = await direct.call(target, payload, timeout, headers, wishes)
+                result: Decoded = await direct.call(target, payload, timeout, headers, send_options)
                 return result if convert is None else convert(result)
         if items is None:
             if self._checked_on != get_ident():
                 self._bind()
-            begun = None if retry else self._verbs.begin_call(target, payload, timeout, headers, channel, wishes)
-            if begun is not None and await self._succeeds(begun):
+            begun = (
+                None if retry else self._operations.begin_call(target, payload, timeout, headers, channel, send_options)
+            )
+            if begun is not None and await self._wait_for_success(begun):
                 result = begun.result()
                 return result if convert is None else convert(result)
-            result = await self._do(
-                self._verbs.call(
+            result = await self._run_steps(
+                self._operations.call(
                     target,
                     payload,
                     timeout=timeout,
                     headers=headers,
                     retry=retry,
                     channel=channel,
-                    wishes=wishes,
+                    send_options=send_options,
                     begun=begun,
                 )
             )
             return result if convert is None else convert(result)
-        pending = await self._do(self._opening_call(target, payload, timeout, headers, retry, wishes))
+        pending = await self._run_steps(
+            self._open_streaming_call(target, payload, timeout, headers, retry, send_options)
+        )
         feeding = self._feed(pending, items)
         try:
-            result = await self._do(self._verbs.answer(pending))
+            result = await self._run_steps(self._operations.wait_for_reply(pending))
             return result if convert is None else convert(result)
         finally:
             await end_task(feeding)
@@ -283,13 +287,13 @@ class Client(ClientVerbs):
         `call` describes the arguments. `latest` conflates casts, as it conflates events in `publish`.
         `copy` has no effect here or in `publish`, because a client always copies its payload.
         """
-        wishes = meta_of(self, target, headers, key, priority, match, latest)
+        send_options = meta_of(self, target, headers, key, priority, match, latest)
         if self._checked_on != get_ident():
             self._bind()
-        if not self._verbs.try_cast(target, payload, headers, wishes):
-            await self._do(self._verbs.cast(target, payload, headers, wishes))
+        if not self._operations.try_cast(target, payload, headers, send_options):
+            await self._run_steps(self._operations.cast(target, payload, headers, send_options))
         else:
-            self._send_soon(_ONE_WAY_SHARE)
+            self._send_soon(_ONE_WAY_BATCH)
 
     async def publish(
         self,
@@ -324,22 +328,24 @@ class Client(ClientVerbs):
             NotFound: No stream stores the subject, although the call demands one or the client has known one.
             Overloaded: With `delivery`, the node's resend buffer is full.
         """
-        wishes = meta_of(self, subject, headers, key, priority, None, latest)
+        send_options = meta_of(self, subject, headers, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)
-            return await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
+            return await self._run_steps(
+                self._operations.publish_acknowledged(subject, payload, headers, send_options, delivery, id, durable)
+            )
         if self._checked_on != get_ident():
             self._bind()
-        if self._verbs.try_publish(subject, payload, headers, wishes):
-            self._send_soon(_ONE_WAY_SHARE)
+        if self._operations.try_publish(subject, payload, headers, send_options):
+            self._send_soon(_ONE_WAY_BATCH)
         elif (
             headers
             or not self._core.stream_changes
-            or (pending := self._verbs.begin_storing(subject, payload, wishes)) is None
+            or (pending := self._operations.begin_storing(subject, payload, send_options)) is None
         ):
-            await self._do(self._verbs.publish(subject, payload, headers, wishes))
-        elif not await self._succeeds(pending):
-            await self._do(self._verbs.finish_storing(pending, wishes))
+            await self._run_steps(self._operations.publish(subject, payload, headers, send_options))
+        elif not await self._wait_for_success(pending):
+            await self._run_steps(self._operations.finish_storing(pending, send_options))
         return None
 
     async def serve(
@@ -369,8 +375,8 @@ class Client(ClientVerbs):
             ConfigError: The handler or an option is invalid.
             Conflict: This client already serves `name`.
         """
-        offering = self._serving(name, handler, version, capabilities, concurrency, handler_timeout)
-        return ClientService(self, await self._do(offering))
+        offering = self._offer_handler(name, handler, version, capabilities, concurrency, handler_timeout)
+        return ClientService(self, await self._run_steps(offering))
 
     async def work(self, task: Callable[..., Any]) -> ClientService:
         """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.
@@ -379,7 +385,7 @@ class Client(ClientVerbs):
             ConfigError: The task is a workflow, takes a node, or has `processes=`.
             Conflict: The connected node runs the task itself.
         """
-        return ClientService(self, await self._do(self._verbs.offer(resolve(TASK_WORKER)(self, task))))
+        return ClientService(self, await self._run_steps(self._operations.offer(resolve(TASK_WORKER)(self, task))))
 
     # -- the driver
 
@@ -388,35 +394,35 @@ class Client(ClientVerbs):
 
         return subscribe_durably(self, pattern, handler, **options)
 
-    def _held(self, use: Acquisition, timeout: Duration | None) -> ClientClaim:
-        from fdn.client.held import ClientClaim
+    def _wrap_claim(self, acquisition: Acquisition, timeout: Duration | None) -> ClientClaim:
+        from fdn.client.client_lock import ClientClaim
 
-        return ClientClaim(use, timeout)
+        return ClientClaim(acquisition, timeout)
 
     def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         task = start_task(work(), self._bind(), name="fdn-client")
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
-    async def _do(self, steps: Steps[T]) -> T:
+    async def _run_steps(self, steps: Steps[T]) -> T:
         """Run an operation to its end.
 
         At each `Wait`, send the queued messages, and resume when the signal fires or the time is up.
         """
-        loop, alarms = self._bind(), self._alarms
+        loop, timeouts = self._bind(), self._timeouts
         try:
             while True:
                 signal, until = next(steps)
                 woken = loop.create_future()
                 wake = functools.partial(_wake, woken)
-                alarms.add(wake, until)
+                timeouts.add(wake, until)
                 signal.add(wake)  # before sending, because a send may fire the signal
                 try:
                     self._pump_soon()
                     await woken
                 finally:
                     signal.discard(wake)
-                    alarms.discard(wake)
+                    timeouts.discard(wake)
         except StopIteration as done:
             result: T = done.value
             return result
@@ -424,35 +430,35 @@ class Client(ClientVerbs):
             steps.close()
             self._pump_soon()
 
-    _finish = _do
+    _await_steps = _run_steps
 
-    async def _succeeds(self, pending: Pending) -> bool:
+    async def _wait_for_success(self, pending: Pending) -> bool:
         """Wait for a queued request, and return whether it has succeeded. This is the fast path without a generator.
 
         After an error or the deadline, return False. The caller must then finish the request with an operation of
-        `Verbs`.
+        `ClientOperations`.
         """
-        woken, alarms = load_asyncio().Future(loop=self._loop), self._alarms
+        woken, timeouts = load_asyncio().Future(loop=self._loop), self._timeouts
         wake = functools.partial(_wake, woken)
-        alarms.add(wake, pending.deadline_at)
+        timeouts.add(wake, pending.deadline_at)
         pending.signal.add(wake)
         try:
-            self._send_soon(_REQUESTS_SHARE)
+            self._send_soon(_REQUEST_BATCH)
             await woken
         except BaseException:
             self._forget(pending)
             raise
         finally:
-            alarms.discard(wake)
+            timeouts.discard(wake)
         if not pending.over or pending.error is not None:
             return False
         pending.outgoing = None  # breaks a reference cycle, as in `Core.forget`
         return True
 
-    def _now(self, act: Callable[..., T], *arguments: Any) -> T:
+    def _run_now(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function of the core that needs no waiting, and then send the messages that it has queued."""
         try:
-            return act(*arguments)
+            return function(*arguments)
         finally:
             self._pump_soon()
 
@@ -466,50 +472,50 @@ class Client(ClientVerbs):
         if loop is not self._loop:
             if self._loop is not None:
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
-            self._loop, self._alarms = loop, Alarms(loop, self._clock)
+            self._loop, self._timeouts = loop, WaitTimeouts(loop, self._clock)
             _open.add(self)
-        if self._soon is not None:
+        if self._flush_handle is not None:
             self._checked_on = get_ident()
         return loop
 
     def _pump_soon(self) -> None:
         """Send the first message after an idle period at once, and later ones in one batch after this iteration."""
-        if self._soon is not None:
+        if self._flush_handle is not None:
             self._queued = self._queued or 1
         elif self._loop is not None and not self._loop.is_closed():
-            self._soon = self._loop.call_soon(self._push_again)
+            self._flush_handle = self._loop.call_soon(self._flush_batch)
             self._push()
 
-    def _send_soon(self, share: int) -> None:
-        """Act as `_pump_soon`, but also send after every `share` messages of a burst.
+    def _send_soon(self, batch_size: int) -> None:
+        """Act as `_pump_soon`, but also send after every `batch_size` messages of a burst.
 
         The node can then work on the first messages while the sender produces further ones.
         """
-        if self._soon is None:
+        if self._flush_handle is None:
             self._pump_soon()
             return
         self._queued = queued = self._queued + 1
-        if not queued % share and queued <= _EARLY_MAX:
+        if not queued % batch_size and queued <= _EARLY_MAX:
             self._push()
 
-    def _push_again(self) -> None:
+    def _flush_batch(self) -> None:
         """Send the messages that the previous loop iteration has batched."""
-        self._soon = None
+        self._flush_handle = None
         self._checked_on = 0
         if self._queued:
             self._queued = 0
             self._push()
 
     def _push(self) -> None:
-        self._pump(self._wires.push)
+        self._pump(self._sockets.push)
 
     def _pump_all(self) -> None:
-        self._pump(self._wires.pump)
+        self._pump(self._sockets.pump)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         """Go on reading the sockets that an earlier pump has left unread."""
-        self._reads_on = False
-        self._pump(self._wires.pump, ())
+        self._is_read_scheduled = False
+        self._pump(self._sockets.pump, ())
 
     def _pump(self, pump: Callable[..., bool], *arguments: object) -> None:
         """Do one round of socket I/O with `pump`, and arm the timer for the core's next deadline.
@@ -524,14 +530,14 @@ class Client(ClientVerbs):
             more = pump(*arguments)
         finally:
             self._is_pumping = False
-        if self._soon is None and self._core.connection.received - received >= _BURST_MESSAGES:
+        if self._flush_handle is None and self._core.connection.received - received >= _BURST_MESSAGES:
             # runs after the woken tasks, so their messages share one batch
-            self._soon = self._loop.call_soon(self._push_again)
-        if more and not self._reads_on:
-            self._reads_on = True
-            self._loop.call_soon(self._read_on)
-        if self._wires.is_idle and not self._closing:
-            context = self._wires.release()
+            self._flush_handle = self._loop.call_soon(self._flush_batch)
+        if more and not self._is_read_scheduled:
+            self._is_read_scheduled = True
+            self._loop.call_soon(self._resume_reading)
+        if self._sockets.is_idle and not self._closing:
+            context = self._sockets.release()
             if context is not None:  # no node was reached, or the node is gone for good: release the context
                 _terminate(self._loop, context)
         deadline = self._core.next_deadline()
@@ -540,15 +546,15 @@ class Client(ClientVerbs):
                 self._timer.cancel()
             self._timer, self._timer_at = None, deadline
             if deadline is not None:
-                self._timer = self._loop.call_later(delay_s(deadline, self._clock()), self._on_time)
+                self._timer = self._loop.call_later(delay_s(deadline, self._clock()), self._on_timer)
 
-    def _on_time(self) -> None:
+    def _on_timer(self) -> None:
         self._timer_at = None
         self._pump_all()
 
     def _watch(self, descriptor: int) -> None:
         assert self._loop is not None
-        self._loop.add_reader(descriptor, self._pump, self._wires.pump, (descriptor,))
+        self._loop.add_reader(descriptor, self._pump, self._sockets.pump, (descriptor,))
 
     def _unwatch(self, descriptor: int) -> None:
         if self._loop is not None and not self._loop.is_closed():
@@ -561,7 +567,7 @@ class Client(ClientVerbs):
 
     # -- handlers
 
-    def _run(self, effect: StartJob) -> None:
+    def _start_job(self, effect: StartJob) -> None:
         """Start a job. A plain `def` runs inline, and any other handler runs in a task."""
         assert self._loop is not None
         job = effect.job
@@ -578,17 +584,17 @@ class Client(ClientVerbs):
     def _run_inline(self, job: ClientJob) -> None:
         try:
             enter(job.meta, job.deadline_at)
-            answer = job.service.handler.call(job, None)
+            result = job.service.handler.call(job, None)
             replied()
         except BaseException as error:
             self._core.fail(job, self._failure(error), self._clock())
         else:
-            self._core.reply(job, answer, self._clock())
+            self._core.reply(job, result, self._clock())
 
     def _runners(self) -> dict[ClientJob, Any]:
         return {} if self._jobs is None else self._jobs.running
 
-    def _stop(self, effect: Stop) -> None:
+    def _cancel_job(self, effect: CancelJob) -> None:
         if self._jobs is not None:
             self._jobs.stop(effect.job)
 
@@ -597,15 +603,15 @@ class Client(ClientVerbs):
 
         Raise the exception again if it is meant to end the task or the process.
         """
-        from fdn.exits import ends_task
+        from fdn.scopes.process_exits import ends_task
 
         if ends_task(error):
             raise error
         return raised_by_handler(error)
 
-    async def _requests(self, job: ClientJob) -> AsyncIterator[Any]:
+    async def _request_items(self, job: ClientJob) -> AsyncIterator[Any]:
         """Yield the items of a job's request stream."""
-        while (item := await self._do(self._verbs.next_request(job))) is not END:
+        while (item := await self._run_steps(self._operations.next_request(job))) is not END:
             yield item
 
     # -- request streams
@@ -627,17 +633,17 @@ def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[
     return loop.run_in_executor(EXECUTOR, context.term)
 
 
-def _check_again() -> None:
+def _after_fork() -> None:
     """Make each client check its process again, in a forked child."""
     for client in _open:
         client._checked_on = 0
 
 
-os.register_at_fork(after_in_child=_check_again)
+os.register_at_fork(after_in_child=_after_fork)
 
 
 @atexit.register
-def _forsake() -> None:
+def _close_at_exit() -> None:
     """Close the clients that are still open when the program exits, without letting the exit hang."""
     for client in list(_open):
         if client._pid != os.getpid():
@@ -646,17 +652,17 @@ def _forsake() -> None:
         # the loop runs on a daemon thread, and ZeroMQ's sockets are not thread-safe
         if loop is not None and loop.is_running():
             with contextlib.suppress(RuntimeError):  # the loop has just closed
-                loop.call_soon_threadsafe(_hang_up, client, done)
+                loop.call_soon_threadsafe(_close_now, client, done)
             if done.wait(_EXIT_S) or loop.is_running():
                 continue
         client._loop = None
-        _hang_up(client, done)
+        _close_now(client, done)
 
 
-def _hang_up(client: Client, done: threading.Event) -> None:
+def _close_now(client: Client, done: threading.Event) -> None:
     """Send the queued messages and BYE, close the sockets, and set `done`."""
-    client._wires.push()
+    client._sockets.push()
     client._core.close()
-    client._wires.push()
-    client._wires.close()
+    client._sockets.push()
+    client._sockets.close()
     done.set()

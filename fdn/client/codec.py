@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from fdn.client.parts import on_ext, put_back
+from fdn.client.attachment_decoding import insert_attachments, on_ext
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest
 from fdn.values.arrays import is_array
@@ -25,12 +25,12 @@ __all__ = (
     "conflated",
     "decode",
     "encode",
+    "encode_send_options",
     "envelope",
     "headers_of",
     "meta_of",
     "pair_of",
     "valid_target",
-    "wishes_of",
 )
 
 _VERSION_OCTET: Final = b"\x01"
@@ -183,7 +183,7 @@ def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnve
         received = _decode_singly(memoryview(frame)[1:])
     else:
         received = [one for each, size in zip(found, sizes, strict=True) if (one := _received(each, size))]
-    return received if not attachments else [_whole(each, attachments) for each in received]
+    return received if not attachments else [_with_attachments(each, attachments) for each in received]
 
 
 def valid_target(target: object) -> None:
@@ -194,9 +194,9 @@ def valid_target(target: object) -> None:
         )
 
 
-def meta_of(headers: Mapping[str, str] | None, wishes: Mapping[int, Any] | None) -> dict[int, Any] | None:
+def meta_of(headers: Mapping[str, str] | None, send_options: Mapping[int, Any] | None) -> dict[int, Any] | None:
     """Join headers and send options into the meta of an envelope."""
-    meta = {**wishes} if wishes else {}
+    meta = {**send_options} if send_options else {}
     if headers:
         meta[Meta.HEADERS] = {**meta.get(Meta.HEADERS, {}), **headers}
     return meta or None
@@ -210,7 +210,7 @@ def pair_of(value: Any) -> tuple[int, int] | None:
     return None
 
 
-def wishes_of(key: str | bytes | None, priority: int) -> dict[int, Any]:
+def encode_send_options(key: str | bytes | None, priority: int) -> dict[int, Any]:
     """Validate a message's partition key and priority, and return them as meta.
 
     Raises:
@@ -229,7 +229,7 @@ def wishes_of(key: str | bytes | None, priority: int) -> dict[int, Any]:
     return meta | {Meta.PRIORITY: priority} if priority else meta
 
 
-def conflated(wishes: Mapping[int, Any], latest: object) -> dict[int, Any]:
+def conflated(send_options: Mapping[int, Any], latest: object) -> dict[int, Any]:
     """Return the meta with a conflation name, which is also the default key.
 
     Raises:
@@ -238,7 +238,7 @@ def conflated(wishes: Mapping[int, Any], latest: object) -> dict[int, Any]:
     packed = latest.encode() if isinstance(latest, str) and _is_utf8(latest) else latest
     if not isinstance(packed, bytes) or len(packed) > _KEY_BYTES_MAX:
         raise BadRequest(f"latest={latest!r}", hint=f"expected a name of 1 to {_KEY_BYTES_MAX} bytes")
-    return {Meta.PARTITION_KEY: latest, **wishes, Meta.LATEST: latest}
+    return {Meta.PARTITION_KEY: latest, **send_options, Meta.LATEST: latest}
 
 
 def headers_of(headers: Mapping[str, str] | None) -> Mapping[str, str]:
@@ -326,12 +326,12 @@ def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
     return _new_tuple(ReceivedEnvelope, (kind, to, number or 0, deadline_ms or 0, meta, body, size))
 
 
-def _whole(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope:
+def _with_attachments(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope:
     """Put an envelope's attachments into its body."""
     if Meta.ATTACHMENTS not in received.meta or received.kind in (Kind.UNDECODABLE, Kind.CHUNK):
         return received
     try:
-        body, size = put_back(received.body, received.meta[Meta.ATTACHMENTS], attachments)
+        body, size = insert_attachments(received.body, received.meta[Meta.ATTACHMENTS], attachments)
     except (*UNDECODABLE, ImportError) as error:
         return _undecodable(received, error)
     return received._replace(body=body, size=received.size + size if received.size else 0)

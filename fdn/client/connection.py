@@ -4,7 +4,7 @@
 
     DIALLING ──> IDLE        the round has failed, and the connection fails fast
     DIALLING ──> WAITING     the round has failed otherwise
-    LEAVING  ──> DIALLING    the connection had lasted `_LASTING_S`
+    LEAVING  ──> DIALLING    the connection had lasted `_STABLE_S`
     LEAVING  ──> WAITING     the connection was shorter
     LEAVING  ──> IDLE        the client does not reconnect
     WAITING  ──> DIALLING    the backoff has passed
@@ -16,8 +16,8 @@ A connection *fails fast* until it has connected once, and always with `reconnec
 reported to the callers. Otherwise it retries with backoff.
 
 The three TCP connections end in no particular order, and a stopping node sends its replies before its BYE. So the
-client reads all sockets (`Sweep`) before it acts on a loss. After a BYE on another channel, the outstanding replies on
-`data` get a short grace period.
+client reads all sockets (`DrainSockets`) before it acts on a loss. After a BYE on another channel, the outstanding
+replies on `data` get a short grace period.
 
 Wire format: `docs/spec/0001-wire.md`, sections 3 and 5.
 """
@@ -27,11 +27,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from fdn.client.addresses import SeedAddresses, host_name
+from fdn.client.attachment_decoding import FEATURE
 from fdn.client.chunks import BULK, Frames, reassembled
 from fdn.client.chunks import FEATURE as CHUNKS
+from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit, QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, pair_of
-from fdn.client.outbox import ClientOutbox, Credit, QueuedEnvelope
-from fdn.client.parts import FEATURE
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch, may_have_run, to_wire
 from fdn.messages.allowances import Allowances
@@ -40,37 +40,37 @@ from fdn.values.dtypes import FEATURE as DTYPES
 __all__ = (
     "ATTEMPT_S_MAX",
     "CHANNELS",
-    "SCOUT",
+    "PROBE",
     "ClientConnection",
     "ClientLink",
-    "Hang",
+    "CloseSocket",
+    "ConnectionListener",
+    "DrainSockets",
     "LogNotice",
     "OpenSocket",
-    "Owner",
     "Phase",
-    "Sweep",
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
-SCOUT: Final = "scout"  # the socket name of the connection that `ClientConnection.make_scout` returns
+PROBE: Final = "scout"  # the socket name of the connection that `ClientConnection.make_probe` returns
 _HEADER_RUNS: Final = "header_runs"
 # by channel, the feature that allows RUN envelopes, which pack several messages
 _RUNS: Final = {"data": "runs", "events": "event_runs"}
 _VERSIONS: Final = (1, 1)
-_ATTEMPT_S_LEAST: Final = 0.5
+_ATTEMPT_S_MIN: Final = 0.5
 ATTEMPT_S_MAX: Final = 30.0  # per address, so that a silent address yields to the next one even without a timeout
-_ADDRESS_S_LEAST: Final = 0.25
-_FAREWELL: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
-_MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
+_ADDRESS_S_MIN: Final = 0.25
+_BYE: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
+_BYE_MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
 _FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
 _ALLOWANCES: Final = "fdn.flows"
-_GOODBYE_S: Final = 0.25  # after a BYE, the time in which outstanding replies may still arrive
+_BYE_GRACE_S: Final = 0.25  # after a BYE, the time in which outstanding replies may still arrive
 _STALL_HINT: Final = (
     "a slow `def` or a blocking client may be blocking the node's event loop, or its process is stopped; "
     "`fdn debug stacks` shows what it runs"
 )
 _SILENCE_HINT: Final = "is the node running, and the address right?"
-_LASTING_S: Final = 1.0  # a connection that is lost sooner is followed by a backoff
+_STABLE_S: Final = 1.0  # a connection that is lost sooner is followed by a backoff
 
 
 class Phase(enum.Enum):
@@ -90,22 +90,22 @@ class OpenSocket(NamedTuple):
     """Effect: connect a new socket, or resolve the endpoint's host name.
 
     The driver reports a lookup's result with `ClientConnection.on_resolved` or `ClientConnection.on_unresolved`. It
-    reports an invalid address with `ClientConnection.on_undialled`.
+    reports an invalid address with `ClientConnection.on_invalid_address`.
     """
 
     channel: str
     endpoint: str
 
 
-class Hang(NamedTuple):
-    """Effect: send the frame `farewell`, if there is one, and close the channel's socket."""
+class CloseSocket(NamedTuple):
+    """Effect: send the frame `bye_frame`, if there is one, and close the channel's socket."""
 
     channel: str
-    farewell: bytes | None
+    bye_frame: bytes | None
 
 
-class Sweep(NamedTuple):
-    """Effect: read all received messages from every socket, then call `ClientConnection.on_swept`."""
+class DrainSockets(NamedTuple):
+    """Effect: read all received messages from every socket, then call `ClientConnection.on_sockets_drained`."""
 
 
 class LogNotice(NamedTuple):
@@ -125,7 +125,7 @@ class ClientLink:
         former: The node id and the epoch of the lost connection, whose messages may still wait at that node; or None.
         dialled: Whether the channel has a socket.
         ready: Whether the node has sent WELCOME.
-        matches: Whether the node applies `match` on this channel.
+        supports_match: Whether the node applies `match` on this channel.
         ends_subscriptions: Whether the node replies to the drain of a subscription with END.
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
@@ -137,73 +137,73 @@ class ClientLink:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.outbox = ClientOutbox()
+        self.send_queue = ClientSendQueue()
         self.allowances = Allowances(are_patterns=name == "events")
-        self.credit = Credit((0, 0), 0)
+        self.credit = ConnectionCredit((0, 0), 0)
         self.epoch = 0
         self.former: tuple[str, int] | None = None
         self.dialled = False
         self.ready = False
-        self.matches = self.has_streams = self.ends_subscriptions = self.has_flows = False
+        self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = False
         self.endpoint = ""
-        self.gives_up_at = 0.0
+        self.deadline_at = 0.0
         self.resolving = self.accepted = False
         self.host = ""
         self.untried: list[str] = []
         self.refusal: Error | None = None
         self._hello = b""
         self._dial_ends_at = 0.0
-        self._held: bytes | Frames | None = None
+        self._unsent: bytes | Frames | None = None
 
     def next_frame(self, now: float) -> bytes | Frames | None:
         """Return the next frame to send, or None."""
-        if self._held is not None:
-            frame, self._held = self._held, None
+        if self._unsent is not None:
+            frame, self._unsent = self._unsent, None
             return frame
-        return self.outbox.next_batch(self.credit, now) if self.ready else None
+        return self.send_queue.next_batch(self.credit, now) if self.ready else None
 
-    def hold(self, frame: bytes | Frames) -> None:
+    def put_back(self, frame: bytes | Frames) -> None:
         """Put back a frame that the socket has not accepted, so that `next_frame` returns it again."""
-        self._held = frame
+        self._unsent = frame
 
     @property
     def has_frame(self) -> bool:
         """Whether a frame can be sent now."""
-        return self._held is not None or (self.ready and self.outbox.ready(self.credit))
+        return self._unsent is not None or (self.ready and self.send_queue.ready(self.credit))
 
-    def begin(self, endpoint: str, epoch: int, hello: bytes, gives_up_at: float) -> None:
+    def begin(self, endpoint: str, epoch: int, hello: bytes, deadline_at: float) -> None:
         """Reset the link for a new socket, whose first frame is `hello`."""
-        self.endpoint, self.epoch, self._held, self.gives_up_at = endpoint, epoch, hello, gives_up_at
+        self.endpoint, self.epoch, self._unsent, self.deadline_at = endpoint, epoch, hello, deadline_at
         self.dialled, self.ready, self.accepted = True, False, False
-        self._hello, self._dial_ends_at = hello, gives_up_at
+        self._hello, self._dial_ends_at = hello, deadline_at
         self.resolving, self.untried, self.refusal = False, [], None
 
     def next_address(self, now: float) -> str:
         """Return the endpoint at the next untried address, which gets its share of the remaining time."""
-        self.gives_up_at = now + max((self._dial_ends_at - now) / len(self.untried), _ADDRESS_S_LEAST)
-        self.host, self._held = self.untried.pop(0), self._hello
+        self.deadline_at = now + max((self._dial_ends_at - now) / len(self.untried), _ADDRESS_S_MIN)
+        self.host, self._unsent = self.untried.pop(0), self._hello
         return f"tcp://{self.host}:{self.endpoint.rpartition(':')[2]}"
 
     def on_welcome(self, granted: tuple[int, int]) -> None:
         """Mark the link as ready, with the initial credit of the node's WELCOME."""
         self.ready = True
         self.former = None
-        self.credit = Credit(granted, self.epoch)
+        self.credit = ConnectionCredit(granted, self.epoch)
 
     def end(self) -> None:
         """Reset the link after its socket has closed."""
         self.dialled = self.ready = False
-        self._held = None
+        self._unsent = None
         self.allowances.clear()
 
 
-class Owner:
+class ConnectionListener:
     """The receiver of connection events, such as `fdn.client.core.Core`."""
 
     def on_ready(self, channel: str, now: float) -> None:
         """Handle a channel that has completed its handshake."""
 
-    def awaits_answers(self) -> bool:
+    def awaits_replies(self) -> bool:
         """Return whether a sent request still waits for its reply."""
         return False
 
@@ -224,7 +224,7 @@ class ClientConnection:
         timeout_s: The handshake timeout. A round divides it among its addresses.
         reconnect: Whether to dial again after losing the node.
         epoch: The start of the counter that numbers the links' connections.
-        owner: Receives the connection's events.
+        listener: Receives the connection's events.
         emit: Receives the effects for the driver.
 
     Attributes:
@@ -233,7 +233,7 @@ class ClientConnection:
         connected: The number of successful connections.
         received: The number of received envelopes.
         failed_rounds: The number of failed rounds.
-        other_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
+        fallback_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
     """
 
@@ -246,8 +246,8 @@ class ClientConnection:
         timeout_s: float,
         reconnect: bool,
         epoch: int,
-        owner: Owner,
-        emit: Callable[[OpenSocket | Hang | Sweep | LogNotice], object],
+        listener: ConnectionListener,
+        emit: Callable[[OpenSocket | CloseSocket | DrainSockets | LogNotice], object],
     ) -> None:
         self.addresses = addresses
         self.timeout_s = timeout_s
@@ -259,13 +259,13 @@ class ClientConnection:
         self.received = 0
         self.failed_rounds = 0
         self.changed = Signal()
-        self.other_cluster = ""
-        self._cluster = self._named = cluster
-        self._refusals: list[Error] = []  # the failures of the round before `other_cluster` was tried
+        self.fallback_cluster = ""
+        self._cluster = self._configured_cluster = cluster
+        self._refusals: list[Error] = []  # the failures of the round before `fallback_cluster` was tried
         self._identity = identity
         self._reconnect = reconnect
         self._epoch = epoch
-        self._owner = owner
+        self._listener = listener
         self._emit = emit
         self._untried: list[str] = []
         self._attempt_s = timeout_s
@@ -275,10 +275,10 @@ class ClientConnection:
         self._channel_failure: Error | None = None
         self._resumes_at = 0.0
         self._ready_at = 0.0
-        self._welcomed_at = ""  # endpoint of the last node that accepted this client
+        self._last_endpoint = ""  # endpoint of the last node that accepted this client
         self._leaves_at = 0.0
-        self._why = ""
-        self._sweeps = False
+        self._loss_reason = ""
+        self._is_draining_sockets = False
 
     # -- commands
 
@@ -287,7 +287,7 @@ class ClientConnection:
         """Whether a failed round is reported to the waiting callers, and not retried."""
         return not self._reconnect or not self.connected
 
-    def want(self, channel: str, now: float) -> ClientLink:
+    def ensure_channel(self, channel: str, now: float) -> ClientLink:
         """Start connecting a channel, unless it is ready or being dialled. Return its link."""
         link = self.links[channel]
         if self.phase is Phase.IDLE:
@@ -311,28 +311,28 @@ class ClientConnection:
             f"{len(self._failures)} nodes were tried: {reasons}", hint=_joined_hints(causes)
         )
 
-    def hang_up(self) -> None:
-        """Send BYE, close all sockets, and become idle. A later `want` connects again."""
-        self._sweeps = False
-        self._hang_all(_FAREWELL)
+    def disconnect(self) -> None:
+        """Send BYE, close all sockets, and become idle. A later `ensure_channel` connects again."""
+        self._is_draining_sockets = False
+        self._close_sockets(_BYE)
         self.phase = Phase.IDLE
         self.changed.fire()
 
-    def move_on(self, why: str, now: float, is_warning: bool = False) -> None:
+    def switch_node(self, why: str, now: float, is_warning: bool = False) -> None:
         """Send BYE to the node, and connect to another one. Requests in flight fail."""
-        self._sweeps = False
-        self._hang_all(_MOVED)
+        self._is_draining_sockets = False
+        self._close_sockets(_BYE_MOVED)
         self._lose(why, now, is_warning)
 
-    def make_scout(self, owner: Owner) -> "ClientConnection":
-        """Return a second connection, with which the partition failover probes other members through `visit`.
+    def make_probe(self, listener: ConnectionListener) -> "ClientConnection":
+        """Return a second connection, with which the partition failover probes other members through `probe`.
 
-        It has one socket, named `SCOUT`, and logs nothing.
+        It has one socket, named `PROBE`, and logs nothing.
         """
 
-        def emit(effect: OpenSocket | Hang | Sweep | LogNotice) -> None:
-            if isinstance(effect, OpenSocket | Hang):
-                self._emit(effect._replace(channel=SCOUT))
+        def emit(effect: OpenSocket | CloseSocket | DrainSockets | LogNotice) -> None:
+            if isinstance(effect, OpenSocket | CloseSocket):
+                self._emit(effect._replace(channel=PROBE))
 
         return ClientConnection(
             self.addresses,
@@ -341,14 +341,14 @@ class ClientConnection:
             timeout_s=self.timeout_s,
             reconnect=False,
             epoch=self._epoch,
-            owner=owner,
+            listener=listener,
             emit=emit,
         )
 
-    def visit(self, endpoint: str, home: "ClientConnection", timeout_s: float, now: float) -> None:
-        """Close this connection, and dial `endpoint` with the cluster name of the main connection `home`."""
-        self.hang_up()
-        self.addresses, self._cluster, self.timeout_s = SeedAddresses([endpoint], float), home._cluster, timeout_s
+    def probe(self, endpoint: str, main: "ClientConnection", timeout_s: float, now: float) -> None:
+        """Close this connection, and dial `endpoint` with the cluster name of the main connection `main`."""
+        self.disconnect()
+        self.addresses, self._cluster, self.timeout_s = SeedAddresses([endpoint], float), main._cluster, timeout_s
         self._begin_round(now)
 
     # -- socket events
@@ -364,7 +364,7 @@ class ClientConnection:
             if not link.dialled:
                 return  # an earlier envelope of this frame has closed the link
             if not link.ready:
-                self._on_greeting(link, received, now)
+                self._on_handshake_reply(link, received, now)
             elif received.kind == Kind.BYE:
                 self._on_bye(link, received.body, now)
             elif received.kind == Kind.CREDIT and not received.to:
@@ -374,7 +374,7 @@ class ClientConnection:
             elif received.kind == Kind.CORE and received.to == _ALLOWANCES:
                 link.allowances.on_notice(received.body, now)
             else:
-                self._owner.on_envelope(channel, received, now)
+                self._listener.on_envelope(channel, received, now)
 
     def on_lost(self, channel: str, now: float, error: Error | None = None) -> None:
         """Handle a TCP connection that was refused or has ended.
@@ -390,11 +390,11 @@ class ClientConnection:
             else:
                 self._attempt_failed(link, _silence(link.endpoint, ": the connection was refused"), now)
 
-    def on_swept(self, now: float) -> None:
+    def on_sockets_drained(self, now: float) -> None:
         """Act on the loss of the connection, now that the driver has read all received messages."""
-        if self._sweeps:
-            self._sweeps = False
-            self._lose(self._why, now)
+        if self._is_draining_sockets:
+            self._is_draining_sockets = False
+            self._lose(self._loss_reason, now)
 
     def on_resolved(self, channel: str, hosts: Sequence[str], now: float) -> None:
         """Dial the IP addresses of a host name in turn.
@@ -412,7 +412,7 @@ class ClientConnection:
         link = self.links[channel]
         self._attempt_failed(link, _unresolved(link.endpoint, reason), now)
 
-    def on_undialled(self, channel: str, reason: str, now: float) -> None:
+    def on_invalid_address(self, channel: str, reason: str, now: float) -> None:
         """Handle an invalid address."""
         link = self.links[channel]
         error = ConfigError(f"{link.endpoint!r} cannot be dialled: {reason}", hint="expected tcp://HOST:PORT")
@@ -424,11 +424,11 @@ class ClientConnection:
         """Handle the expired timers: the backoff, the grace period after a BYE, and handshake timeouts."""
         if self.phase is _WAITING and now >= self._resumes_at:
             self._begin_round(now)
-        if self.phase is _LEAVING and now >= self._leaves_at and not self._sweeps:
-            self._sweeps = True
-            self._emit(Sweep())
+        if self.phase is _LEAVING and now >= self._leaves_at and not self._is_draining_sockets:
+            self._is_draining_sockets = True
+            self._emit(DrainSockets())
         for link in self.links.values():
-            if link.dialled and not link.ready and now >= link.gives_up_at:
+            if link.dialled and not link.ready and now >= link.deadline_at:
                 self._attempt_failed(link, _timed_out(link), now)
 
     def next_deadline(self) -> float | None:
@@ -437,7 +437,7 @@ class ClientConnection:
             return self._resumes_at
         if self.phase is _LEAVING:
             return self._leaves_at
-        times = [link.gives_up_at for link in self.links.values() if link.dialled and not link.ready]
+        times = [link.deadline_at for link in self.links.values() if link.dialled and not link.ready]
         return min(times) if times else None
 
     # -- rounds
@@ -445,28 +445,33 @@ class ClientConnection:
     def _begin_round(self, now: float) -> None:
         self._denial = next((each for each in self._failures if isinstance(each, Denied)), None)
         self.phase = Phase.DIALLING
-        self._untried = self.addresses.round()
+        self._untried = self.addresses.next_round()
         self._failures = []
         # A silent address must leave time for the addresses after it.
-        least_s = min(self.timeout_s, _ATTEMPT_S_LEAST)
-        self._attempt_s = max(self.timeout_s / max(1, len(self._untried)), least_s)
+        min_s = min(self.timeout_s, _ATTEMPT_S_MIN)
+        self._attempt_s = max(self.timeout_s / max(1, len(self._untried)), min_s)
         if len(self._untried) > 1:
             self._attempt_s = min(self._attempt_s, ATTEMPT_S_MAX)
         self._try_next(now)
 
     def _try_next(self, now: float) -> None:
-        """Dial the round's next address. After the last one, try `other_cluster` if it applies, or fail the round."""
+        """Dial the round's next address.
+
+        After the last one, try `fallback_cluster` if it applies, or fail the round.
+        """
         if self._untried:
             self.endpoint = self._untried.pop(0)
             self._dial(self.links["coordination"], self.endpoint, now, self._attempt_s)
-        elif not self.other_cluster:
+        elif not self.fallback_cluster:
             self._round_failed(now)
-        elif self._cluster == self._named and any(isinstance(each, ConfigError) for each in self._failures):
-            self._cluster, self._refusals = self.other_cluster, self._failures
+        elif self._cluster == self._configured_cluster and any(
+            isinstance(each, ConfigError) for each in self._failures
+        ):
+            self._cluster, self._refusals = self.fallback_cluster, self._failures
             self._begin_round(now)
         else:
-            if self._cluster != self._named:
-                self._cluster, self._failures = self._named, self._refusals
+            if self._cluster != self._configured_cluster:
+                self._cluster, self._failures = self._configured_cluster, self._refusals
             self._round_failed(now)
 
     def _round_failed(self, now: float) -> None:
@@ -474,12 +479,12 @@ class ClientConnection:
         if self.fails_fast:
             self.phase = Phase.IDLE
         else:
-            self._pause(now)
+            self._back_off(now)
         self.changed.fire()
 
-    def _pause(self, now: float) -> None:
+    def _back_off(self, now: float) -> None:
         self.phase = Phase.WAITING
-        self._resumes_at = now + self.addresses.pause_s()
+        self._resumes_at = now + self.addresses.next_backoff_s()
 
     def _dial(self, link: ClientLink, endpoint: str, now: float, seconds: float) -> None:
         self._epoch += 1
@@ -510,7 +515,7 @@ class ClientConnection:
         A failure of `data` or `events` ends the whole connection.
         """
         if link.untried:
-            self._emit(Hang(link.name, None))
+            self._emit(CloseSocket(link.name, None))
             self._emit(OpenSocket(link.name, link.next_address(now)))
             return
         error = self._explained(link, link.refusal or error)
@@ -518,10 +523,10 @@ class ClientConnection:
         self._failures.append(error)
         if link.name == "coordination":
             link.end()
-            self._emit(Hang(link.name, None))
+            self._emit(CloseSocket(link.name, None))
             self._try_next(now)
         else:
-            self._give_up(error, now)
+            self._tear_down(error, now)
             self._round_failed(now)
 
     def _unanswered(self) -> Error:
@@ -534,12 +539,12 @@ class ClientConnection:
         if not isinstance(error, Unreachable) or error.hint == _STALL_HINT or self.addresses.is_seed(link.endpoint):
             return error
         return _advertised(
-            error, self._welcomed_at, "a member" if link.name == "coordination" else f"its {link.name} channel"
+            error, self._last_endpoint, "a member" if link.name == "coordination" else f"its {link.name} channel"
         )
 
     # -- the handshake
 
-    def _on_greeting(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+    def _on_handshake_reply(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Handle the node's reply to a HELLO: a WELCOME, or a refusal."""
         where, body = link.endpoint, received.body if isinstance(received.body, dict) else {}
         if received.kind == Kind.REFUSED:
@@ -556,14 +561,14 @@ class ClientConnection:
             self._attempt_failed(link, Unreachable(f"another node answers at {where}"), now)
         elif link.name != "coordination":
             self._channel_failure = None
-            link.matches = isinstance(features := body.get("features"), list) and "match" in features
+            link.supports_match = isinstance(features := body.get("features"), list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
-            link.outbox.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
-            link.outbox.takes_header_runs = isinstance(features, list) and _HEADER_RUNS in features
+            link.send_queue.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
+            link.send_queue.takes_header_runs = isinstance(features, list) and _HEADER_RUNS in features
             link.has_flows = isinstance(features, list) and _FLOWS in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
-            self._fail_unsent(link, link.outbox.on_welcome(body), now)
+            self._fail_unsent(link, link.send_queue.on_welcome(body), now)
             self._announce(link, now)
         elif (identity := _identity(body)) is None:
             error = Unreachable(f"{where} sent a WELCOME without its endpoints", hint="is it an fdn node's base port?")
@@ -572,12 +577,13 @@ class ClientConnection:
             self.node = identity
             self.phase = Phase.READY
             self.connected += 1
-            if self.other_cluster and self._cluster != self._named:
-                text = f"{where} belongs to cluster {self._cluster!r}, so FDN_CLUSTER={self._named} is ignored"
+            if self.fallback_cluster and self._cluster != self._configured_cluster:
+                ignored = f"FDN_CLUSTER={self._configured_cluster}"
+                text = f"{where} belongs to cluster {self._cluster!r}, so {ignored} is ignored"
                 self._emit(LogNotice(f"{text}; pass cluster= to accept only one name", is_warning=True))
-            self.other_cluster = ""
+            self.fallback_cluster = ""
             self._denial = None
-            self._ready_at, self._welcomed_at = now, where
+            self._ready_at, self._last_endpoint = now, where
             self._failures = []
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self.addresses.on_connected()
@@ -586,15 +592,15 @@ class ClientConnection:
             self._announce(link, now)
 
     def _announce(self, link: ClientLink, now: float) -> None:
-        self._owner.on_ready(link.name, now)
+        self._listener.on_ready(link.name, now)
         self.changed.fire()
 
     # -- large messages
 
     def _on_bulk_credit(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         match received.body:
-            case [link.epoch, said]:
-                self._fail_unsent(link, link.outbox.on_bulk_credit(received.id, said), now)
+            case [link.epoch, grant_or_reason]:
+                self._fail_unsent(link, link.send_queue.on_bulk_credit(received.id, grant_or_reason), now)
 
     def _fail_unsent(self, link: ClientLink, refused: Iterable[tuple[QueuedEnvelope, Error]], now: float) -> None:
         """Fail each large message that the node does not accept, at both ends of its call.
@@ -603,14 +609,14 @@ class ClientConnection:
         CANCEL too.
         """
         for message, error in refused:
-            is_answer = message.kind == Kind.REPLY or (message.kind == Kind.ITEM and not message.to)
-            body = to_wire(may_have_run(error) if is_answer or message.kind == Kind.ITEM else error)
-            if is_answer:
-                link.outbox.put(QueuedEnvelope(Kind.ERROR, "", message.number, encode(body)))
+            is_reply = message.kind == Kind.REPLY or (message.kind == Kind.ITEM and not message.to)
+            body = to_wire(may_have_run(error) if is_reply or message.kind == Kind.ITEM else error)
+            if is_reply:
+                link.send_queue.put(QueuedEnvelope(Kind.ERROR, "", message.number, encode(body)))
             elif message.kind == Kind.ITEM:
-                link.outbox.put(QueuedEnvelope(Kind.CANCEL, "", message.number))
-            kind = Kind.CANCEL if is_answer else Kind.ERROR
-            self._owner.on_envelope(link.name, ReceivedEnvelope(kind, "", message.number, 0, {}, body, 0), now)
+                link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", message.number))
+            kind = Kind.CANCEL if is_reply else Kind.ERROR
+            self._listener.on_envelope(link.name, ReceivedEnvelope(kind, "", message.number, 0, {}, body, 0), now)
 
     # -- loss of the connection
 
@@ -619,44 +625,44 @@ class ClientConnection:
         if reason and body.get("code") == "denied":
             reason = f"the key is revoked or has expired ({reason})"
         what = "is stopping" if reason in ("", "stopping") else f"ended the session: {reason}"
-        waits = link.name != "data" and self.links["data"].ready and self._owner.awaits_answers()
-        self._leave(f"the node at {self.endpoint} {what}", now + _GOODBYE_S if waits else now)
+        waits = link.name != "data" and self.links["data"].ready and self._listener.awaits_replies()
+        self._leave(f"the node at {self.endpoint} {what}", now + _BYE_GRACE_S if waits else now)
 
     def _leave(self, why: str, at: float) -> None:
         """Enter LEAVING, and schedule the loss for the time `at` at the latest."""
         if self.phase is Phase.LEAVING:
             self._leaves_at = min(self._leaves_at, at)
         else:
-            self.phase, self._leaves_at, self._why = Phase.LEAVING, at, why
+            self.phase, self._leaves_at, self._loss_reason = Phase.LEAVING, at, why
 
     def _lose(self, why: str, now: float, is_warning: bool = True) -> None:
         """End the connection, and become idle, back off, or begin a new round."""
         error = Unreachable(why, hint="requests in flight may or may not have run")
         self._failures = [error]
-        self._give_up(error, now)
+        self._tear_down(error, now)
         if not self._reconnect:
             self.phase = Phase.IDLE
-        elif now - self._ready_at < _LASTING_S:
-            self._pause(now)
+        elif now - self._ready_at < _STABLE_S:
+            self._back_off(now)
         else:
             self._begin_round(now)
         if self._reconnect:
-            self._emit(LogNotice(f"{why}; trying {len(self.addresses.round())} addresses", is_warning))
+            self._emit(LogNotice(f"{why}; trying {len(self.addresses.next_round())} addresses", is_warning))
         self.changed.fire()
 
-    def _give_up(self, error: Error, now: float) -> None:
+    def _tear_down(self, error: Error, now: float) -> None:
         """Close all sockets without a BYE, and report the loss to the listener."""
         self.addresses.on_lost(self.endpoint)
         for link in self.links.values():
-            if link.ready and link.has_flows and link.outbox.has_one_way:
+            if link.ready and link.has_flows and link.send_queue.has_one_way:
                 link.former = self.node["node"], link.epoch
-        self._hang_all(None)
-        self._owner.on_lost(error, now)
+        self._close_sockets(None)
+        self._listener.on_lost(error, now)
 
-    def _hang_all(self, farewell: bytes | None) -> None:
+    def _close_sockets(self, bye_frame: bytes | None) -> None:
         for link in self.links.values():
             if link.dialled:
-                self._emit(Hang(link.name, farewell if link.ready else None))
+                self._emit(CloseSocket(link.name, bye_frame if link.ready else None))
                 link.end()
 
 

@@ -4,10 +4,10 @@ It has no sockets, clocks or threads. A *job* is one incoming call or cast for a
 
 After each event, the driver does the following, in order:
 
-1. Pass in the input: `on_frame`, and socket events such as `connection.on_lost` and `connection.on_undialled`.
+1. Pass in the input: `on_frame`, and socket events such as `connection.on_lost` and `connection.on_invalid_address`.
 2. Call `tick`.
-3. Carry out `take_effects()` until none is left. `OpenSocket`, `Hang` and `Sweep` act on sockets, `LogNotice` on the
-   log, and `StartJob` and `Stop` on handlers.
+3. Carry out `take_effects()` until none is left. `OpenSocket`, `CloseSocket` and `DrainSockets` act on sockets,
+   `LogNotice` on the log, and `StartJob` and `CancelJob` on handlers.
 4. For each open socket, send `link.next_frame(now)` until it returns None. Give a frame that the socket does not accept
    to `link.hold`.
 5. Sleep until `next_deadline()`, or until a socket is readable.
@@ -20,14 +20,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.client.addresses import SeedAddresses
-from fdn.client.brake import BurstBrake
+from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode, meta_of
-from fdn.client.connection import ClientConnection, Hang, LogNotice, OpenSocket, Owner, Sweep
+from fdn.client.connection import ClientConnection, CloseSocket, ConnectionListener, DrainSockets, LogNotice, OpenSocket
 from fdn.client.failover import PartitionFailover
 from fdn.client.inbox import ClientEvent, Inbox, event_of
-from fdn.client.outbox import QueuedEnvelope
+from fdn.client.overload_throttle import OverloadThrottle
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.serving import ClientJob, ServedName, StartJob, Stop
+from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
 from fdn.errors import (
     BadRequest,
     Conflict,
@@ -40,40 +40,40 @@ from fdn.errors import (
     may_have_run,
     to_wire,
 )
-from fdn.messages.drops import EXPIRED, DropLog
+from fdn.messages.drop_log import EXPIRED, DropLog
 from fdn.messages.holdups import HOLDUP, MARK
-from fdn.metrics.error_share import blame_handler, judge_fault
+from fdn.metrics.error_share import blame_handler, is_handler_fault
 from fdn.values.backoff import Backoff
 
-__all__ = ("Core", "Effect", "StartJob", "Stop", "closed_meanwhile")
+__all__ = ("CancelJob", "Core", "Effect", "StartJob", "closed_meanwhile")
 
 _MEMBERS: Final = "fdn.node.members"
 _PING: Final = "fdn.node.ping"
 _MEMBERS_EVERY_S: Final = 30.0
-_REFUSED_S: Final = 0.1  # the first backoff before a refused service is offered again; it doubles
-_REFUSED_S_MAX: Final = 5.0
+_OFFER_BACKOFF_S: Final = 0.1  # the first backoff before a refused service is offered again; it doubles
+_OFFER_BACKOFF_S_MAX: Final = 5.0
 _ALONE_EVERY_S: Final = 0.5  # the first interval between two polls for the members, while the node has no peers
 _ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
-_BRIEF: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
-_REST_S: Final = 1.0  # how long new work is held back from a draining node, so that the work in flight can finish
+_SHORT_REQUESTS: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
+_QUIESCE_S: Final = 1.0  # how long new work is held back from a draining node, so that the work in flight can finish
 _TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
 _TO_CALLER: Final = "reply"
 _CLOSED: Final = "the client was closed"
 # A node delivers faster than most handlers run. While a queue is half full, the client pauses its reading, so that the
 # burst waits in the socket.
-_CROWDED_S: Final = 50e-6  # the read pause for each message to a half-full queue
-_CROWDING_MAX: Final = 64  # messages that share one read pause
+_READ_PAUSE_S: Final = 50e-6  # the read pause for each message to a half-full queue
+_READ_PAUSE_MESSAGES: Final = 64  # messages that share one read pause
 # distinct texts for `warn_once`, so that a program with many different errors cannot flood its log
 _WARNINGS_MAX: Final = 64
 
 
-Effect = OpenSocket | Hang | Sweep | LogNotice | StartJob | Stop
+Effect = OpenSocket | CloseSocket | DrainSockets | LogNotice | StartJob | CancelJob
 
 
-class Core(Owner):
+class Core(ConnectionListener):
     """The sans-I/O state of one client.
 
     Args:
@@ -83,7 +83,7 @@ class Core(Owner):
         name: The client's name for display.
         timeout_s: The handshake timeout.
         reconnect: Whether to connect to another node after losing the current one.
-        chance: Returns a random number from 0 to 1.
+        rand: Returns a random number from 0 to 1.
         number: The start of the request ids. It is random, so that a late reply to an earlier process matches no call.
 
     Attributes:
@@ -96,8 +96,9 @@ class Core(Owner):
         node_drains: Whether any node has announced its drain since this client was created.
         denied: The node's last refusal of an event or cast since the last flush, or None.
         stream_changes: Rises whenever the subjects of durable streams may have changed; 0 without streams.
-        members_asked: The last request for the members.
-        reads_at: The time until which the driver reads nothing, so that handlers can catch up; 0 for no pause.
+        members_request: The last request for the members.
+        reads_paused_until: The time until which the driver reads nothing, so that handlers can catch up; 0 for no
+            pause.
     """
 
     def __init__(
@@ -109,44 +110,44 @@ class Core(Owner):
         name: str,
         timeout_s: float,
         reconnect: bool,
-        chance: Callable[[], float],
+        rand: Callable[[], float],
         number: int,
     ) -> None:
         self._effects: list[Effect] = []
         self._reconnect = reconnect
-        self._chance = chance
+        self._rand = rand
         self._number = number
         self.node = node
         self.connection = ClientConnection(
-            SeedAddresses(seeds, chance),
+            SeedAddresses(seeds, rand),
             cluster=cluster,
             identity={"node": node, "name": name},
             timeout_s=timeout_s,
             reconnect=reconnect,
             epoch=number & 0xFFFFFFFF,
-            owner=self,
+            listener=self,
             emit=self._effects.append,
         )
-        self._outboxes = {name: link.outbox for name, link in self.connection.links.items()}
+        self._send_queues = {name: link.send_queue for name, link in self.connection.links.items()}
         self._calls: dict[int, Pending] = {}
-        self.failover = PartitionFailover(self, self._calls, chance)
+        self.failover = PartitionFailover(self, self._calls, rand)
         self._inboxes: dict[int, Inbox] = {}
         self._services: dict[str, ServedName] = {}
         self._jobs: dict[int, ClientJob] = {}
         self._members_at = 0.0  # the time of the next poll for the members
         self._alone_every_s = _ALONE_EVERY_S
-        self.members_asked: Pending | None = None
+        self.members_request: Pending | None = None
         # while the client quiesces before it switches nodes: the end of that attempt; otherwise 0
-        self._rests_until = 0.0
+        self._quiesce_ends_at = 0.0
         self._flow_pings: dict[str, Pending] = {}  # by channel, the pings of `_await_flows`
-        self._serves_again_at = 0.0  # the end of the backoff after a node has refused a service or a worker
+        self._offer_retry_at = 0.0  # the end of the backoff after a node has refused a service or a worker
         self.casts = 0
         self.events_unconfirmed = 0
         self.lost_events = False
         self.node_drains = False
-        self.reads_at = 0.0
-        self._crowding = 0  # messages that have found their queue half full since the last pause
-        self._brake = BurstBrake()
+        self.reads_paused_until = 0.0
+        self._backlogged_count = 0  # messages that have found their queue half full since the last pause
+        self._throttle = OverloadThrottle()
         self.stream_changes = 0
         self.denied: Error | None = None
         self._warnings: set[str] = set()  # the texts that `warn_once` has logged
@@ -190,30 +191,32 @@ class Core(Owner):
         """Handle all expired timers."""
         self.connection.tick(now)
         self._ticked_at = now
-        if self.reads_at and now >= self.reads_at:
-            self.reads_at = 0.0
-        if self._brake.ends_at:
-            outbox = self._outboxes["data"]
-            outbox.is_held = self._brake.holds(len(self._calls) - len(outbox), len(outbox.line), now)
+        if self.reads_paused_until and now >= self.reads_paused_until:
+            self.reads_paused_until = 0.0
+        if self._throttle.ends_at:
+            send_queue = self._send_queues["data"]
+            send_queue.is_throttled = self._throttle.should_stall(
+                len(self._calls) - len(send_queue), len(send_queue.waiters), now
+            )
         if self._logs_drops_at and now >= self._logs_drops_at:
             self._log_drops()
         if self._members_at and now >= self._members_at:
-            self._ask_members(now)
-        if self._serves_again_at and now >= self._serves_again_at:
-            self._serves_again_at = 0.0
-            self._rest(now)
-            if not self._rests_until:
-                self._serve_again()
-        if self._rests_until:
-            self._move_on(now)
+            self._request_members(now)
+        if self._offer_retry_at and now >= self._offer_retry_at:
+            self._offer_retry_at = 0.0
+            self._quiesce(now)
+            if not self._quiesce_ends_at:
+                self._retry_offers()
+        if self._quiesce_ends_at:
+            self._switch_node_if_idle(now)
         elif self.failover.due_at:
             self.failover.tick(now)
 
     def next_deadline(self) -> float | None:
         """Return the time at which `tick` is due, or None."""
-        leaves_at = self._rests_until or self.failover.due_at
-        times = self.connection.next_deadline(), self._members_at, self._serves_again_at, leaves_at, self._logs_drops_at
-        return min(filter(None, (*times, self.reads_at, self._brake.ends_at)), default=None)
+        leaves_at = self._quiesce_ends_at or self.failover.due_at
+        times = self.connection.next_deadline(), self._members_at, self._offer_retry_at, leaves_at, self._logs_drops_at
+        return min(filter(None, (*times, self.reads_paused_until, self._throttle.ends_at)), default=None)
 
     def close(self) -> None:
         """Fail all calls, end all subscriptions and services, and disconnect. The core can be used again."""
@@ -230,11 +233,13 @@ class Core(Owner):
             service.end(error)
             self._drops.report("cast", service.name, _CLOSED, service.clear())
         self._services.clear()
-        self._clear_outboxes(_CLOSED)
-        self._members_at = self._rests_until = self._serves_again_at = self.reads_at = self._brake.ends_at = 0.0
-        self._outboxes["data"].is_held = False
+        self._clear_send_queues(_CLOSED)
+        self._members_at = self._quiesce_ends_at = self._offer_retry_at = self.reads_paused_until = (
+            self._throttle.ends_at
+        ) = 0.0
+        self._send_queues["data"].is_throttled = False
         self.failover.reset()
-        self.connection.hang_up()
+        self.connection.disconnect()
 
     # -- calls, casts and events
 
@@ -246,7 +251,7 @@ class Core(Owner):
         headers: Mapping[str, str] | None = None,
         streams: bool = False,
         deadline_at: float | None = None,
-        wishes: Mapping[int, Any] | None = None,
+        send_options: Mapping[int, Any] | None = None,
     ) -> None:
         """Queue a CALL, and register `pending` to receive its reply.
 
@@ -256,9 +261,9 @@ class Core(Owner):
             headers: The user's headers.
             streams: Whether a request stream follows.
             deadline_at: The deadline that the callee gets. None uses the deadline of `pending`.
-            wishes: Further meta, such as the key, priority and trace.
+            send_options: Further meta, such as the key, priority and trace.
         """
-        meta = (meta_of(headers, wishes) if headers or wishes else None) or {}
+        meta = (meta_of(headers, send_options) if headers or send_options else None) or {}
         if isinstance(pending, ReplyStream):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:
@@ -267,7 +272,7 @@ class Core(Owner):
         pending.outgoing = QueuedEnvelope(
             Kind.CALL, pending.target, pending.number, body, deadline_at, meta, pending.on_sent
         )
-        self._outboxes[pending.channel].put(pending.outgoing)
+        self._send_queues[pending.channel].put(pending.outgoing)
         self._calls[pending.number] = pending
 
     def forget(self, pending: Pending) -> None:
@@ -306,51 +311,51 @@ class Core(Owner):
         target: str,
         body: bytes,
         headers: Mapping[str, str] | None = None,
-        wishes: Mapping[int, Any] | None = None,
+        send_options: Mapping[int, Any] | None = None,
     ) -> None:
         """Queue a CAST."""
         self.casts += 1
-        if headers or wishes:
-            self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
+        if headers or send_options:
+            self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, send_options)))
         else:
-            self._outboxes["data"].put_plain(Kind.CAST, target, body)
+            self._send_queues["data"].put_plain(Kind.CAST, target, body)
 
     def publish(
         self,
         subject: str,
         body: bytes,
         headers: Mapping[str, str] | None = None,
-        wishes: Mapping[int, Any] | None = None,
+        send_options: Mapping[int, Any] | None = None,
     ) -> None:
         """Queue an EVENT that gets no acknowledgement."""
-        if not headers and not wishes:
-            self._outboxes["events"].put_plain(Kind.EVENT, subject, body, self._on_event_sent)
+        if not headers and not send_options:
+            self._send_queues["events"].put_plain(Kind.EVENT, subject, body, self._on_event_sent)
             return
-        if headers and not wishes:
-            self._outboxes["events"].put_with_headers(subject, body, headers, self._on_event_sent)
+        if headers and not send_options:
+            self._send_queues["events"].put_with_headers(subject, body, headers, self._on_event_sent)
             return
-        meta = meta_of(headers, wishes)
+        meta = meta_of(headers, send_options)
         self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
 
-    def publish_surely(
+    def publish_acknowledged(
         self,
         pending: Pending,
         body: bytes,
         headers: Mapping[str, str] | None = None,
-        wishes: Mapping[int, Any] | None = None,
+        send_options: Mapping[int, Any] | None = None,
         redelivers: bool = True,
     ) -> None:
         """Queue an EVENT, and register `pending` to receive the node's acknowledgement.
 
         With `redelivers`, the node is asked for at-least-once delivery.
         """
-        meta = {**(wishes or {}), Meta.DELIVERY: [0]} if redelivers else wishes
+        meta = {**(send_options or {}), Meta.DELIVERY: [0]} if redelivers else send_options
         if headers:
             meta = meta_of(headers, meta)
         pending.outgoing = QueuedEnvelope(
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
-        self._outboxes[pending.channel].put(pending.outgoing)
+        self._send_queues[pending.channel].put(pending.outgoing)
         self._calls[pending.number] = pending
 
     # -- subscriptions and services
@@ -359,7 +364,7 @@ class Core(Owner):
         """Register a subscription, and send its SUBSCRIBE on this connection and on every later one."""
         self._inboxes[inbox.number] = inbox
         if self.connection.links["events"].ready:
-            self._say_subscribe(inbox)
+            self._send_subscribe(inbox)
 
     def unsubscribe(self, inbox: Inbox) -> None:
         """End a subscription, and discard its unread events. Idempotent."""
@@ -398,7 +403,7 @@ class Core(Owner):
             raise Conflict(f"this client serves {service.name!r} already", hint="withdraw it first")
         self._services[service.name] = service
         if self.connection.links["data"].ready:
-            self._say_serve(service)
+            self._send_offer(service)
 
     def withdraw(self, service: ServedName) -> None:
         """Stop offering a service. Its running jobs go on. Idempotent."""
@@ -426,26 +431,26 @@ class Core(Owner):
         """End a job with its handler's result. A result that cannot be sent fails the job."""
         try:
             body = encode(value) if job.number else b""  # the result of a cast is discarded
-            self._outboxes["data"].check_size(body)
+            self._send_queues["data"].check_size(body)
         except BadRequest as error:
             self.fail(job, blame_handler(error), now)
             return
-        self._answer(job, Kind.REPLY, body, now)
+        self._finish_job(job, Kind.REPLY, body, now)
 
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
         """End a job with its handler's exception. A failed cast is logged, because it has no waiting caller."""
-        from fdn.failures import message_of, release_frames
+        from fdn.values.exception_reports import message_of, release_frames
 
         if not job.number and not job.done:
             from fdn.runtime.diagnostics.redaction import redacted
 
             failure = redacted(f"{type(error).__name__}: {message_of(error)}")
             self._drops.report("cast", job.service.name, f"the handler has failed with {failure}")
-        judge_fault(error)
+        is_handler_fault(error)
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
         release_frames(error)
         # After items, the error travels in an END. An ERROR needs no credit, and would overtake the items.
-        self._answer(job, Kind.END if job.streamed else Kind.ERROR, body, now)
+        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, body, now)
 
     def reply_item(self, job: ClientJob, body: bytes) -> None:
         """Queue one item of a job's reply stream."""
@@ -453,19 +458,19 @@ class Core(Owner):
         job.reply.sent(len(body))
         self._put("data", QueuedEnvelope(Kind.ITEM, "", job.number, body))
 
-    def announce(self, job: ClientJob) -> None:
+    def report_begun(self, job: ClientJob) -> None:
         """Notify the node that a task worker's function begins."""
         if not job.over:
             self._put("data", QueuedEnvelope(Kind.ACK, "begun", job.number))
 
     def report_progress(self, job: ClientJob, progress: Any) -> None:
         """Send the progress of a worker's run, unless the connection is busy."""
-        if not job.over and not self._outboxes["data"].full:
+        if not job.over and not self._send_queues["data"].full:
             self._put("data", QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
 
     def end_reply(self, job: ClientJob, now: float) -> None:
         """End a job's reply stream, because its generator has finished."""
-        self._answer(job, Kind.END, encode(None), now)
+        self._finish_job(job, Kind.END, encode(None), now)
 
     # -- connection events
 
@@ -474,22 +479,22 @@ class Core(Owner):
         match channel:
             case "coordination":
                 if self._reconnect:
-                    self._ask_members(now)
-                if self._services or len(self._outboxes["data"]):
-                    self.connection.want("data", now)
-                if self._inboxes or len(self._outboxes["events"]):
-                    self.connection.want("events", now)
+                    self._request_members(now)
+                if self._services or len(self._send_queues["data"]):
+                    self.connection.ensure_channel("data", now)
+                if self._inboxes or len(self._send_queues["events"]):
+                    self.connection.ensure_channel("events", now)
             case "data":
-                self._serves_again_at = 0.0
+                self._offer_retry_at = 0.0
                 for service in self._services.values():
-                    self._say_serve(service)
+                    self._send_offer(service)
             case "events":
                 self.stream_changes += self.connection.links[channel].has_streams
                 for inbox in self._inboxes.values():
                     if not inbox.is_draining:
-                        self._say_subscribe(inbox)
+                        self._send_subscribe(inbox)
 
-    def awaits_answers(self) -> bool:
+    def awaits_replies(self) -> bool:
         """Return whether a sent call on the `data` channel still waits for its reply."""
         return any(pending.sent and pending.channel == "data" for pending in self._calls.values())
 
@@ -498,7 +503,7 @@ class Core(Owner):
 
         Unsent messages, subscriptions and services wait for the next connection. Without reconnection, they end too.
         """
-        self._members_at = self._rests_until = 0.0
+        self._members_at = self._quiesce_ends_at = 0.0
         for pending in [each for each in self._calls.values() if each.sent or not self._reconnect]:
             del self._calls[pending.number]
             pending.fail(
@@ -510,7 +515,7 @@ class Core(Owner):
             )
         self.failover.reset()
         for link in self.connection.links.values():
-            link.outbox.on_lost()
+            link.send_queue.on_lost()
         if self.events_unconfirmed:
             self.events_unconfirmed, self.lost_events = 0, True
         self._end_jobs()
@@ -536,7 +541,7 @@ class Core(Owner):
             case Kind.ERROR if received.id == 0:
                 self._on_denied(from_wire(received.body))
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:
-                self._on_answer(channel, received, now)
+                self._on_reply(channel, received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._inboxes:
                 self._on_events(self._inboxes[received.id], received, now)
             case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
@@ -552,14 +557,14 @@ class Core(Owner):
             case Kind.CORE if received.to == _DRAINING and channel == "coordination":
                 self.node_drains = True
                 if self._reconnect:
-                    self._rest(now)
+                    self._quiesce(now)
             case Kind.CORE if received.to == _CUT_OFF and channel == "coordination" and self._reconnect:
                 self.failover.on_notice(now)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True
             case Kind.CORE if received.to in (MARK, HOLDUP) and type(received.body) is int:
-                self._on_question(channel, received, now)
+                self._on_backlog_request(channel, received, now)
             case Kind.UNDECODABLE:
                 self._on_undecodable(channel, received, now)
 
@@ -572,11 +577,11 @@ class Core(Owner):
             return
         if dropped:  # a full queue causes no read pause, so that a stuck reader does not slow the other readers
             self._drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
-        elif inbox.is_crowded:
-            self._on_crowded(count, now)
+        elif inbox.is_backlogged:
+            self._on_backlogged(count, now)
 
-    def _on_question(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
-        """Reply to a mark or to a holdup request. `fdn.client.backlog` describes both."""
+    def _on_backlog_request(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+        """Reply to a mark or to a holdup request. `fdn.client.backlog_reports` describes both."""
         number = received.id
         service = next((it for it in self._services.values() if it.number == number), None)
         receiver: Inbox | ServedName | None = self._inboxes.get(number, service)
@@ -590,16 +595,16 @@ class Core(Owner):
             receiver.backlog.return_mark = answer
             receiver.backlog.add_mark(received.body, receiver.queued)
             if receiver is service:  # handlers may run while the socket is read, so stop reading until the mark is sent
-                self.reads_at = max(self.reads_at, now)
+                self.reads_paused_until = max(self.reads_paused_until, now)
         else:
-            answer(receiver.backlog.answer(receiver.title, received.body, now, self.warn))
+            answer(receiver.backlog.report_holdup(receiver.title, received.body, now, self.warn))
 
-    def _on_crowded(self, messages: int, now: float) -> None:
-        """Count messages to a half-full queue, and pause reading after every `_CROWDING_MAX` of them."""
-        self._crowding += messages
-        if self._crowding >= _CROWDING_MAX:
-            self.reads_at = max(self.reads_at, now) + self._crowding * _CROWDED_S
-            self._crowding = 0
+    def _on_backlogged(self, messages: int, now: float) -> None:
+        """Count messages to a half-full queue, and pause reading after every `_READ_PAUSE_MESSAGES` of them."""
+        self._backlogged_count += messages
+        if self._backlogged_count >= _READ_PAUSE_MESSAGES:
+            self.reads_paused_until = max(self.reads_paused_until, now) + self._backlogged_count * _READ_PAUSE_S
+            self._backlogged_count = 0
 
     def _on_undecodable(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Fail the one call or stream that the value belongs to; count and log an event or cast."""
@@ -641,7 +646,7 @@ class Core(Owner):
 
     # -- replies
 
-    def _on_answer(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+    def _on_reply(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Pass a REPLY, ERROR, ITEM or END to the call, subscription or service that has its id."""
         pending = self._calls.get(received.id)
         if received.kind == Kind.ERROR:
@@ -650,9 +655,9 @@ class Core(Owner):
             elif pending is not None and channel == "data":  # also for streams, which the client does not retry
                 self.failover.on_failed(error, pending.target, now)
                 if isinstance(error, Overloaded):
-                    self._brake.on_refused(now)
+                    self._throttle.on_refused(now)
         if pending is not None and pending.channel == channel:
-            cancels = pending.on_answer(received)
+            cancels = pending.on_reply(received)
             if pending.over:
                 del self._calls[pending.number]
             if cancels:
@@ -675,19 +680,19 @@ class Core(Owner):
 
     def _on_refused(self, service: ServedName, error: Error, now: float) -> None:
         """Handle a node's refusal of a service: end the service, or schedule a retry with backoff."""
-        if not service.tries_again(error, self.connection.addresses.seed_count):
+        if not service.should_retry(error, self.connection.addresses.seed_count):
             del self._services[service.name]
             service.end(error)
             return
         if service.refusals == 1:
             self._effects.append(LogNotice(f"{service.name} is refused, and tries other nodes: {error}", True))
-        self._serves_again_at = now + Backoff(_REFUSED_S, _REFUSED_S_MAX).pause_s(service.refusals + 1)
+        self._offer_retry_at = now + Backoff(_OFFER_BACKOFF_S, _OFFER_BACKOFF_S_MAX).delay_s(service.refusals + 1)
 
-    def _serve_again(self) -> None:
+    def _retry_offers(self) -> None:
         """Offer the refused services to the current node again."""
         for service in self._services.values():
             if service.refusals and not service.confirmed and self.connection.links["data"].ready:
-                self._say_serve(service)
+                self._send_offer(service)
 
     # -- jobs
 
@@ -701,29 +706,30 @@ class Core(Owner):
                 self._drops.report("cast", received.to, "the client does not serve it any more")
             return
         job = ClientJob(service, received, self.connection.links["data"].epoch, now)
-        misfit = service.misfit(job)
-        if misfit is None and ((begins := service.begin()) or service.admit(job)):
+        rejection = service.validate(job)
+        if rejection is None and ((begins := service.begin()) or service.admit(job)):
             if job.number:
                 self._jobs[job.number] = job
             if begins:
                 self._effects.append(StartJob(job))
-            elif crowding := service.crowding:
-                self._on_crowded(crowding, now)
+            elif backlog_weight := service.backlog_weight:
+                self._on_backlogged(backlog_weight, now)
         elif job.number:
             self._refuse(
-                job.number, misfit or Overloaded(f"{service.name} has too many requests waiting", hint="call it less")
+                job.number,
+                rejection or Overloaded(f"{service.name} has too many requests waiting", hint="call it less"),
             )
         else:
             service.dropped += 1
-            self._drops.report("cast", service.name, misfit or "too many requests wait for the handler")
+            self._drops.report("cast", service.name, rejection or "too many requests wait for the handler")
 
     def _on_cancel(self, job: ClientJob) -> None:
-        if job.service.answers_cancelled:
+        if job.service.replies_if_cancelled:
             job.is_cancelled = True
             job.abort_items()
-            self._effects.append(Stop(job))
+            self._effects.append(CancelJob(job))
         else:
-            self._stop(self._jobs.pop(job.number))
+            self._cancel_job(self._jobs.pop(job.number))
 
     def _on_item(self, job: ClientJob, received: ReceivedEnvelope, now: float) -> None:
         if job.request is None:
@@ -732,7 +738,7 @@ class Core(Owner):
             job.request.end(None if received.body is None else from_wire(received.body))
         elif not job.request.ended and not job.request.put(received.body, received.size):
             self._refuse(job.number, BadRequest(f"more items for {job.service.name} than were asked for"))
-            self._stop(self._jobs.pop(job.number))
+            self._cancel_job(self._jobs.pop(job.number))
         job.signal.fire()
 
     def _run_next(self, service: ServedName, now: float) -> None:
@@ -742,25 +748,25 @@ class Core(Owner):
             self._drops.report("cast", service.name, EXPIRED, service.expired)
             service.expired = 0
 
-    def _answer(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
+    def _finish_job(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
         """End a job, send its last envelope if the caller still waits, and start the next job. Idempotent."""
         if job.done:
             return
         job.done = True
         known = self._jobs.pop(job.number, None)
         if known is job and not job.over and job.epoch == self.connection.links["data"].epoch:
-            self._outboxes["data"].put(QueuedEnvelope(kind, "", job.number, body))
+            self._send_queues["data"].put(QueuedEnvelope(kind, "", job.number, body))
         job.end()
         if job.service.on_done():
             self._run_next(job.service, now)
 
-    def _stop(self, job: ClientJob) -> None:
+    def _cancel_job(self, job: ClientJob) -> None:
         job.end()
-        self._effects.append(Stop(job))
+        self._effects.append(CancelJob(job))
 
     def _end_jobs(self) -> None:
         for job in self._jobs.values():
-            self._stop(job)
+            self._cancel_job(job)
         self._jobs.clear()
 
     def _refuse(self, number: int, error: Error) -> None:
@@ -773,19 +779,19 @@ class Core(Owner):
 
     # -- leaving a node that drains or refuses a service
 
-    def _rest(self, now: float) -> None:
+    def _quiesce(self, now: float) -> None:
         """Hold back new messages, so that the client can switch nodes once nothing is in flight.
 
         Do nothing if no other node is known.
         """
-        if not self.connection.addresses.beside(self.connection.endpoint):
+        if not self.connection.addresses.has_other_than(self.connection.endpoint):
             return
-        if not self._rests_until:
+        if not self._quiesce_ends_at:
             for link in self.connection.links.values():
                 if link.ready and link.has_flows:
                     self._await_flows(link.name, now)
-                link.outbox.rest()
-        self._rests_until = now + _REST_S
+                link.send_queue.pause()
+        self._quiesce_ends_at = now + _QUIESCE_S
 
     def _await_flows(self, channel: str, now: float) -> None:
         """Send a ping that the node replies to after forwarding this client's earlier messages.
@@ -794,52 +800,52 @@ class Core(Owner):
         """
         if (earlier := self._flow_pings.pop(channel, None)) is not None:
             self.forget(earlier)
-        self._flow_pings[channel] = ping = Pending(_PING, channel, self.new_number(), now + _REST_S)
+        self._flow_pings[channel] = ping = Pending(_PING, channel, self.new_number(), now + _QUIESCE_S)
         self.call(ping, encode(True))
 
-    def _move_on(self, now: float) -> None:
-        """Switch nodes if nothing is in flight. After `_REST_S` without that, resume sending to the current node."""
+    def _switch_node_if_idle(self, now: float) -> None:
+        """Switch nodes if nothing is in flight. After `_QUIESCE_S` without that, resume sending to the current node."""
         sent = (each for each in self._calls.values() if each.sent)
-        under_way = any(each.channel != "coordination" or _is_brief(each.target) for each in sent)
-        if not under_way and not self._jobs and all(ping.over for ping in self._flow_pings.values()):
+        in_flight = any(each.channel != "coordination" or _is_short_request(each.target) for each in sent)
+        if not in_flight and not self._jobs and all(ping.over for ping in self._flow_pings.values()):
             why = "drains" if self.node_drains else "refuses a service"
-            self.connection.move_on(f"the node at {self.connection.endpoint} {why}", now)
-        elif now >= self._rests_until:  # some work is slow; the draining node waits for it, and for new work too
-            self._rests_until = 0.0
+            self.connection.switch_node(f"the node at {self.connection.endpoint} {why}", now)
+        elif now >= self._quiesce_ends_at:  # some work is slow; the draining node waits for it, and for new work too
+            self._quiesce_ends_at = 0.0
             while self._flow_pings:
                 self.forget(self._flow_pings.popitem()[1])
             for link in self.connection.links.values():
-                link.outbox.go_on()
-            self._serve_again()
+                link.send_queue.resume()
+            self._retry_offers()
 
     # -- requests that each new connection repeats
 
-    def _say_subscribe(self, inbox: Inbox) -> None:
+    def _send_subscribe(self, inbox: Inbox) -> None:
         body = encode({"queue": inbox.queue, "timeout_ms": inbox.timeout_ms})
         self._put("events", QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, body))
 
-    def _say_serve(self, service: ServedName) -> None:
-        self._put("data", QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.wish)))
+    def _send_offer(self, service: ServedName) -> None:
+        self._put("data", QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.offer_body)))
 
-    def _ask_members(self, now: float) -> None:
+    def _request_members(self, now: float) -> None:
         """Request the member list, which gives the addresses for a failover, and schedule the next poll."""
-        if self.members_asked is not None:
-            self.forget(self.members_asked)
-        asked = Pending(_MEMBERS, "coordination", self.new_number(), now + _MEMBERS_TIMEOUT_S)
-        asked.signal.add(lambda: self._on_members(asked, now))
-        self.call(asked, encode(None))
-        self.members_asked = asked
-        self._members_at = now + _MEMBERS_EVERY_S * (0.5 + self._chance())
+        if self.members_request is not None:
+            self.forget(self.members_request)
+        request = Pending(_MEMBERS, "coordination", self.new_number(), now + _MEMBERS_TIMEOUT_S)
+        request.signal.add(lambda: self._on_members(request, now))
+        self.call(request, encode(None))
+        self.members_request = request
+        self._members_at = now + _MEMBERS_EVERY_S * (0.5 + self._rand())
 
-    def _on_members(self, asked: Pending, now: float) -> None:
-        if asked.over and asked.error is None:
-            rows = asked.result()
-            self.connection.addresses.on_members(rows)
+    def _on_members(self, request: Pending, now: float) -> None:
+        if request.over and request.error is None:
+            members = request.result()
+            self.connection.addresses.on_members(members)
             if len(self.connection.addresses.remembered) == 1:  # the cluster may be starting, so poll again soon
                 self._members_at = min(self._members_at, now + self._alone_every_s)
                 self._alone_every_s = min(self._alone_every_s * _ALONE_GROWTH, _MEMBERS_EVERY_S)
             # A client that connects during a partition has missed the node's notice.
-            if not self.failover.due_at and isinstance(rows, list) and any(map(_is_lost, rows)):
+            if not self.failover.due_at and isinstance(members, list) and any(map(_is_lost, members)):
                 self.failover.on_notice(now)
 
     # -- helpers
@@ -855,11 +861,11 @@ class Core(Owner):
         for service in self._services.values():
             service.end(Unreachable(f"{error.message}: {service.name} is not served any more", hint="serve it again"))
         self._services.clear()
-        self._clear_outboxes(error.message)
+        self._clear_send_queues(error.message)
 
-    def _clear_outboxes(self, reason: str) -> None:
+    def _clear_send_queues(self, reason: str) -> None:
         for link in self.connection.links.values():
-            for unsent in link.outbox.clear():
+            for unsent in link.send_queue.clear():
                 if not unsent.number:  # a message with an id has a waiting sender, which gets the error
                     self._drops.report(
                         "cast" if unsent.kind == Kind.CAST else "event", unsent.to, reason, len(unsent.run)
@@ -874,16 +880,16 @@ class Core(Owner):
         self._drops.flush()
 
     def _put(self, channel: str, outgoing: QueuedEnvelope) -> None:
-        self._outboxes[channel].put(outgoing)
+        self._send_queues[channel].put(outgoing)
 
 
 def _is_lost(member: Any) -> bool:
     return isinstance(member, dict) and member.get("status") in ("suspect", "dead")
 
 
-def _is_brief(request: str) -> bool:
+def _is_short_request(request: str) -> bool:
     """Return whether a system request is worth waiting for at a draining node. A long poll is simply retried."""
-    return request.startswith(_BRIEF) and not request.endswith((".wait", ".watch", ".config.get"))
+    return request.startswith(_SHORT_REQUESTS) and not request.endswith((".wait", ".watch", ".config.get"))
 
 
 def closed_meanwhile() -> Error:

@@ -21,9 +21,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.client.addresses import usable_endpoint
+from fdn.client.client_operations import Steps, resolved
 from fdn.client.codec import Meta
 from fdn.client.pending import Pending
-from fdn.client.verbs import Steps, resolved
 from fdn.errors import Error, NotFound, Unreachable
 from fdn.values.durations import Duration
 
@@ -36,20 +36,20 @@ _IDLE_S: Final = 60.0  # after this long without a reply, the next lookup closes
 _NOT_RUN: Final = object()
 
 
-class _Shortcut:
+class _DirectConnection:
     """The direct connection to one member.
 
     Attributes:
         casts: By target and priority, the client's cast count before the last call that its own node has replied to. A
             direct call cannot overtake those casts.
         usable_until: The time until which the member counts as reachable.
-        pings_at: The earliest time of the next ping.
+        next_ping_at: The earliest time of the next ping.
     """
 
     def __init__(self, client: Any) -> None:
         self.client = client
         self.casts: dict[tuple[str, int], int] = {}
-        self.usable_until = self.pings_at = 0.0
+        self.usable_until = self.next_ping_at = 0.0
         self.is_closed = False
 
     async def call(self, *arguments: Any) -> Any:
@@ -58,16 +58,16 @@ class _Shortcut:
         if client._core.node_drains:
             return _NOT_RUN
         if client._BLOCKS:
-            pending = client._now(client._verbs.begin_call, *arguments)
+            pending = client._run_now(client._operations.begin_call, *arguments)
         else:
             if client._checked_on != threading.get_ident():
                 client._bind()
-            pending = client._verbs.begin_call(*arguments)
+            pending = client._operations.begin_call(*arguments)
         if pending is None:
             return _NOT_RUN
         try:
-            if client._BLOCKS or not await client._succeeds(pending):
-                await client._finish(self._answer(pending))
+            if client._BLOCKS or not await client._wait_for_success(pending):
+                await client._await_steps(self._wait_for_reply(pending))
         except (Unreachable, NotFound) as error:
             is_refused = error.retryable and (error.facts.get("stopping") or error.facts.get("not_begun"))
             if pending.sent and not is_refused:
@@ -76,9 +76,9 @@ class _Shortcut:
         self.usable_until = client._clock() + _QUIET_S
         return pending.result()
 
-    def _answer(self, pending: Pending) -> Steps[None]:
+    def _wait_for_reply(self, pending: Pending) -> Steps[None]:
         try:
-            yield from self.client._verbs.answer(pending)
+            yield from self.client._operations.wait_for_reply(pending)
         finally:
             self.client._core.forget(pending)
 
@@ -86,8 +86,8 @@ class _Shortcut:
         """Connect if necessary, and mark the member as usable if it replies to a ping."""
         with contextlib.suppress(Error):
             if not self.is_closed:
-                await self.client._finish(self.client._verbs.ping("data", None))
-                self.usable_until = self.pings_at = self.client._clock() + _QUIET_S
+                await self.client._await_steps(self.client._operations.ping("data", None))
+                self.usable_until = self.next_ping_at = self.client._clock() + _QUIET_S
         # another thread may have closed this connection just before the dial
         if self.is_closed and self.client._BLOCKS:
             await self.close()
@@ -98,88 +98,95 @@ class _Shortcut:
 
 
 class DirectCalls:
-    """The direct connections of the client `home`. `make` creates the client for each connection."""
+    """The direct connections of the client `client`. `make` creates the client for each connection."""
 
-    def __init__(self, home: Any, make: Callable[..., Any]) -> None:
-        self._home = home
+    def __init__(self, client: Any, make: Callable[..., Any]) -> None:
+        self._client = client
         self._make = functools.partial(
-            make, cluster=home.cluster, reconnect=False, key_file=home.key_file, strict=False
+            make, cluster=client.cluster, reconnect=False, key_file=client.key_file, strict=False
         )
         self._lock = threading.Lock()
         # by target, the id and address of the only member that serves it
         self._servers: dict[str, tuple[str, str]] = {}
-        self._shortcuts: dict[tuple[str, str], _Shortcut] = {}
-        self._looks_up_at = 0.0
+        self._connections: dict[tuple[str, str], _DirectConnection] = {}
+        self._next_lookup_at = 0.0
 
     async def call(
-        self, target: Any, payload: Any, timeout: Duration | None, headers: Any, wishes: Mapping[int, Any]
+        self, target: Any, payload: Any, timeout: Duration | None, headers: Any, send_options: Mapping[int, Any]
     ) -> Any:
         """Make a call without retries: directly if possible, and otherwise through the client's node."""
-        home = self._home
-        home._check_process()
-        now, casts = home._clock(), home._core.casts
-        timeout_s = home._verbs._timeout(timeout)
-        shortcut = self._shortcut_to(target, now) if isinstance(target, str) else None
+        client = self._client
+        client._check_process()
+        now, casts = client._clock(), client._core.casts
+        timeout_s = client._operations._timeout(timeout)
+        connection = self._connection_for(target, now) if isinstance(target, str) else None
         # a reply confirms only the earlier casts with the same target and priority
-        order = target, wishes.get(Meta.PRIORITY, 0)
-        if shortcut is not None and shortcut.casts.get(order, 0) == casts and now < shortcut.usable_until:
-            result = await shortcut.call(target, payload, timeout_s, headers, "data", wishes)
+        ordering_key = target, send_options.get(Meta.PRIORITY, 0)
+        if connection is not None and connection.casts.get(ordering_key, 0) == casts and now < connection.usable_until:
+            result = await connection.call(target, payload, timeout_s, headers, "data", send_options)
             if result is not _NOT_RUN:
                 return result
-            timeout_s = max(timeout_s - (home._clock() - now), min(timeout_s, 0.001))
-        result = await home._finish(
-            home._verbs.call(
-                target, payload, timeout=timeout_s, headers=headers, retry=None, channel="data", wishes=wishes
+            timeout_s = max(timeout_s - (client._clock() - now), min(timeout_s, 0.001))
+        result = await client._await_steps(
+            client._operations.call(
+                target,
+                payload,
+                timeout=timeout_s,
+                headers=headers,
+                retry=None,
+                channel="data",
+                send_options=send_options,
             )
         )
-        if shortcut is not None:
-            shortcut.casts[order] = casts
+        if connection is not None:
+            connection.casts[ordering_key] = casts
         return result
 
     async def close(self) -> None:
         """Close all direct connections. A later call starts a new lookup."""
         self._servers = {}
-        self._looks_up_at = 0.0
+        self._next_lookup_at = 0.0
         await self._close_where(lambda _: True)
 
-    def _shortcut_to(self, target: str, now: float) -> _Shortcut | None:
+    def _connection_for(self, target: str, now: float) -> _DirectConnection | None:
         """Return the connection for a target, and start the background work that is due."""
-        home = self._home
+        client = self._client
         with self._lock:
-            if now >= self._looks_up_at:
-                self._looks_up_at = now + _LOOKUP_S
-                home._in_background(self._look_up)
+            if now >= self._next_lookup_at:
+                self._next_lookup_at = now + _LOOKUP_S
+                client._in_background(self._look_up)
             server = self._servers.get(target)
-            if server is None or server[0] == home.node_id:
+            if server is None or server[0] == client.node_id:
                 return None
-            if server not in self._shortcuts and len(self._shortcuts) < _MEMBERS_MAX:
-                self._shortcuts[server] = _Shortcut(self._make(server[1], warnings_off=home._warnings_off))
-            shortcut = self._shortcuts.get(server)
-            if shortcut is not None and now >= shortcut.usable_until and now >= shortcut.pings_at:
-                shortcut.pings_at = now + _LOOKUP_S
-                home._in_background(shortcut.ping)
-            return shortcut
+            if server not in self._connections and len(self._connections) < _MEMBERS_MAX:
+                self._connections[server] = _DirectConnection(self._make(server[1], warnings_off=client._warnings_off))
+            connection = self._connections.get(server)
+            if connection is not None and now >= connection.usable_until and now >= connection.next_ping_at:
+                connection.next_ping_at = now + _LOOKUP_S
+                client._in_background(connection.ping)
+            return connection
 
     async def _look_up(self) -> None:
         """Refresh the routing table, and close the idle connections."""
-        home = self._home
+        client = self._client
         with contextlib.suppress(Error):  # the calls report a lost node, and the core logs a denial
-            services = await home._finish(home._verbs.ask_if_open("fdn.node.services", None, None))
-            members = await home._finish(home._verbs.ask_if_open("fdn.node.members", None, None))
+            services = await client._await_steps(client._operations.request_if_open("fdn.node.services", None, None))
+            members = await client._await_steps(client._operations.request_if_open("fdn.node.members", None, None))
             self._servers = _only_servers(services, members)
-        idle_at = home._clock() - _IDLE_S
+        idle_at = client._clock() - _IDLE_S
         await self._close_where(
             lambda it: (
-                max(it.usable_until, it.pings_at) < idle_at and not it.client._now(it.client._core.awaits_answers)
+                max(it.usable_until, it.next_ping_at) < idle_at
+                and not it.client._run_now(it.client._core.awaits_replies)
             )
         )
 
-    async def _close_where(self, is_due: Callable[[_Shortcut], bool]) -> None:
+    async def _close_where(self, is_due: Callable[[_DirectConnection], bool]) -> None:
         with self._lock:
-            due = [self._shortcuts.pop(server) for server, it in list(self._shortcuts.items()) if is_due(it)]
+            due = [self._connections.pop(server) for server, it in list(self._connections.items()) if is_due(it)]
         async with contextlib.AsyncExitStack() as stack:  # closes the remaining connections after a cancellation too
-            for shortcut in due:
-                stack.push_async_callback(shortcut.close)
+            for connection in due:
+                stack.push_async_callback(connection.close)
 
 
 def _only_servers(services: list[Any], members: list[Any]) -> dict[str, tuple[str, str]]:

@@ -1,7 +1,7 @@
 """The base class of `fdn.Client` and `fdn.sync.Client`: configuration, the protocol core and its operations.
 
-A *driver* adds I/O and waiting to the sans-I/O `Core`. Code for both clients waits only through `Driver._finish`, which
-suspends on asyncio and blocks otherwise. `Driver._BLOCKS` is true for the blocking client.
+A *driver* adds I/O and waiting to the sans-I/O `Core`. Code for both clients waits only through `Driver._await_steps`,
+which suspends on asyncio and blocks otherwise. `Driver._BLOCKS` is true for the blocking client.
 """
 
 import functools
@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fdn.client.client_operations import ClientOperations, Steps
 from fdn.client.core import Core
 from fdn.client.environment import (
     DEFAULT_CLUSTER,
@@ -23,14 +24,13 @@ from fdn.client.environment import (
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import has_own_expiry
 from fdn.client.serving import ClientJob, ServedName
-from fdn.client.verbs import Steps, Verbs
 from fdn.errors import BadRequest, ConfigError, Error, raised_by_handler
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
 
 if TYPE_CHECKING:
+    from fdn.client.client_keys import ClientKeys
     from fdn.client.direct import DirectCalls
-    from fdn.client.keys import ClientKeys
     from fdn.warnings.log import WarningLog
 
 __all__ = ("Driver", "converter")
@@ -48,9 +48,9 @@ class Driver:
 
     if TYPE_CHECKING:  # each subclass implements these methods
 
-        def _do(self, steps: Steps[Any]) -> Any: ...
-        def _now(self, act: Callable[..., _T], *arguments: Any) -> _T: ...
-        def _requests(self, job: ClientJob) -> Any: ...
+        def _run_steps(self, steps: Steps[Any]) -> Any: ...
+        def _run_now(self, function: Callable[..., _T], *arguments: Any) -> _T: ...
+        def _request_items(self, job: ClientJob) -> Any: ...
         def _feed(self, pending: Pending, items: Any) -> Any: ...
         def _push(self) -> None: ...
         def _runners(self) -> dict[ClientJob, Any]: ...  # the task or thread of each running job, the oldest first
@@ -76,11 +76,11 @@ class Driver:
         self._warnings_off = warnings_off_of(warnings_off, os.environ)
         self._in_memory = seeds[0].startswith("memory://")
         self._clock: Callable[[], float] = time.monotonic
-        chance: Callable[[], float] = _chance
+        rand: Callable[[], float] = _rand
         if self._in_memory and not self._BLOCKS:
-            from fdn.client.memory import loop_clock, seeded_chance
+            from fdn.client.memory_socket import loop_clock, seeded_rand
 
-            self._clock, chance = loop_clock, seeded_chance()
+            self._clock, rand = loop_clock, seeded_rand()
         self._keys = _keys_of(key_file) if key_file else None
         self.id = f"{self._keys.name if self._keys else 'client'}-{random_bytes(8).hex()}"
         self._seeds = seeds
@@ -92,18 +92,20 @@ class Driver:
             name=f"client pid {self._pid}",
             timeout_s=timeout,
             reconnect=reconnect,
-            chance=chance,
+            rand=rand,
             number=random_bits(56),
         )
         # a program's own `fdn.Node()` ignores `FDN_CLUSTER`, and so has the default name
         if may_be_default and cluster != DEFAULT_CLUSTER:
-            self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
-        self._verbs = Verbs(self._core, self._clock, chance, timeout, self._is_strict, self._warnings_off, self._sender)
+            self._core.connection.fallback_cluster = str(DEFAULT_CLUSTER)
+        self._operations = ClientOperations(
+            self._core, self._clock, rand, timeout, self._is_strict, self._warnings_off, self._sender_id
+        )
         self._is_direct = direct
         self._set_up()
 
     @staticmethod
-    def _sender() -> object:
+    def _sender_id() -> object:
         """Return an identity of the current task or thread. Each subclass implements this method."""
 
     def _set_up(self) -> None:
@@ -118,15 +120,15 @@ class Driver:
 
     @property
     def _warnings(self) -> "WarningLog":
-        return self._verbs.warnings
+        return self._operations.warnings
 
-    async def _finish(self, steps: Steps[_T]) -> _T:
+    async def _await_steps(self, steps: Steps[_T]) -> _T:
         """Run an operation to its end, from a coroutine that serves both clients. Only the asyncio client suspends."""
-        result: _T = self._do(steps)
+        result: _T = self._run_steps(steps)
         return result
 
     def _forget(self, pending: Pending) -> None:
-        self._now(self._core.forget, pending)
+        self._run_now(self._core.forget, pending)
 
     def _failure(self, error: BaseException) -> BaseException:
         """Return a handler's exception as its caller should see it."""
@@ -136,17 +138,29 @@ class Driver:
         if self._pid != os.getpid():
             raise Error("this client was made before a fork", hint="make a new one in the child")
 
-    def _opening_call(
-        self, target: str, payload: Any, timeout: Duration | None, headers: Any, retry: object, wishes: dict[int, Any]
+    def _open_streaming_call(
+        self,
+        target: str,
+        payload: Any,
+        timeout: Duration | None,
+        headers: Any,
+        retry: object,
+        send_options: dict[int, Any],
     ) -> Steps[Pending]:
         """Return the steps that send a call with a request stream."""
         if getattr(retry, "attempts", retry):
             self._report_ignored(f"the call of {target}", "retry= has no effect, because items cannot be sent twice")
-        return self._verbs.open(
-            target, payload, timeout=timeout, headers=headers, streams_reply=False, streams_request=True, wishes=wishes
+        return self._operations.open(
+            target,
+            payload,
+            timeout=timeout,
+            headers=headers,
+            streams_reply=False,
+            streams_request=True,
+            send_options=send_options,
         )
 
-    def _serving(
+    def _offer_handler(
         self,
         name: str,
         function: Callable[..., Any],
@@ -159,17 +173,19 @@ class Driver:
         from fdn.client.handlers import Handler
 
         if handler_timeout is not None:
-            from fdn.runner.time_limit import limit_of, limited, limited_on_thread
+            from fdn.runner.time_limit import handler_timeout_s, with_thread_time_limit, with_time_limit
 
-            seconds = limit_of(what := f"service {name}", function, handler_timeout)
-            limit = functools.partial(limited_on_thread, concurrency=concurrency) if self._BLOCKS else limited
+            seconds = handler_timeout_s(what := f"service {name}", function, handler_timeout)
+            limit = (
+                functools.partial(with_thread_time_limit, concurrency=concurrency) if self._BLOCKS else with_time_limit
+            )
             function = limit(what, function, seconds)
         handler = Handler(name, function, self._warnings)
         if self._BLOCKS and handler.is_async:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
         if not self._BLOCKS and handler.takes_items and not handler.is_async:
             raise ConfigError(f"handler {name} takes a stream", hint="make it an `async def` with an AsyncIterator")
-        return self._verbs.serve(
+        return self._operations.serve(
             name,
             version=version,
             capabilities=capabilities,
@@ -199,7 +215,7 @@ class Driver:
         """Return the seconds since 1970; for an in-memory cluster, by that cluster's clock."""
         if not self._in_memory:
             return time.time()
-        from fdn.client.memory import cluster_wall
+        from fdn.client.memory_socket import cluster_wall
 
         return cluster_wall((self.endpoint, *self._seeds), self.id)
 
@@ -230,11 +246,11 @@ class Driver:
     @property
     def timeout(self) -> float:
         """The default time limit of every method, in seconds. It can be assigned."""
-        return self._verbs.timeout_s
+        return self._operations.timeout_s
 
     @timeout.setter
     def timeout(self, seconds: Duration) -> None:
-        self._verbs.timeout_s = to_seconds("timeout", seconds, required=True)
+        self._operations.timeout_s = to_seconds("timeout", seconds, required=True)
 
     @property
     def connections(self) -> int:
@@ -244,7 +260,7 @@ class Driver:
     @property
     def superseded(self) -> int:
         """The number of this client's casts and events that a newer value with `latest=` replaced before they left."""
-        return sum(link.outbox.superseded for link in self._core.connection.links.values())
+        return sum(link.send_queue.superseded for link in self._core.connection.links.values())
 
 
 def converter(kind: Any) -> Callable[[Any], Any]:
@@ -261,10 +277,10 @@ def _converter_maker() -> Callable[[Any], Callable[[Any], Any]]:
 
 
 def _keys_of(path: str) -> "ClientKeys":
-    from fdn.client.keys import ClientKeys  # imported late, so that a client without keys starts quickly
+    from fdn.client.client_keys import ClientKeys  # imported late, so that a client without keys starts quickly
 
     return ClientKeys(path, time.time)
 
 
-def _chance() -> float:
+def _rand() -> float:
     return random_bits(56) / 2.0**56

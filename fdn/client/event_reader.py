@@ -9,15 +9,15 @@ from contextvars import copy_context
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from fdn.client.backlog import locator
+from fdn.client.backlog_reports import locator
+from fdn.client.client_operations import resolved
 from fdn.client.scopes import enter
-from fdn.client.verbs import resolved
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, own_subscription_var
+from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
-from fdn.messages.latest import Series
-from fdn.messages.rerun_pauses import rerun_pauses
-from fdn.scopes.stepping import SteppedCoroutine
+from fdn.messages.retries_argument import retry_delays
+from fdn.scopes.stepped_coroutine import SteppedCoroutine
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -55,7 +55,7 @@ class EventReader(Generic[_Event]):
 
         # The subclass that supplies the tasks or threads implements these methods.
         async def _read(self) -> _Event | None: ...
-        async def _pause(self, seconds: float) -> None: ...
+        async def _sleep(self, seconds: float) -> None: ...
         def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
         def _current_runner(self) -> Any: ...  # the running task, or the id of the running thread
         def _new_flag(self) -> Any: ...  # an `Event` of asyncio or threading
@@ -74,7 +74,7 @@ class EventReader(Generic[_Event]):
 
     def _report_new_loop(self, warnings: "WarningLog", unhandled: object) -> None:
         """Report that the program begins a new `for` loop while an event of an earlier loop is still unreported."""
-        from fdn.messages.loop_check import report_new_loop
+        from fdn.messages.loop_ack_warning import report_new_loop
 
         is_repeated = self._reported == unhandled
         self._reported = unhandled
@@ -110,7 +110,7 @@ class EventReader(Generic[_Event]):
         self._runner = self._current_runner()
         enter({})  # drops the trace and the deadline of the code that has subscribed
         handle = self._handle if self._runs is None else self._runs.begin
-        take = self._taker()
+        take = self._fast_reader()
         try:
             try:
                 while (event := await self._read()) is not None:
@@ -132,7 +132,7 @@ class EventReader(Generic[_Event]):
             return None
         return Holdup(self._begun, waiting, locator(self._runner))
 
-    def _taker(self) -> Callable[[], _Event | None]:
+    def _fast_reader(self) -> Callable[[], _Event | None]:
         """Return a fast path for `_read`: a function that takes a queued event without waiting, or returns None."""
         return lambda: None
 
@@ -142,7 +142,7 @@ class EventReader(Generic[_Event]):
     async def _handle(self, event: _Event) -> None:
         """Run the handler until it returns, or has used up its retries. Its context is a copy of the loop's."""
         self._begun += 1
-        pauses = None
+        backoffs = None
         run = copy_context().run
         if meta := self._meta_of(event):
             run(enter, meta)
@@ -164,14 +164,14 @@ class EventReader(Generic[_Event]):
             except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
                 if self._ends_task(error):
                     raise
-                pauses = pauses or rerun_pauses(self._retries)
-                if (pause_s := next(pauses, None)) is None:
+                backoffs = backoffs or retry_delays(self._retries)
+                if (backoff_s := next(backoffs, None)) is None:
                     run(self._log_failure, error)
                     return
-            await self._pause(pause_s)
+            await self._sleep(backoff_s)
             event = self._retried(event)
 
     def _log_failure(self, error: BaseException) -> None:
-        from fdn.failures import log_failure
+        from fdn.values.exception_reports import log_failure
 
         log_failure(self._log, error, "the handler of %s failed", self.pattern)

@@ -18,9 +18,9 @@ Wire format: `docs/spec/0001-wire.md`, section 5, "Partitions".
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
-from fdn.client.connection import Owner, Phase
-from fdn.client.outbox import QueuedEnvelope
+from fdn.client.connection import ConnectionListener, Phase
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.signals import Signal
 from fdn.errors import UNANSWERED, Error, NotFound
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 __all__ = ("PartitionFailover",)
 
 _MEMBERS: Final = "fdn.node.members"
-_QUESTION: Final = {"side": True}
+_SIDE_REQUEST: Final = {"side": True}
 _CHECK_S: Final = 0.25  # the interval of the checks; a request that is in flight at two checks counts as hanging
-_ANSWER_S: Final = 2.0  # the timeout for one member's handshake and reply
+_REPLY_TIMEOUT_S: Final = 2.0  # the timeout for one member's handshake and reply
 _BACKOFF: Final = Backoff(0.5, 8.0)  # between two searches
 _CANDIDATES_MAX: Final = 8  # the endpoints that one search probes
 _HOLD_S_MAX: Final = 3.0  # the longest time that a refused request waits for the result of a search
@@ -50,7 +50,7 @@ class _Side(NamedTuple):
     targets: frozenset[int]
 
 
-class PartitionFailover(Owner):
+class PartitionFailover(ConnectionListener):
     """The state of one client's search for a larger side. It owns the second connection, and receives its events.
 
     Attributes:
@@ -58,23 +58,23 @@ class PartitionFailover(Owner):
         found: The endpoint of a member of a larger side, or empty.
         moves: The number of moves to a larger side.
         changed: Fires when a search has ended, and when the client has left its node.
-        repeated: The targets and services whose callers retry a request that is lost with its connection.
+        retried_targets: The targets and services whose callers retry a request that is lost with its connection.
     """
 
-    def __init__(self, core: "Core", calls: dict[int, Pending], chance: Callable[[], float]) -> None:
+    def __init__(self, core: "Core", calls: dict[int, Pending], rand: Callable[[], float]) -> None:
         self._core = core
         self._calls = calls
-        self._chance = chance
-        self.scout = core.connection.make_scout(self)
+        self._rand = rand
+        self.probe_connection = core.connection.make_probe(self)
         self.changed = Signal()
-        self.repeated: set[str] = set()
+        self.retried_targets: set[str] = set()
         self.due_at = 0.0
         self.moves = 0
-        self._asked: Pending | None = None  # the pending request for the side of the client's own node
-        self._own: _Side | None = None
+        self._side_request: Pending | None = None  # the pending request for the side of the client's own node
+        self._own_side: _Side | None = None
         self._untried: list[str] = []
-        self._answer_by = self._search_at = 0.0
-        self._pause_s = _BACKOFF.first_s
+        self._reply_deadline_at = self._search_at = 0.0
+        self._backoff_s = _BACKOFF.first_s
         self._in_flight: set[int] = set()
         self._is_needed = self._is_decided = False
         self.found = ""
@@ -82,18 +82,18 @@ class PartitionFailover(Owner):
     @property
     def lost_members(self) -> int:
         """The number of members from which the client's node has confirmed that it is cut off."""
-        return 0 if self._own is None else len(self._own.lost)
+        return 0 if self._own_side is None else len(self._own_side.lost)
 
     def on_notice(self, now: float) -> None:
         """Request the node's side anew, because the node may be cut off, or its side has changed."""
         self._end_search()
-        self.found, self._is_decided, self._pause_s = "", False, _BACKOFF.first_s
-        self._ask_own(now)
+        self.found, self._is_decided, self._backoff_s = "", False, _BACKOFF.first_s
+        self._request_own_side(now)
 
     def reset(self) -> None:
         """Stop the search and forget the side, because the node is not cut off, or the client has left it."""
         self._end_search()
-        self._own, self.found, self._is_needed, self.due_at = None, "", False, 0.0
+        self._own_side, self.found, self._is_needed, self.due_at = None, "", False, 0.0
         self.changed.fire()
 
     def on_failed(self, error: Error, target: str, now: float) -> bool:
@@ -108,7 +108,7 @@ class PartitionFailover(Owner):
     def hold_until(self, since: float, deadline_at: float) -> float:
         """Return the time until which a request that was refused at `since` may wait for a move; 0 for no wait."""
         # A call mostly ends long before its deadline, but a stream may pin the client to its node for good.
-        streams = (each for each in self._calls.values() if isinstance(each, ReplyStream) and self._binds(each))
+        streams = (each for each in self._calls.values() if isinstance(each, ReplyStream) and self._pins_client(each))
         if self.found and all(each.deadline_at < deadline_at for each in streams):
             return deadline_at - 0.05 * (deadline_at - since)
         if self.due_at and not self._is_decided:
@@ -117,50 +117,52 @@ class PartitionFailover(Owner):
 
     def tick(self, now: float) -> None:
         """Advance the search, and move if a larger side is known and nothing pins the client to its node."""
-        if self._asked is not None:
-            if self._asked.over or now >= self._answer_by:
-                self._on_own(self._asked, now)
-        elif self._answer_by:
-            self.scout.tick(now)
-            if now >= self._answer_by or self.scout.phase not in (Phase.DIALLING, Phase.READY):
+        if self._side_request is not None:
+            if self._side_request.over or now >= self._reply_deadline_at:
+                self._on_own_side(self._side_request, now)
+        elif self._reply_deadline_at:
+            self.probe_connection.tick(now)
+            if now >= self._reply_deadline_at or self.probe_connection.phase not in (Phase.DIALLING, Phase.READY):
                 self._try_next(now)
-        elif self.found and not any(map(self._binds, self._calls.values())) and not self._core.serves:
+        elif self.found and not any(map(self._pins_client, self._calls.values())) and not self._core.serves:
             self.moves += 1
             connection = self._core.connection
             connection.addresses.prefer(self.found)
-            connection.move_on(f"the node at {connection.endpoint} is cut off from its cluster", now, is_warning=True)
+            connection.switch_node(
+                f"the node at {connection.endpoint} is cut off from its cluster", now, is_warning=True
+            )
         if self.due_at and now >= self.due_at:
             self.due_at = now + _CHECK_S
             self._check(now)
 
     def on_ready(self, channel: str, now: float) -> None:
         """Request the side of the member to which the probe has connected."""
-        outbox = self.scout.links[channel].outbox
-        outbox.clear()
-        outbox.put(QueuedEnvelope(Kind.CALL, _MEMBERS, 1, encode(_QUESTION)))
+        send_queue = self.probe_connection.links[channel].send_queue
+        send_queue.clear()
+        send_queue.put(QueuedEnvelope(Kind.CALL, _MEMBERS, 1, encode(_SIDE_REQUEST)))
 
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Compare the member's side with the side of the client's node."""
-        if received.kind not in (Kind.REPLY, Kind.ERROR) or self._own is None:
+        if received.kind not in (Kind.REPLY, Kind.ERROR) or self._own_side is None:
             return
-        own, other = self._own, _side_of(received.body)
+        own, other = self._own_side, _side_of(received.body)
         # A member that has lost the client's node belongs to its cluster, and confirms the partition.
         if other is None or self._core.connection.node.get("node") not in other.lost:
             self._try_next(now)
         elif other.size > own.size and own.targets <= other.targets:
-            self._decide(self.scout.endpoint, now)
+            self._decide(self.probe_connection.endpoint, now)
         else:
             self._try_next(now)
 
     def _check(self, now: float) -> None:
         """Detect hanging requests, and start a search if one is needed and the backoff has passed."""
-        in_flight = {number for number, each in self._calls.items() if each.sent and not self._binds(each)}
+        in_flight = {number for number, each in self._calls.items() if each.sent and not self._pins_client(each)}
         self._is_needed = self._is_needed or not in_flight.isdisjoint(self._in_flight)
         self._in_flight = in_flight
-        if self._is_needed and not self._answer_by and now >= self._search_at:
-            self._ask_own(now)
+        if self._is_needed and not self._reply_deadline_at and now >= self._search_at:
+            self._request_own_side(now)
 
-    def _binds(self, pending: Pending) -> bool:
+    def _pins_client(self, pending: Pending) -> bool:
         """Return whether a request in flight pins the client to its node.
 
         It does if its caller would not retry it, or if the current side can still reply to it.
@@ -168,42 +170,42 @@ class PartitionFailover(Owner):
         if not pending.sent or pending.outgoing is None or pending.outgoing.kind == Kind.EVENT:
             return False  # an unacknowledged event is sent again to the next node
         target = pending.target.partition("@")[0]
-        if target in self.repeated or target.rpartition(".")[0] in self.repeated:
+        if target in self.retried_targets or target.rpartition(".")[0] in self.retried_targets:
             return False
         has_retry = Meta.RETRIES in (pending.outgoing.meta or {})
         if pending.channel == "coordination":
             return not has_retry and not target.endswith(_POLLS)
         import zlib  # a script that meets no partition need not load it
 
-        return not has_retry or self._own is None or zlib.crc32(target.encode()) in self._own.targets
+        return not has_retry or self._own_side is None or zlib.crc32(target.encode()) in self._own_side.targets
 
-    def _ask_own(self, now: float) -> None:
-        self._answer_by, self.due_at = now + _ANSWER_S, now + _CHECK_S
-        self._asked = Pending(_MEMBERS, "coordination", self._core.new_number(), self._answer_by)
-        self._core.call(self._asked, encode(_QUESTION))
+    def _request_own_side(self, now: float) -> None:
+        self._reply_deadline_at, self.due_at = now + _REPLY_TIMEOUT_S, now + _CHECK_S
+        self._side_request = Pending(_MEMBERS, "coordination", self._core.new_number(), self._reply_deadline_at)
+        self._core.call(self._side_request, encode(_SIDE_REQUEST))
 
-    def _on_own(self, asked: Pending, now: float) -> None:
+    def _on_own_side(self, request: Pending, now: float) -> None:
         """Handle the own node's reply about its side, or the timeout. Begin probing if a search is needed."""
-        is_answered = asked.over and asked.error is None
+        has_reply = request.over and request.error is None
         self._end_search()
-        if not is_answered:
+        if not has_reply:
             self._decide("", now)
             return
-        self._own = _side_of(asked.result())
-        if self._own is None or not self._own.is_cut_off:
+        self._own_side = _side_of(request.result())
+        if self._own_side is None or not self._own_side.is_cut_off:
             self.reset()
         elif self._core.serves:  # the node's side may depend on this client
             self._decide("", now)
         elif self._is_needed:
-            self._untried = sorted(filter(None, self._own.lost.values()), key=lambda _: self._chance())
-            self._untried = self._core.connection.addresses.seeds_and(self._untried, self._core.connection.endpoint)
+            self._untried = sorted(filter(None, self._own_side.lost.values()), key=lambda _: self._rand())
+            self._untried = self._core.connection.addresses.candidates(self._untried, self._core.connection.endpoint)
             del self._untried[_CANDIDATES_MAX:]
             self._try_next(now)
 
     def _try_next(self, now: float) -> None:
         if self._untried:
-            self._answer_by = now + _ANSWER_S
-            self.scout.visit(self._untried.pop(0), self._core.connection, _ANSWER_S, now)
+            self._reply_deadline_at = now + _REPLY_TIMEOUT_S
+            self.probe_connection.probe(self._untried.pop(0), self._core.connection, _REPLY_TIMEOUT_S, now)
         else:
             self._decide("", now)
 
@@ -211,22 +213,22 @@ class PartitionFailover(Owner):
         """End the search with the endpoint `found`, which is empty after a failure, and extend the backoff."""
         self._end_search()
         self.found, self._is_decided, self._is_needed = found, True, bool(found)
-        self._search_at = now + self._pause_s
-        self._pause_s = _BACKOFF.after(self._pause_s)
+        self._search_at = now + self._backoff_s
+        self._backoff_s = _BACKOFF.after(self._backoff_s)
         self.changed.fire()
 
     def _end_search(self) -> None:
-        if self._asked is not None:
-            self._core.forget(self._asked)
-        self._asked, self._answer_by, self._search_at = None, 0.0, 0.0
-        self.scout.hang_up()
+        if self._side_request is not None:
+            self._core.forget(self._side_request)
+        self._side_request, self._reply_deadline_at, self._search_at = None, 0.0, 0.0
+        self.probe_connection.disconnect()
 
 
-def _side_of(answer: Any) -> _Side | None:
+def _side_of(reply: Any) -> _Side | None:
     """Parse a node's side. Return None for an older node, which replies with the list of members."""
-    match answer:
+    match reply:
         case {"voters": int(voters), "members": int(members), "lost": dict(lost), "targets": list(targets)}:
             endpoints = {node: each for node, each in lost.items() if isinstance(each, str)}
             checksums = frozenset(each for each in targets if isinstance(each, int))
-            return _Side(answer.get("cut_off") is True, (voters, members), endpoints, checksums)
+            return _Side(reply.get("cut_off") is True, (voters, members), endpoints, checksums)
     return None

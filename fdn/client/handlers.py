@@ -95,11 +95,11 @@ class Handler:
         self._contexts = contexts
         self._names = [each.name for each in taken]
         # the fast path: a handler with exactly one parameter
-        self._sole = self._names[0] if len(parameters) == len(taken) == 1 else ""
+        self._sole_parameter = self._names[0] if len(parameters) == len(taken) == 1 else ""
         self._required = [each.name for each in taken if each.default is inspect.Parameter.empty]
         self._converters: dict[str, Callable[[Any], Any]] = {}
-        whole = annotations.hints_of(called)  # these hints keep their `Annotated` constraints
-        kinds = {each: whole.get(each, Any) for each in self._names}
+        full_hints = annotations.hints_of(called)  # these hints keep their `Annotated` constraints
+        kinds = {each: full_hints.get(each, Any) for each in self._names}
         kinds |= {each: next(iter(typing.get_args(hints[each])), Any) for each in streams}
         if typed := {each: kind for each, kind in kinds.items() if not is_plain(kind)}:
             from fdn.client.typed import converters_for
@@ -118,9 +118,9 @@ class Handler:
         Raises:
             BadRequest: The payload does not match the parameters.
         """
-        if self._sole and job.payload is not None:
-            convert = self._converters.get(self._sole)
-            return self.function(**{self._sole: job.payload if convert is None else convert(job.payload)})
+        if self._sole_parameter and job.payload is not None:
+            convert = self._converters.get(self._sole_parameter)
+            return self.function(**{self._sole_parameter: job.payload if convert is None else convert(job.payload)})
         arguments = self._arguments(job.payload)
         for name, convert in self._converters.items():
             if name in arguments:
@@ -146,12 +146,12 @@ class Handler:
             case names, dict() if payload.keys() <= set(names):
                 found = dict(payload)
             case _:
-                raise self._misfit()
+                raise self._arguments_error()
         if not found.keys() >= set(self._required):
-            raise self._misfit()
+            raise self._arguments_error()
         return found
 
-    def _misfit(self) -> BadRequest:
+    def _arguments_error(self) -> BadRequest:
         return BadRequest(f"{self._name} takes {', '.join(self._names)}", hint="send a map by name, or a list in order")
 
 

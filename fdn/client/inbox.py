@@ -12,12 +12,12 @@ import types
 from collections.abc import Mapping
 from typing import Any, Final, Generic, NamedTuple
 
-from fdn.client.backlog import BacklogReports
+from fdn.client.backlog_reports import BacklogReports
 from fdn.client.codec import Meta, ReceivedEnvelope
 from fdn.client.decoded import Decoded
 from fdn.client.signals import Signal
 from fdn.errors import Error, from_wire
-from fdn.messages.latest import LATEST, Series, series_of
+from fdn.messages.conflation import LATEST, Series, series_of
 
 __all__ = ("ClientEvent", "Inbox", "event_of")
 
@@ -53,7 +53,7 @@ class ClientEvent(_EventFields[Decoded]):
     attempt = 1
     _number = 0  # the sequence number for HANDLED; 0 if the node expects no report
     _series: Series | None = None
-    _traced: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
+    _trace_meta: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
     @property
     def node_id(self) -> str:
@@ -65,14 +65,14 @@ class ClientEvent(_EventFields[Decoded]):
         """The name of the publisher's node."""
         return self.origin.rpartition("-")[0]
 
-    def _changed(self, **fields: Any) -> "ClientEvent":
+    def _copy_with(self, **fields: Any) -> "ClientEvent":
         """Return a copy with other fields, which keeps the attributes outside the tuple."""
         event = self._replace(**fields)
         vars(event).update(vars(self))
         return event
 
     def _retried(self) -> "ClientEvent":
-        event = self._changed(redelivered=True)
+        event = self._copy_with(redelivered=True)
         event.attempt += 1
         return event
 
@@ -95,7 +95,7 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
     if headers or Meta.TRACE in meta:
-        event._traced = meta
+        event._trace_meta = meta
     if LATEST in meta and not event._number:
         event._series = series_of(event.origin, event.subject, meta)
     return event
@@ -235,23 +235,23 @@ class Inbox:
     def put(self, event: ClientEvent) -> bool:
         """Queue an event. Return False if the queue was full, and has dropped its oldest event."""
         if self._missed:
-            event = event._changed(missed=_sum(self._missed, event.missed))
+            event = event._copy_with(missed=_sum(self._missed, event.missed))
             self._missed = 0
         if (series := event._series) is not None:
             if (older := self._newest.get(series)) is not None:
-                self._newest[series] = event._changed(missed=_sum(older.missed, event.missed))
+                self._newest[series] = event._copy_with(missed=_sum(older.missed, event.missed))
                 self.superseded += 1
                 return True
             self._newest[series] = event
-            event = event._changed(payload=None, missed=0)
-        has_room = len(self._waiting) < _WAITING_MAX
-        if not has_room:
+            event = event._copy_with(payload=None, missed=0)
+        has_capacity = len(self._waiting) < _WAITING_MAX
+        if not has_capacity:
             self.dropped += 1
             dropped = self._pop()
-            self._waiting[0] = self._waiting[0]._changed(missed=_sum(dropped.missed, 1, self._waiting[0].missed))
+            self._waiting[0] = self._waiting[0]._copy_with(missed=_sum(dropped.missed, 1, self._waiting[0].missed))
         self._waiting.append(event)
         self.signal.fire()
-        return has_room
+        return has_capacity
 
     def put_run(self, received: ReceivedEnvelope) -> int:
         """Queue the events of a RUN envelope. Return the number of older events that the full queue has dropped."""
@@ -260,7 +260,7 @@ class Inbox:
         events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
         if headers:
             for event in events:
-                event._traced = received.meta
+                event._trace_meta = received.meta
         if self._missed or len(self._waiting) + len(events) > _WAITING_MAX:
             return sum(not self.put(event) for event in events)
         self._waiting.extend(events)
@@ -268,7 +268,7 @@ class Inbox:
         return 0
 
     @property
-    def is_crowded(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether the queue is at least half full."""
         return 2 * len(self._waiting) >= _WAITING_MAX
 
@@ -290,7 +290,7 @@ class Inbox:
         event = self._waiting.popleft()
         if event._series is not None:
             newest = self._newest.pop(event._series)
-            event = newest._changed(missed=_sum(event.missed, newest.missed)) if event.missed else newest
+            event = newest._copy_with(missed=_sum(event.missed, newest.missed)) if event.missed else newest
         if self.backlog:
             self.backlog.on_taken()
         return event

@@ -13,11 +13,11 @@ import collections
 import contextvars
 from typing import TYPE_CHECKING, Final
 
-from fdn.background import start_task
 from fdn.client.jobs import serve_job
 from fdn.client.scopes import needs_scope
 from fdn.client.serving import ClientJob
 from fdn.errors import Error
+from fdn.scopes.background import start_task
 from fdn.scopes.context import client_scope, set_scope
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 __all__ = ("JobTasks",)
 
 # how long a reply waits for further replies; after that it is sent, so that the node works during the batch
-_HOLD_S: Final = 0.002
+_REPLY_LINGER_S: Final = 0.002
 _SLICE_S: Final = 0.005  # how long a batch also takes on the jobs that waited for the slots of its first jobs
 
 
@@ -40,17 +40,18 @@ class JobTasks:
     def __init__(self, client: "Client") -> None:
         self._client = client
         self._queued: collections.deque[ClientJob] = collections.deque()
-        self._series: asyncio.Task[None] | None = None  # the task of the current batch, until its first step has ended
+        # the task of the current batch, until its first step has ended
+        self._batch_task: asyncio.Task[None] | None = None
         self.running: dict[ClientJob, asyncio.Task[None]] = {}
 
     def start(self, job: ClientJob) -> None:
         """Queue a job, which begins in the next iteration of the loop."""
         self._queued.append(job)
-        if self._series is None and (loop := self._client._loop) is not None:
+        if self._batch_task is None and (loop := self._client._loop) is not None:
             name = f"fdn-client-{job.service.name}"
             context = job.service.context
-            self._series = start_task(self._serve_series(context), loop, name=name, context=context.copy())
-            loop.call_soon(self._end_series)
+            self._batch_task = start_task(self._serve_batch(context), loop, name=name, context=context.copy())
+            loop.call_soon(self._end_batch)
 
     def stop(self, job: ClientJob) -> None:
         """Cancel a job's handler."""
@@ -62,16 +63,16 @@ class JobTasks:
 
     def tasks(self) -> "list[asyncio.Task[None]]":
         """Give each queued job its own task, and return the tasks of all jobs."""
-        self._end_series()
+        self._end_batch()
         return list(self.running.values())
 
-    async def _serve_series(self, context: contextvars.Context) -> None:
+    async def _serve_batch(self, context: contextvars.Context) -> None:
         """Run the queued jobs one after the other, for as long as they can share this task."""
         client, queued, task = self._client, self._queued, asyncio.current_task()
         assert task is not None
         now = client._clock()
-        sends_at, ends_at = now + _HOLD_S, now + _SLICE_S
-        while queued and self._series is task and not task.cancelling():
+        sends_at, ends_at = now + _REPLY_LINGER_S, now + _SLICE_S
+        while queued and self._batch_task is task and not task.cancelling():
             if queued[0].service.context is not context and _differ(queued[0].service.context, context):
                 return
             job = queued.popleft()
@@ -90,11 +91,11 @@ class JobTasks:
             now = client._clock()
             if now < ends_at and (now >= sends_at if queued else client._core.has_effects):
                 client._push()  # also starts the jobs that waited for a slot
-                sends_at = now + _HOLD_S
+                sends_at = now + _REPLY_LINGER_S
 
-    def _end_series(self) -> None:
+    def _end_batch(self) -> None:
         """End the current batch, and give each remaining job its own task."""
-        self._series = None
+        self._batch_task = None
         while self._queued:
             self._start_alone(self._queued.popleft())
 
@@ -109,7 +110,7 @@ class JobTasks:
         self.running.pop(job, None)
         if not job.done:
             client = self._client
-            client._now(client._core.fail, job, Error("the handler was cancelled"), client._clock())
+            client._run_now(client._core.fail, job, Error("the handler was cancelled"), client._clock())
 
 
 def _differ(one: contextvars.Context, other: contextvars.Context) -> bool:

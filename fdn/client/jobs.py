@@ -1,6 +1,6 @@
 """Coroutines that run user code for a client: its handlers, and the iterators of its request streams.
 
-Both clients use these coroutines. They wait only through `Driver._finish`, so on the blocking client they never
+Both clients use these coroutines. They wait only through `Driver._await_steps`, so on the blocking client they never
 suspend. User code runs between two operations, and so never under the blocking client's lock.
 """
 
@@ -9,11 +9,11 @@ import functools
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
 from typing import Any, TypeAlias
 
+from fdn.client.client_operations import Steps, resolved
 from fdn.client.driver import Driver
 from fdn.client.pending import Pending
 from fdn.client.scopes import replied
 from fdn.client.serving import ClientJob
-from fdn.client.verbs import Steps, resolved
 from fdn.errors import Error, may_have_run
 
 __all__ = ("Items", "feed", "send_items", "serve_job")
@@ -25,31 +25,31 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
     """Run the handler of a job, and reply with its result, its items or its error."""
     handler, core = job.service.handler, client._core
     try:
-        answer = handler.call(job, client._requests(job) if handler.takes_items else None)
+        result = handler.call(job, client._request_items(job) if handler.takes_items else None)
         if handler.is_generator:
             try:
-                await _put_all(client, answer, functools.partial(client._verbs.put_reply, job))
+                await _put_all(client, result, functools.partial(client._operations.put_reply, job))
             finally:
-                await resolved(answer.aclose() if hasattr(answer, "aclose") else answer.close())
-            client._now(core.end_reply, job, client._clock())
+                await resolved(result.aclose() if hasattr(result, "aclose") else result.close())
+            client._run_now(core.end_reply, job, client._clock())
         else:
-            if not client._BLOCKS and hasattr(answer, "__await__"):
-                answer = await answer
-            client._now(core.reply, job, answer, client._clock())
+            if not client._BLOCKS and hasattr(result, "__await__"):
+                result = await result
+            client._run_now(core.reply, job, result, client._clock())
             replied()
     except BaseException as error:  # SystemExit, too: the caller needs a reply
-        client._now(core.fail, job, client._failure(error), client._clock())
+        client._run_now(core.fail, job, client._failure(error), client._clock())
 
 
 async def send_items(client: Driver, pending: Pending, items: Items) -> None:
     """Send a request stream. If `items` raises, end the stream with that error, and raise it again."""
     try:
-        if await _put_all(client, items, functools.partial(client._verbs.put_item, pending)):
-            client._now(client._core.end_items, pending)
+        if await _put_all(client, items, functools.partial(client._operations.put_item, pending)):
+            client._run_now(client._core.end_items, pending)
     except BaseException as error:
         # a cancelled task sends nothing, because its call is cancelled too
         if client._BLOCKS or isinstance(error, Exception):
-            client._now(client._core.end_items, pending, may_have_run(error))
+            client._run_now(client._core.end_items, pending, may_have_run(error))
         raise
 
 
@@ -58,18 +58,18 @@ async def feed(client: Driver, pending: Pending, items: Items) -> None:
     try:
         await send_items(client, pending, items)
     except Error as error:
-        client._now(pending.fail, error)
+        client._run_now(pending.fail, error)
     except Exception as error:
         failure = Error(f"the items could not be produced: {type(error).__name__}: {error}")
         failure.__cause__ = error
-        client._now(pending.fail, failure)
+        client._run_now(pending.fail, failure)
 
 
 async def _put_all(client: Driver, items: Items, put: Callable[[Any], Steps[bool]]) -> bool:
     """Send each item. Return False as soon as the receiver wants no more."""
     async with contextlib.aclosing(_each(items, client._BLOCKS)) as each:
         async for item in each:
-            if not await client._finish(put(item)):
+            if not await client._await_steps(put(item)):
                 return False
     return True
 

@@ -9,13 +9,13 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.client.port import ClientPort
-from fdn.client.sessions import EphemeralSessions, WriteSessions, asking
-from fdn.coordination.key_value.cursor import continued, revision_of
+from fdn.client.sessions import EphemeralSessions, WriteSessions, call_with_retries
+from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
 from fdn.coordination.key_value.results import RowList
-from fdn.coordination.key_value.rows import guard_of, ttl_seconds
-from fdn.coordination.key_value.verbs import KvVerbs
+from fdn.coordination.key_value.verbs import KvMethods
+from fdn.coordination.key_value.watch_cursor import revision_of, with_cursor
 from fdn.errors import BadRequest, VersionMismatch
-from fdn.reasons import unknown_field
+from fdn.system_requests.reason_codes import unknown_field
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.tables import AttributeDict
 
@@ -23,7 +23,7 @@ __all__ = ("ClientChange", "ClientKv", "ClientRow", "ClientTxnResult")
 
 _SESSION_TTL_S: Final = 60.0  # short, because many scripts write one key and exit
 _EPHEMERAL_TTL_S: Final = 15.0
-_ANSWER_SHARE: Final = 0.25  # the fraction of a long poll's wait that its timeout adds, so that the reply can arrive
+_REPLY_MARGIN: Final = 0.25  # the fraction of a long poll's wait that its timeout adds, so that the reply can arrive
 _POLL_S_MIN: Final = 0.01
 
 
@@ -59,7 +59,7 @@ class ClientTxnResult(AttributeDict):
     revision: int  # the store's revision after the transaction
 
 
-class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnResult]):
+class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnResult]):
     """The key-value store of a client: `client.kv`. Await each method on `fdn.Client`; `fdn.sync.Client` blocks.
 
     Entries, changes and transaction results are dicts that also allow attribute access: `entry.value` is
@@ -73,7 +73,7 @@ class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnRes
 
     def __init__(self, port: ClientPort) -> None:
         super().__init__(port)
-        self._finish = port.client._finish
+        self._finish = port.client._await_steps
         self._sessions = WriteSessions(port, _SESSION_TTL_S)
         self._ephemeral_sessions = EphemeralSessions(port, _EPHEMERAL_TTL_S)
 
@@ -81,7 +81,9 @@ class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnRes
         self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = "linearizable", max_age: Any = None
     ) -> dict[str, Any]:
         freshness = {"consistency": consistency, "max_age_s": to_seconds("max_age", max_age) or 0.0}
-        page = await self._finish(asking(self._port, "fdn.kv.get", wanted | freshness, self._timeout(timeout)))
+        page = await self._finish(
+            call_with_retries(self._port, "fdn.kv.get", wanted | freshness, self._timeout(timeout))
+        )
         return {**page, "rows": [*map(ClientRow, page["rows"])]}
 
     async def _commit(self, steps: dict[str, Any], ttl: Any, guard: Any, timeout: Duration | None) -> ClientTxnResult:
@@ -107,21 +109,23 @@ class ClientKv(KvVerbs[ClientRow, RowList[ClientRow], ClientChange, ClientTxnRes
         wanted = {"key": key, "prefix": prefix, "since": revision_of(since), "wait_s": wait_s}
         if skip is not None:
             wanted["skip"] = skip
-        timeout_s = max(wait_s * (1 + _ANSWER_SHARE), _POLL_S_MIN)
-        found = continued(since, await self._finish(asking(self._port, "fdn.kv.watch", wanted, timeout_s, retry=0)))
-        changes = [ClientChange(it, now=_row(it["now"]), before=_row(it["before"])) for it in found["changes"]]
+        timeout_s = max(wait_s * (1 + _REPLY_MARGIN), _POLL_S_MIN)
+        found = with_cursor(
+            since, await self._finish(call_with_retries(self._port, "fdn.kv.watch", wanted, timeout_s, retry=0))
+        )
+        changes = [ClientChange(it, now=_entry(it["now"]), before=_entry(it["before"])) for it in found["changes"]]
         return AttributeDict(found, changes=changes)
 
 
-def _row(row: Mapping[str, Any] | None) -> ClientRow | None:
+def _entry(row: Mapping[str, Any] | None) -> ClientRow | None:
     return None if row is None else ClientRow(row)
 
 
-def _plain_function(verb: Callable[..., Any]) -> Callable[..., Any]:
-    return functools.wraps(verb)(lambda *arguments, **options: verb(*arguments, **options))
+def _plain_function(method: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.wraps(method)(lambda *arguments, **options: method(*arguments, **options))
 
 
 # In earlier releases, these methods return coroutines without being coroutine functions. They stay so, because
 # `mock.create_autospec` treats the two differently.
 for _name in ("age", "cas", "delete", "get", "list", "put", "txn", "update", "wait"):
-    setattr(ClientKv, _name, _plain_function(getattr(KvVerbs, _name)))
+    setattr(ClientKv, _name, _plain_function(getattr(KvMethods, _name)))

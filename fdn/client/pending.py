@@ -5,10 +5,10 @@ Wire format: `docs/spec/0001-wire.md`, sections 4.3 and 4.6.
 
 from typing import Any, Final
 
+from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope
-from fdn.client.flow import Inflow, Outflow
-from fdn.client.outbox import QueuedEnvelope
 from fdn.client.signals import Signal
+from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Error, from_wire
 
 __all__ = ("WINDOW_BYTES", "WINDOW_ITEMS", "Pending", "ReplyStream")
@@ -31,7 +31,7 @@ class Pending:
         over: Whether the call has ended, with a reply or an error.
         signal: Fires when the call ends, and when an item or credit arrives.
         outgoing: The request's entry in the send queue.
-        moves: The value of `PartitionFailover.moves` when `Verbs.begin_call` made this call.
+        moves: The value of `PartitionFailover.moves` when `ClientOperations.begin_call` made this call.
     """
 
     def __init__(self, target: str, channel: str, number: int, deadline_at: float) -> None:
@@ -39,7 +39,7 @@ class Pending:
         self.channel = channel
         self.number = number
         self.deadline_at = deadline_at
-        self._request: Outflow | None = None
+        self._request: StreamSendWindow | None = None
         self.sent = False
         self.moves = 0
         self.over = False
@@ -49,10 +49,10 @@ class Pending:
         self.error: Error | None = None
 
     @property
-    def request(self) -> Outflow:
+    def request(self) -> StreamSendWindow:
         """The send window of the call's request stream. It has no credit until the callee is ready to read."""
         if self._request is None:
-            self._request = Outflow((0, 0))
+            self._request = StreamSendWindow((0, 0))
         return self._request
 
     def on_sent(self) -> None:
@@ -69,7 +69,7 @@ class Pending:
             raise self.error
         return self._value
 
-    def on_answer(self, received: ReceivedEnvelope) -> bool:
+    def on_reply(self, received: ReceivedEnvelope) -> bool:
         """Handle a REPLY, ERROR, ITEM or END. Return whether the core must send CANCEL."""
         match received.kind:
             case Kind.REPLY:
@@ -111,10 +111,10 @@ class ReplyStream(Pending):
 
     def __init__(self, target: str, channel: str, number: int, deadline_at: float) -> None:
         super().__init__(target, channel, number, deadline_at)
-        self.reply = Inflow(WINDOW_ITEMS, WINDOW_BYTES, granted=True)
+        self.reply = StreamReceiveWindow(WINDOW_ITEMS, WINDOW_BYTES, granted=True)
         self.one = False
 
-    def on_answer(self, received: ReceivedEnvelope) -> bool:
+    def on_reply(self, received: ReceivedEnvelope) -> bool:
         """Queue an item, or end the stream. Return whether the core must send CANCEL."""
         if self.over:
             return False

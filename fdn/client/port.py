@@ -7,12 +7,12 @@ import functools
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from fdn.asking import Port
-from fdn.client.verbs import node_timeout_s, resolved
+from fdn.client.client_operations import node_timeout_s, resolved
 from fdn.errors import Error, Unreachable, is_outage
+from fdn.system_requests.port import Port
 
 if TYPE_CHECKING:
-    from fdn.client.agreement import AgreeingDriver
+    from fdn.client.client_methods import CoordinationDriver
     from fdn.warnings.log import WarningLog
 
 __all__ = ("ClientPort",)
@@ -21,7 +21,7 @@ __all__ = ("ClientPort",)
 class ClientPort(Port):
     """The port of both clients. On the blocking client, its coroutines never suspend."""
 
-    def __init__(self, client: "AgreeingDriver[Any]") -> None:
+    def __init__(self, client: "CoordinationDriver[Any]") -> None:
         super().__init__()
         self.client = client
         self.blocks = client._BLOCKS
@@ -39,20 +39,20 @@ class ClientPort(Port):
         return await resolved(client.call(target, payload, returns=returns, timeout=timeout_s))
 
     async def sleep(self, seconds: float) -> None:
-        await resolved(self.client._do(self.client._verbs.sleep(seconds)))
+        await resolved(self.client._run_steps(self.client._operations.sleep(seconds)))
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run `work` in the background: as a task, or on a thread of the blocking client."""
         self.client._in_background(work)
 
-    def declare_repeated(self, name: str) -> None:
-        self.client._core.failover.repeated.add(name)
+    def declare_retried(self, name: str) -> None:
+        self.client._core.failover.retried_targets.add(name)
 
     def may_recover(self, error: Error) -> bool:
         return is_outage(error) and (self.reconnects or not isinstance(error, Unreachable))
 
     def is_closed(self) -> bool:
-        return self.client._verbs.closed
+        return self.client._operations.closed
 
     def wall(self) -> float:
         return self.client._wall()

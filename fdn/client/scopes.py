@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from fdn.client.codec import Meta, conflated, wishes_of
+from fdn.client.codec import Meta, conflated, encode_send_options
 from fdn.errors import DeadlineExceeded
 from fdn.values.durations import Duration, to_seconds
 
@@ -37,13 +37,13 @@ def meta_of(
     The client warns of their omission, unless the sender passes its own `headers`.
     """
     is_plain = key is None and priority == 0 and type(priority) is int
-    meta, scope = {} if is_plain else wishes_of(key, priority), _scope()
+    meta, scope = {} if is_plain else encode_send_options(key, priority), _scope()
     if latest:
         meta = conflated(meta, latest)
     if match:
-        from fdn.client.typed import match_of
+        from fdn.client.typed import parse_match
 
-        meta[Meta.MATCH] = match_of(match).text
+        meta[Meta.MATCH] = parse_match(match).text
     if scope is None:
         return meta
     if added := getattr(scope, "added", None):
@@ -148,8 +148,8 @@ def _context() -> ModuleType:
 def _scope() -> "Scope | None":
     """Return the current scope without importing its module. Link it to OpenTelemetry if that SDK is loaded."""
     if "opentelemetry.sdk.trace" in sys.modules and "fdn.scopes.otel" not in sys.modules:
-        from fdn.scopes.otel import join_contexts
+        from fdn.scopes.otel import wrap_otel_context
 
-        join_contexts()
+        wrap_otel_context()
     variable = getattr(sys.modules.get("fdn.scopes.context"), "scope_var", None)
     return None if variable is None else variable.get()

@@ -9,17 +9,17 @@ import contextvars
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
-from fdn.client.backlog import BacklogReports
+from fdn.client.backlog_reports import BacklogReports
 from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
-from fdn.client.flow import Inflow, Outflow
 from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
 from fdn.client.scopes import enter
 from fdn.client.signals import Signal
+from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.events.handler_options import own_subscription_var
-from fdn.messages.latest import LATEST, Series, series_of
+from fdn.messages.conflation import LATEST, Series, series_of
 
-__all__ = ("WAITING_MAX", "ClientJob", "ServedName", "StartJob", "Stop")
+__all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob")
 
 WAITING_MAX: Final = 1024  # queued jobs: casts, and the calls of a node that exceeds `concurrency`
 _NAME_CHARACTERS_MAX: Final = 256
@@ -59,8 +59,8 @@ class ClientJob:
         self.meta = meta
         self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0
         streams = meta.get(Meta.REQUEST_STREAM) is True
-        self.request = Inflow(WINDOW_ITEMS, WINDOW_BYTES, granted=False) if streams else None
-        self._reply: Outflow | None = None
+        self.request = StreamReceiveWindow(WINDOW_ITEMS, WINDOW_BYTES, granted=False) if streams else None
+        self._reply: StreamSendWindow | None = None
         self.streamed = False
         self.over = False
         self.is_cancelled = False
@@ -79,10 +79,10 @@ class ClientJob:
         return str(self.meta.get(Meta.ORIGIN, ""))
 
     @property
-    def reply(self) -> Outflow:
+    def reply(self) -> StreamSendWindow:
         """The window of a streamed reply."""
         if self._reply is None:
-            self._reply = Outflow(pair_of(self.meta.get(Meta.WINDOW)))
+            self._reply = StreamSendWindow(pair_of(self.meta.get(Meta.WINDOW)))
         return self._reply
 
     def end(self) -> None:
@@ -114,7 +114,7 @@ class ServedName:
         handler: The object with which the driver runs a job.
 
     Attributes:
-        wish: The body of the SUBSCRIBE that offers the name to the node.
+        offer_body: The body of the SUBSCRIBE that offers the name to the node.
         context: The context of the code that offers the name, without its trace and deadline.
         confirmed: Whether the node has accepted the offer on this connection.
         error: The error with which the service has ended, or None.
@@ -125,10 +125,10 @@ class ServedName:
         superseded: The number of waiting casts that a newer cast of their series has replaced.
         expired: The number of casts that have expired in the queue, and that the core has not reported yet.
         signal: Fires when `confirmed` or `error` changes.
-        answers_cancelled: Whether a cancelled job also gets a reply, as section 4.24 demands of a task worker.
+        replies_if_cancelled: Whether a cancelled job also gets a reply, as section 4.24 demands of a task worker.
     """
 
-    answers_cancelled = False
+    replies_if_cancelled = False
 
     def __init__(
         self,
@@ -147,7 +147,7 @@ class ServedName:
             raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
         self.name = name
         self.number = number
-        self.wish = {"version": version, "capabilities": sorted(capabilities), "concurrency": concurrency}
+        self.offer_body = {"version": version, "capabilities": sorted(capabilities), "concurrency": concurrency}
         self.concurrency = concurrency
         self.takes_items = takes_items
         self.handler = handler
@@ -164,7 +164,7 @@ class ServedName:
         self.title = f"service {name}"
         self.signal = Signal()
         self._waiting: collections.deque[ClientJob] = collections.deque()
-        self._places: dict[Series, ClientJob] = {}
+        self._queued_by_series: dict[Series, ClientJob] = {}
 
     @property
     def queued(self) -> int:
@@ -177,7 +177,7 @@ class ServedName:
         self.refusals = 0
         self.signal.fire()
 
-    def tries_again(self, refusal: Error, seed_count: int) -> bool:
+    def should_retry(self, refusal: Error, seed_count: int) -> bool:
         """Count a refusal of the offer, and return whether to retry it.
 
         A name that was served before retries without limit, except after `Denied` or `NotFound`, or when the node ends
@@ -186,7 +186,7 @@ class ServedName:
         self.refusals += 1
         if self._was_confirmed:
             return not self.confirmed and not isinstance(refusal, Denied | NotFound)
-        return self.answers_cancelled and isinstance(refusal, Conflict | Overloaded) and self.refusals < seed_count
+        return self.replies_if_cancelled and isinstance(refusal, Conflict | Overloaded) and self.refusals < seed_count
 
     def on_lost(self) -> None:
         """Drop the queued calls after a lost connection, because no reply can reach their callers. Casts stay."""
@@ -198,7 +198,7 @@ class ServedName:
         """Empty the queue, and return the number of casts that it held."""
         casts = sum(not job.number for job in self._waiting)
         self._waiting.clear()
-        self._places.clear()
+        self._queued_by_series.clear()
         return casts
 
     def end(self, error: Error) -> None:
@@ -207,7 +207,7 @@ class ServedName:
         self.error = self.error or error
         self.signal.fire()
 
-    def misfit(self, job: ClientJob) -> Error | None:
+    def validate(self, job: ClientJob) -> Error | None:
         """Return an error if only one of the job and the handler has a request stream, or else None."""
         if self.takes_items == (job.request is not None):
             return None
@@ -215,7 +215,7 @@ class ServedName:
         return BadRequest(f"{self.name} {wants}", hint="see the handler's signature")
 
     @property
-    def crowding(self) -> int:
+    def backlog_weight(self) -> int:
         """The factor for the client's read pause: 0 below a half-full queue, and then 1, 2 and 4 by eighths."""
         eighths = 8 * len(self._waiting) // WAITING_MAX
         return 0 if eighths < 4 else 1 << min(eighths - 4, 2)
@@ -231,7 +231,7 @@ class ServedName:
         """Queue a job, or let it replace the waiting cast of its series. Return False if the queue is full."""
         if LATEST in job.meta and not job.number:
             job.series = series_of(job.caller, self.name, job.meta)
-        if job.series is not None and (older := self._places.get(job.series)) is not None:
+        if job.series is not None and (older := self._queued_by_series.get(job.series)) is not None:
             older.payload = job.payload
             older.meta = job.meta
             older.deadline_at = job.deadline_at
@@ -240,7 +240,7 @@ class ServedName:
         if len(self._waiting) >= WAITING_MAX:
             return False
         if job.series is not None:
-            self._places[job.series] = job
+            self._queued_by_series[job.series] = job
         self._waiting.append(job)
         return True
 
@@ -254,7 +254,7 @@ class ServedName:
             if self.backlog:
                 self.backlog.on_taken()
             if job.series is not None:
-                del self._places[job.series]
+                del self._queued_by_series[job.series]
             if job.over or (job.deadline_at and job.deadline_at <= now):
                 job.over = True  # the caller no longer waits
                 self.expired += not job.number
@@ -275,7 +275,7 @@ class StartJob(NamedTuple):
     job: ClientJob
 
 
-class Stop(NamedTuple):
+class CancelJob(NamedTuple):
     """Effect: cancel the job's handler if possible, because its caller has stopped waiting."""
 
     job: ClientJob

@@ -12,31 +12,31 @@ import functools
 import math
 from typing import Any, Final
 
+from fdn.client.client_operations import Steps
 from fdn.client.port import ClientPort
-from fdn.client.request_line import RequestLine
+from fdn.client.request_limiter import ConsensusRequestLimiter
 from fdn.client.signals import Signal
-from fdn.client.verbs import Steps
 from fdn.coordination.requests.session import SessionRequests
 from fdn.errors import Conflict, Error
 
-__all__ = ("EphemeralSessions", "WriteSessions", "asking")
+__all__ = ("EphemeralSessions", "WriteSessions", "call_with_retries")
 
-_TRIES: Final = 16  # retries, also through other nodes, within the timeout
+_RETRIES: Final = 16  # retries, also through other nodes, within the timeout
 # a write with less than this fraction of its timeout left opens a session itself, and waits for no other write's
-_OWN_SHARE: Final = 0.6
+_OWN_SESSION_FRACTION: Final = 0.6
 _WRITES_MAX: Final = 1024  # concurrent writes; half of the requests that a node accepts from one caller
 _TIMEOUTS_PER_TTL: Final = 3
 _TTL_S_MAX: Final = 600.0
 _RENEWALS: Final = 3  # renewals within one TTL
-_GOODBYE_S: Final = 1.0  # the timeout for closing a session; after a failure, the session expires
+_CLOSE_TIMEOUT_S: Final = 1.0  # the timeout for closing a session; after a failure, the session expires
 
 
-def asking(
-    port: ClientPort, request: str, payload: dict[str, Any], timeout_s: float, retry: int = _TRIES
+def call_with_retries(
+    port: ClientPort, request: str, payload: dict[str, Any], timeout_s: float, retry: int = _RETRIES
 ) -> Steps[Any]:
     """Send a system request as a call with retries, so that it also survives a refusal such as `Overloaded`."""
     payload = payload | {"timeout_s": port.node_timeout_s(timeout_s)}
-    return port.client._verbs.call(
+    return port.client._operations.call(
         request, payload, timeout=timeout_s, headers=None, retry=retry, channel="coordination"
     )
 
@@ -53,37 +53,37 @@ class WriteSessions:
 
     def __init__(self, port: ClientPort, ttl_s: float) -> None:
         self._port = port
-        self._verbs = port.client._verbs
+        self._operations = port.client._operations
         self._ttl_s = ttl_s
         self._session: SessionRequests | None = None
         self._expires_at = 0.0
         self._openers = 0
         self._changed = Signal()
-        self._line = RequestLine(self._verbs, port.steady, _WRITES_MAX)
+        self._limiter = ConsensusRequestLimiter(self._operations, port.steady, _WRITES_MAX)
 
     def write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
         """Send a request with a sequence number of the session, and return its reply."""
-        timeout_s = yield from self._line.enter(request, timeout_s)
+        timeout_s = yield from self._limiter.acquire(request, timeout_s)
         try:
             return (yield from self._write(request, payload, timeout_s))
         finally:
-            self._line.leave()
+            self._limiter.release()
 
     def _write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
         ends_at = self._port.steady() + timeout_s
         ttl_s = self._ttl_for(timeout_s)
         while (session := self._session) is None or session.full or self._port.steady() + ttl_s / 2 > self._expires_at:
             left_s = ends_at - self._port.steady()
-            if not self._openers or left_s < timeout_s * _OWN_SHARE:
+            if not self._openers or left_s < timeout_s * _OWN_SESSION_FRACTION:
                 session = yield from self._open(ttl_s, max(left_s, timeout_s / 2))
                 break
             # the writes of a burst share one new session
-            yield from self._verbs.sleep(left_s - timeout_s / 2, self._changed)
-            self._verbs._check_open()
+            yield from self._operations.sleep(left_s - timeout_s / 2, self._changed)
+            self._operations._check_open()
         sequence = session.begin()
         numbers = {"session": session.handle, "sequence": sequence, "acknowledged": session.acknowledged}
         try:
-            return (yield from asking(self._port, request, payload | numbers, timeout_s))
+            return (yield from call_with_retries(self._port, request, payload | numbers, timeout_s))
         except Conflict as conflict:
             if conflict.facts.get("maybe_carried_out"):  # the session has ended
                 self._forget(session)
@@ -99,7 +99,7 @@ class WriteSessions:
         self._openers += 1
         try:
             wanted = {"owner": "client", "ttl_s": ttl_s}
-            session = SessionRequests((yield from asking(self._port, "fdn.session.open", wanted, timeout_s)))
+            session = SessionRequests((yield from call_with_retries(self._port, "fdn.session.open", wanted, timeout_s)))
         finally:
             self._openers -= 1
             self._changed.fire()
@@ -109,12 +109,14 @@ class WriteSessions:
 
     def _on_opened(self, session: SessionRequests, ttl_s: float) -> None:
         self._expires_at = self._port.steady() + ttl_s
-        self._verbs.farewells[self] = functools.partial(self._close, session)
+        self._operations.close_hooks[self] = functools.partial(self._close, session)
 
     def _close(self, session: SessionRequests) -> Steps[None]:
         self._forget(session)
         self._changed.fire()
-        yield from asking(self._port, "fdn.session.close", {"session": session.handle}, _GOODBYE_S, retry=0)
+        yield from call_with_retries(
+            self._port, "fdn.session.close", {"session": session.handle}, _CLOSE_TIMEOUT_S, retry=0
+        )
 
     def _forget(self, session: SessionRequests) -> None:
         if self._session is session:
@@ -129,26 +131,30 @@ class EphemeralSessions(WriteSessions):
 
     def _on_opened(self, session: SessionRequests, ttl_s: float) -> None:
         self._expires_at = math.inf
-        self._verbs.farewells[session] = functools.partial(self._close, session)
-        contextvars.Context().run(self._port.spawn, lambda: self._keep(session))
+        self._operations.close_hooks[session] = functools.partial(self._close, session)
+        contextvars.Context().run(self._port.spawn, lambda: self._keep_alive(session))
 
-    async def _keep(self, session: SessionRequests) -> None:
+    async def _keep_alive(self, session: SessionRequests) -> None:
         """Renew a session until it ends, and warn if it was lost while the client was open."""
-        finish = self._port.client._finish
+        finish = self._port.client._await_steps
         with contextlib.suppress(Error):  # the client is closed, or has lost its only node
-            await self._port.poll(lambda pause_s: finish(self._renew(session, pause_s)), wait_s=self._ttl_s / _RENEWALS)
+            await self._port.poll(
+                lambda interval_s: finish(self._renew(session, interval_s)), wait_s=self._ttl_s / _RENEWALS
+            )
         self._forget(session)
-        if self._verbs.farewells.pop(session, None) and not self._verbs.closed:
+        if self._operations.close_hooks.pop(session, None) and not self._operations.closed:
             await finish(self._report_loss())
 
-    def _renew(self, session: SessionRequests, pause_s: float) -> Steps[bool]:
+    def _renew(self, session: SessionRequests, interval_s: float) -> Steps[bool]:
         """Renew the session, and sleep for one interval. Return whether the session has ended."""
-        kept, wanted = self._verbs.farewells, {"session": session.handle}
-        if session not in kept or not (yield from asking(self._port, "fdn.session.renew", wanted, pause_s)):
+        close_hooks, wanted = self._operations.close_hooks, {"session": session.handle}
+        if session not in close_hooks or not (
+            yield from call_with_retries(self._port, "fdn.session.renew", wanted, interval_s)
+        ):
             return True
-        yield from self._verbs.sleep(pause_s if session in kept else 0.0, self._changed)
+        yield from self._operations.sleep(interval_s if session in close_hooks else 0.0, self._changed)
         return False
 
     def _report_loss(self) -> Steps[None]:
-        self._verbs.core.warn("this client has lost its ephemeral keys, because its session was not renewed")
+        self._operations.core.warn("this client has lost its ephemeral keys, because its session was not renewed")
         yield from ()

@@ -9,17 +9,17 @@ import sys
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic
 
-from fdn.client.backlog import locator
+from fdn.client.backlog_reports import locator
+from fdn.client.client_operations import END, FOREVER, Steps
 from fdn.client.decoded import Decoded
 from fdn.client.event_reader import EventReader
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ServedName
-from fdn.client.verbs import END, FOREVER, Steps
 from fdn.errors import BadRequest, Cancelled
 from fdn.events.handler_options import OrderedBy
+from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
-from fdn.messages.latest import Series
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class ClientService(BaseService):
 
         Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
         """
-        self._client._now(self._client._core.withdraw, self._service)
+        self._client._run_now(self._client._core.withdraw, self._service)
 
     async def aclose(self) -> None:
         """Alias of `withdraw`, for `contextlib.aclosing`."""
@@ -106,7 +106,7 @@ class ClientService(BaseService):
         Raises:
             Error: The node ended the service, or the client lost the node and has `reconnect=False`.
         """
-        await self._client._finish(self._client._verbs.ended(self._service))
+        await self._client._await_steps(self._client._operations.wait_withdrawn(self._service))
 
 
 class ClientStream(Generic[Decoded]):
@@ -162,10 +162,10 @@ class ClientStream(Generic[Decoded]):
                 raise Cancelled(f"an earlier read has aborted the stream of {self.target}", hint="begin it again")
             raise StopAsyncIteration
         if len(stream.reply) and self._convert is None:
-            item: Decoded = client._now(client._core.take_item, stream)
+            item: Decoded = client._run_now(client._core.take_item, stream)
             return item
         try:
-            item = await client._finish(client._verbs.next_item(stream, self._timeout))
+            item = await client._await_steps(client._operations.next_item(stream, self._timeout))
             if self._convert is not None and item is not END:
                 return self._convert(item)
         except BaseException as error:
@@ -200,7 +200,7 @@ class ClientStream(Generic[Decoded]):
         """Send the call, unless it was sent or the stream is closed. Return the reply stream, or None."""
         if self._opening is not None and not self._closed:
             opening, self._opening = self._opening, None
-            stream = await self._client._finish(opening)
+            stream = await self._client._await_steps(opening)
             assert isinstance(stream, ReplyStream)
             self._stream = stream
             if self._items is not None:
@@ -259,16 +259,18 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
     def _defer_report(self) -> Callable[[], None]:
         client, inbox = self._client, self._inbox
         if self._runs is None:
-            return lambda: client._now(client._core.report_handled, inbox)
+            return lambda: client._run_now(client._core.report_handled, inbox)
         if not inbox.unreported:
             return lambda: None
-        return functools.partial(client._now, client._core.report_handled, inbox, client._now(inbox.defer_report))
+        return functools.partial(
+            client._run_now, client._core.report_handled, inbox, client._run_now(inbox.defer_report)
+        )
 
     def _is_closed(self) -> bool:
         return self._inbox.closed
 
     async def _drain(self) -> None:
-        await self._client._finish(self._client._verbs.drain_inbox(self._inbox))
+        await self._client._await_steps(self._client._operations.drain_inbox(self._inbox))
         await self._wait_handled()
 
     def _on_loop_ended(self) -> None:
@@ -280,7 +282,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         if self._inbox.unreported:
             self._report_new_loop(self._client._warnings, self._inbox.unreported)
 
-    def _reading(self, timeout_s: float) -> Steps[ClientEvent | None]:
+    def _read_steps(self, timeout_s: float) -> Steps[ClientEvent | None]:
         """Report the previous event as handled, and return the next one. Return None after the timeout or at the end.
 
         An event that does not match `payload=` is logged and dropped.
@@ -288,31 +290,31 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         client, inbox = self._client, self._inbox
         until = client._clock() + timeout_s
         client._core.report_handled(inbox)
-        while isinstance(event := (yield from client._verbs.next_event(inbox, until)), ClientEvent):
-            if (typed := self._typed(event)) is not None:
+        while isinstance(event := (yield from client._operations.next_event(inbox, until)), ClientEvent):
+            if (typed := self._convert_payload(event)) is not None:
                 return typed
         # after a drain, the node keeps the subscription until now, to receive the last reports
         if event is END and not inbox.has_handler:
             client._core.unsubscribe(inbox)
         return None
 
-    def _typed(self, event: ClientEvent | None) -> ClientEvent | None:
+    def _convert_payload(self, event: ClientEvent | None) -> ClientEvent | None:
         """Return the event with its payload converted. If the conversion fails, log and report it, and return None."""
         if event is None or self._convert is None:
             return event
         try:
             payload = self._convert(event.payload)
-        except BadRequest as misfit:
-            self._client._core.warn(f"dropped an event of {event.subject}: {misfit.message}")
+        except BadRequest as error:
+            self._client._core.warn(f"dropped an event of {event.subject}: {error.message}")
             self._client._core.report_handled(self._inbox)
             return None
-        return event if payload is event.payload else event._changed(payload=payload)
+        return event if payload is event.payload else event._copy_with(payload=payload)
 
     def _unsubscribe(self) -> None:
-        self._client._now(self._client._core.unsubscribe, self._inbox)
+        self._client._run_now(self._client._core.unsubscribe, self._inbox)
 
     def _meta_of(self, event: ClientEvent) -> Mapping[int, Any]:
-        return event._traced
+        return event._trace_meta
 
     def _series_of(self, event: ClientEvent) -> Series | None:
         return event._series
@@ -336,7 +338,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is None:
-            self._mark_own()
+            self._mark_handled_if_reader()
         await self.close()
 
     def __aiter__(self) -> "ClientSubscription[Decoded]":
@@ -360,7 +362,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
     async def close(self) -> None:
         """End the subscription. This task's last event counts as handled, unless an exception is being handled."""
         if sys.exception() is None:
-            self._mark_own()
+            self._mark_handled_if_reader()
         self._unsubscribe()
         if others := [task for task in self._tasks if task is not load_asyncio().current_task()]:
             for task in others:
@@ -380,7 +382,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
         """Alias of `close`, for `contextlib.aclosing`."""
         await self.close()
 
-    def _mark_own(self) -> None:
+    def _mark_handled_if_reader(self) -> None:
         """Report the last event as handled, unless another task may still work on it, or has failed on it."""
         reader = self._reader
         if reader is None or not self._inbox.unreported:
@@ -393,13 +395,15 @@ class ClientSubscription(BaseSubscription[Decoded]):
         self._reader = load_asyncio().current_task()
         if self._inbox.unreported:
             self.mark_handled()
-        return self._typed(self._inbox.take_if_any()) or await self._client._finish(self._reading(timeout_s))
+        return self._convert_payload(self._inbox.take_if_any()) or await self._client._await_steps(
+            self._read_steps(timeout_s)
+        )
 
-    def _taker(self) -> Callable[[], ClientEvent | None]:
+    def _fast_reader(self) -> Callable[[], ClientEvent | None]:
         take = self._inbox.take_if_any
-        return take if self._convert is None else lambda: self._typed(take())
+        return take if self._convert is None else lambda: self._convert_payload(take())
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         await load_asyncio().sleep(seconds)
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -419,7 +423,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
         return load_asyncio().Event()
 
     def _ends_task(self, error: BaseException) -> bool:
-        from fdn.exits import ends_task
+        from fdn.scopes.process_exits import ends_task
 
         return ends_task(error)
 
@@ -433,13 +437,13 @@ def load_asyncio() -> Any:
 
 
 def start_task(work: Coroutine[Any, Any, None], loop: Any = None, *, name: str) -> "asyncio.Task[None]":
-    """Call `fdn.background.start_task`, whose module imports asyncio."""
+    """Call `fdn.scopes.background.start_task`, whose module imports asyncio."""
     return _load_starter()(work, loop, name=name)
 
 
 @functools.cache
 def _load_starter() -> "Callable[..., asyncio.Task[None]]":
-    from fdn import background
+    from fdn.scopes import background
 
     return background.start_task
 

@@ -13,16 +13,16 @@ import msgspec
 from fdn.calls.proxy import make_proxy
 from fdn.client.unpacking import keep_marks
 from fdn.errors import BadRequest
-from fdn.messages.completion import judging
 from fdn.messages.decodability import undecodable_class
-from fdn.messages.payloads import decode, decoder_for, encode, wire
-from fdn.registry.matching import match_of
+from fdn.messages.payloads import decode, decoder_for, encode, received_form
+from fdn.messages.post_decode import with_validators
+from fdn.registry.matching import parse_match
 from fdn.runtime.membership.view import Member
 from fdn.values.tables import TableTuple
 from fdn.values.unset_marks import with_unset_keys
 from fdn.warnings.kinds import Warn
 
-__all__ = ("converter_for", "converters_for", "make_proxy", "match_of", "members_of")
+__all__ = ("converter_for", "converters_for", "make_proxy", "members_of", "parse_match")
 
 _log = logging.getLogger("fdn.client")
 
@@ -35,9 +35,9 @@ def converter_for(kind: Any, *, checks: bool = False) -> Callable[[Any], Any]:
 def _converter(decoder: Any) -> Callable[[Any], Any]:
     if getattr(decoder, "models", None) is not None:
         keep_marks()
-        return lambda value: decode(wire(encode(with_unset_keys(value))), decoder)
+        return lambda value: decode(received_form(encode(with_unset_keys(value))), decoder)
     unchanged = decoder.type if decoder.type in (bytes, str, int, float, bool) else None
-    return lambda value: value if type(value) is unchanged else decode(wire(encode(value)), decoder)
+    return lambda value: value if type(value) is unchanged else decode(received_form(encode(value)), decoder)
 
 
 def converters_for(
@@ -50,10 +50,10 @@ def converters_for(
             if parameter in required and undecodable_class(kind):
                 _log.warning("handler %s receives %r as plain values: fdn cannot decode %r", name, parameter, kind)
             decoder = decoder_for(kind, checks=True)
-            converters[parameter] = _converter(judging(decoder, warn, f"handler {name}") if warn else decoder)
+            converters[parameter] = _converter(with_validators(decoder, warn, f"handler {name}") if warn else decoder)
     return converters
 
 
-def members_of(rows: list[dict[str, Any]]) -> tuple[Member, ...]:
+def members_of(members: list[dict[str, Any]]) -> tuple[Member, ...]:
     """Convert the reply to `fdn.node.members` to `Member` objects, sorted by name."""
-    return TableTuple(sorted(msgspec.convert(rows, list[Member]), key=lambda member: (member.name, member.node)))
+    return TableTuple(sorted(msgspec.convert(members, list[Member]), key=lambda member: (member.name, member.node)))

@@ -13,30 +13,30 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import ClaimKind, ClaimQueue, Item, Resize
+from fdn.consensus.claims import ClaimKind, ClaimQueue, Item, ResizeSemaphore
 from fdn.consensus.machine import Delete, KeyValue, Machine, Operation, Put, Txn
 from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
-from fdn.coordination.key_value.desired import DesiredRows
 from fdn.coordination.key_value.expiry import with_expiry
+from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
+from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.coordination.key_value.paging import pages
-from fdn.coordination.key_value.rows import EXPIRIES
-from fdn.coordination.requests.awaiting import carry_out
+from fdn.coordination.requests.awaiting import execute_operation
 from fdn.errors import Conflict, NoQuorum, NotFound
-from fdn.keys.acts import owners_of
 from fdn.keys.authorized import Authorized
+from fdn.keys.request_permissions import owners_of
 from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, lost_in_restore, paged
 from fdn.values.text import first_names
 
-__all__ = ("ConsensusBackup", "RowsBackup", "rows_of")
+__all__ = ("ConsensusBackup", "MetadataBackup", "store_of")
 
 _PERMISSIONS: Final = "permissions"
 _KERNEL_KEYS: Final = "fdn/"
 _TIMER_KEYS: Final = "fdn.every/"  # a new cluster's timers write these keys by themselves
 _OPERATIONS_MAX: Final = 128  # per transaction
-_UNDER_WAY_MAX: Final = 16
-_SCAN_ROWS: Final = 2000  # entries that an export scans in one turn of the event loop
+_IN_FLIGHT_MAX: Final = 16
+_SCAN_ENTRIES: Final = 2000  # entries that an export scans in one turn of the event loop
 _TIMEOUT_S: Final = 20.0
-_CUT_S: Final = 2.0
+_CUT_TIMEOUT_S: Final = 2.0
 _CLOCK_SKEW_S: Final = 5.0  # a key may expire early by this much
 _NAMES_SHOWN: Final = 5
 _encode = msgspec.msgpack.Encoder().encode
@@ -48,15 +48,15 @@ class _Expiry(msgspec.Struct):
     at: float
 
 
-def rows_of(run: BackupRun) -> DesiredRows:
+def store_of(run: BackupRun) -> MetadataStore:
     """Return the key-value store with the node's own permissions, for use on the user's event loop."""
     kernel = run.kernel
-    return DesiredRows(lambda *asked: kernel.host.run(kernel.consensus.ask_store(*asked)), timeout_s=_TIMEOUT_S)
+    return MetadataStore(lambda *args: kernel.host.run(kernel.consensus.request_store(*args)), timeout_s=_TIMEOUT_S)
 
 
-def _is_plain(key: str) -> bool:
+def _is_user_key(key: str) -> bool:
     """Return whether a key is backed up as user data: it is no expiry record, and no kernel or part owns it."""
-    return not key.startswith((_KERNEL_KEYS, EXPIRIES)) and not owners_of(key)
+    return not key.startswith((_KERNEL_KEYS, EXPIRY_PREFIX)) and not owners_of(key)
 
 
 class _MachineCut:
@@ -64,39 +64,39 @@ class _MachineCut:
 
     def __init__(self, machine: Machine) -> None:
         self.revision = int(machine.index)
-        self._rows = machine.rows()
-        self._lines = [
-            msgspec.structs.replace(line, items=[*line.items], holders=[*line.holders], waiting=[])
-            for line in machine.lines
-            if line.kind is ClaimKind.QUEUE or line.is_fixed
+        self._entries = machine.entries()
+        self._queues = [
+            msgspec.structs.replace(queue, items=[*queue.items], holders=[*queue.holders], waiting=[])
+            for queue in machine.wait_queues
+            if queue.kind is ClaimKind.QUEUE or queue.is_fixed
         ]
 
     def records(self, part: str, owners: dict[str, str]) -> Iterator[BackupRecord]:
         """Yield the backup records. `owners` maps the key prefix of a part to the name of that part."""
-        rows = [row for row in self._rows if not row.session]
-        expiries = {row.key: row for row in rows if row.key.startswith(EXPIRIES)}
+        entries = [entry for entry in self._entries if not entry.session]
+        expiries = {entry.key: entry for entry in entries if entry.key.startswith(EXPIRY_PREFIX)}
         yield BackupRecord(part, KEYS)
-        for start in range(0, len(rows), _SCAN_ROWS):
-            lasting: list[BackupRow] = []
-            for row in rows[start : start + _SCAN_ROWS]:
-                if not _is_plain(row.key):
+        for start in range(0, len(entries), _SCAN_ENTRIES):
+            persistent: list[BackupRow] = []
+            for entry in entries[start : start + _SCAN_ENTRIES]:
+                if not _is_user_key(entry.key):
                     continue
-                if (at := _expires_at(row, expiries.get(EXPIRIES + row.key))) is None:
-                    lasting.append((row.key, row.value))
+                if (at := _expires_at(entry, expiries.get(EXPIRY_PREFIX + entry.key))) is None:
+                    persistent.append((entry.key, entry.value))
                 else:
-                    yield BackupRecord(part, KEYS, repr(at), [(row.key, row.value)], 1)
-            for page in paged(lasting):
+                    yield BackupRecord(part, KEYS, repr(at), [(entry.key, entry.value)], 1)
+            for page in paged(persistent):
                 yield BackupRecord(part, KEYS, "", page, len(page))
         for prefix, owner in owners.items():
-            for page in paged((row.key, row.value) for row in rows if row.key.startswith(prefix)):
+            for page in paged((entry.key, entry.value) for entry in entries if entry.key.startswith(prefix)):
                 yield BackupRecord(owner, owner, "", page, len(page))
-        for line in self._lines:
-            yield from _line_records(part, line)
+        for queue in self._queues:
+            yield from _queue_records(part, queue)
 
 
-def _expires_at(row: KeyValue, expiry: KeyValue | None) -> float | None:
+def _expires_at(entry: KeyValue, expiry: KeyValue | None) -> float | None:
     """Return when an entry expires, or None if its expiry record is missing, invalid or from another write."""
-    if expiry is None or expiry.modified != row.modified:
+    if expiry is None or expiry.modified != entry.modified:
         return None
     try:
         return msgspec.json.decode(expiry.value, type=_Expiry).at
@@ -109,35 +109,35 @@ def _deleted_keys(machine: Machine, floor: int) -> list[str]:
     return [key for key, modified in machine.history.deletions() if modified >= floor]
 
 
-def _line_records(part: str, line: ClaimQueue) -> Iterator[BackupRecord]:
-    if line.kind is not ClaimKind.QUEUE:
-        yield BackupRecord(part, f"semaphores/{line.name}", str(line.size), [], 1)
+def _queue_records(part: str, queue: ClaimQueue) -> Iterator[BackupRecord]:
+    if queue.kind is not ClaimKind.QUEUE:
+        yield BackupRecord(part, f"semaphores/{queue.name}", str(queue.size), [], 1)
         return
-    items = sorted([*line.items, *(it.item for it in line.holders if it.item)], key=lambda it: it.number)
+    items = sorted([*queue.items, *(it.item for it in queue.holders if it.item)], key=lambda it: it.number)
     for page in paged(("", _encode(item)) for item in items):
-        yield BackupRecord(part, f"queues/{line.name}", "", page, len(page))
+        yield BackupRecord(part, f"queues/{queue.name}", "", page, len(page))
 
 
 class _StoreWriter(PartBackup):
     """The base of backup hooks that write to the key-value store with the node's own permissions."""
 
-    async def _do(self, operations: Iterable[Operation]) -> None:
+    async def _execute(self, operations: Iterable[Operation]) -> None:
         """Execute operations, several at a time and in any order."""
 
-        async def do(some: list[Operation]) -> None:
+        async def do(batch: list[Operation]) -> None:
             requester = (await self.kernel.consensus.member()).requester
-            await asyncio.gather(*(carry_out(requester, operation, _TIMEOUT_S) for operation in some))
+            await asyncio.gather(*(execute_operation(requester, operation, _TIMEOUT_S) for operation in batch))
 
         remaining = iter(operations)
-        while some := list(itertools.islice(remaining, _UNDER_WAY_MAX)):
-            await self.kernel.host.run(do(some))
+        while batch := list(itertools.islice(remaining, _IN_FLIGHT_MAX)):
+            await self.kernel.host.run(do(batch))
 
-    async def _put(self, rows: Iterable[BackupRow]) -> None:
-        groups = paged(rows, _OPERATIONS_MAX)
-        await self._do(Txn(then=tuple(Put(key, value or b"") for key, value in group)) for group in groups)
+    async def _put(self, entries: Iterable[BackupRow]) -> None:
+        groups = paged(entries, _OPERATIONS_MAX)
+        await self._execute(Txn(then=tuple(Put(key, value or b"") for key, value in group)) for group in groups)
 
 
-class RowsBackup(_StoreWriter):
+class MetadataBackup(_StoreWriter):
     """The backup hooks of a part whose state is its keys under `fdn.NAME/`. `ConsensusBackup` exports those keys."""
 
     @property
@@ -146,13 +146,14 @@ class RowsBackup(_StoreWriter):
         return f"fdn.{self.kernel.parts.declared[self.part].rows}/"
 
     async def restore(self, record: BackupRecord) -> None:
-        await self._put(row for row in record.rows if row[0].startswith(self.prefix))
+        await self._put(entry for entry in record.rows if entry[0].startswith(self.prefix))
 
 
 class ConsensusBackup(_StoreWriter):
     """The backup hooks for the items `kv`, `queues/NAME`, `semaphores/NAME` and `permissions`.
 
-    `mark` makes the Raft leader take a cut, and `export` fetches it page by page. `answer` is the leader's side.
+    `mark` makes the Raft leader take a cut, and `export` fetches it page by page. `handle_request` is the leader's
+    side.
 
     Attributes:
         revision: The revision of the cut.
@@ -161,18 +162,18 @@ class ConsensusBackup(_StoreWriter):
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
         self.revision = 0
-        self._holder = ""
+        self._cut_node = ""
         self._records: Iterator[BackupRecord] = iter(())
         self._next: bytes | None = None
         self._refilled: dict[str, int] = {}  # the number of each queue's last restored item
         self._authorized = ""
         # restored keys that are not verified yet, with their expiry; every voter holds these keys too
-        self._unread: dict[str, float] = {}
+        self._unverified: dict[str, float] = {}
 
     async def mark(self) -> None:
-        if not (holder := await self._leader()):
+        if not (leader := await self._leader()):
             raise NoQuorum("consensus has no leader", hint="see `fdn raft status`")
-        self._holder, self.revision = holder, await self.ask(holder, "mark", None, _CUT_S)
+        self._cut_node, self.revision = leader, await self.send_request(leader, "mark", None, _CUT_TIMEOUT_S)
 
     def is_data(self, record: BackupRecord) -> bool:
         if record.name == KEYS:
@@ -180,31 +181,31 @@ class ConsensusBackup(_StoreWriter):
         return record.name != _PERMISSIONS and super().is_data(record)
 
     async def keep_alive(self) -> None:
-        if self._holder:
-            await self.ask(self._holder, "keep")
+        if self._cut_node:
+            await self.send_request(self._cut_node, "keep")
 
     async def export(self) -> AsyncIterator[BackupRecord]:
-        while page := await self.ask(self._holder, "page"):
+        while page := await self.send_request(self._cut_node, "page"):
             for record in page:
                 yield _decode_record(record)
         if self.kernel.access is not None:
             authorized = self.kernel.access.keyring.authorized
             yield BackupRecord(self.part, _PERMISSIONS, "", [("", str(authorized).encode())], len(authorized.lines))
 
-    async def answer(self, verb: str, payload: Any) -> Any:
+    async def handle_request(self, verb: str, payload: Any) -> Any:
         if verb == "mark":
             cut = await self.kernel.host.run(self._read(_MachineCut))
-            hooks = [it for it in self.run.hooks() if isinstance(it, RowsBackup)]
+            hooks = [it for it in self.run.hooks() if isinstance(it, MetadataBackup)]
             self._records, self._next = cut.records(self.part, {it.prefix: it.part for it in hooks}), b""
             return cut.revision
         if verb == "queues":
-            return await self.kernel.host.run(self._read(lambda it: [ln.name for ln in it.lines if ln.items]))
+            return await self.kernel.host.run(self._read(lambda it: [ln.name for ln in it.wait_queues if ln.items]))
         if verb == "deleted":
             return await self.kernel.host.run(self._read(lambda it: _deleted_keys(it, payload)))
         if verb == "keep":  # any request renews the run
             return None
         if verb != "page":
-            return await super().answer(verb, payload)
+            return await super().handle_request(verb, payload)
         if self._next is None:
             raise Conflict("the leader of consensus has restarted during the backup", hint="run the backup again")
         rest = itertools.chain([self._next] * bool(self._next), map(_encode, self._records))
@@ -228,7 +229,7 @@ class ConsensusBackup(_StoreWriter):
         """Apply `read` to the local state machine, once the group has confirmed that it is up to date."""
         if (group := (await self.kernel.consensus.member()).group) is None:
             raise NoQuorum("this node holds no log of consensus", hint="try again")
-        await group.confirm(_CUT_S)
+        await group.confirm(_CUT_TIMEOUT_S)
         return read(group.machine)
 
     # -- restore
@@ -236,55 +237,57 @@ class ConsensusBackup(_StoreWriter):
     async def conflicts(self, names: Collection[str]) -> list[str]:
         found = []
         if KEYS in names:
-            async for keys in self._present():
+            async for keys in self._existing_keys():
                 if used := [key for key in keys if not key.startswith(_TIMER_KEYS)]:
                     found.append(f"{KEYS}/{used[0]}")
                     break
         if any(name.startswith("queues/") for name in names):
-            filled = await self.ask(await self._leader(), "queues")
+            filled = await self.send_request(await self._leader(), "queues")
             found += [f"queues/{name}" for name in filled if f"queues/{name}" in names]
         return found
 
     async def prepare(self, names: Collection[str]) -> None:
         if KEYS in names or not self.run.is_same_cluster:
-            await self._do([SkipRevisions(self.run.floor)])
+            await self._execute([SkipRevisions(self.run.floor)])
         if KEYS in names:
-            async for keys in self._present():
+            async for keys in self._existing_keys():
                 groups = paged(((key, None) for key in keys), _OPERATIONS_MAX)
-                await self._do(Txn(then=tuple(Delete(key) for key, _ in group)) for group in groups)
+                await self._execute(Txn(then=tuple(Delete(key) for key, _ in group)) for group in groups)
 
     async def restore(self, record: BackupRecord) -> None:
         kind, _, name = record.name.partition("/")
         if kind == KEYS:
-            rows = [row for row in record.rows if _is_plain(row[0]) and self.run.wants(f"{KEYS}/{row[0]}")]
-            self._unread.update((key, float(record.kind or math.inf)) for key, _ in rows)
+            entries = [
+                entry for entry in record.rows if _is_user_key(entry[0]) and self.run.wants(f"{KEYS}/{entry[0]}")
+            ]
+            self._unverified.update((key, float(record.kind or math.inf)) for key, _ in entries)
             if not record.kind:
-                await self._put(rows)
+                await self._put(entries)
             elif (left_s := float(record.kind) - (now := self.kernel.wall())) > 0:
-                await self._do(with_expiry(Txn(then=(Put(key, it or b""),)), left_s, now) for key, it in rows)
+                await self._execute(with_expiry(Txn(then=(Put(key, it or b""),)), left_s, now) for key, it in entries)
         elif kind == "queues":
             if items := tuple(_decode_item(item or b"") for _, item in record.rows):
-                await self._do([RefillQueue(name, self._refilled.get(name, 0), items)])
+                await self._execute([RefillQueue(name, self._refilled.get(name, 0), items)])
                 self._refilled[name] = items[-1].number
         elif kind == "semaphores":
-            await self._do([Resize(name, int(record.kind))])
+            await self._execute([ResizeSemaphore(name, int(record.kind))])
         elif kind == _PERMISSIONS:
             self._authorized = b"".join(text or b"" for _, text in record.rows).decode()
         else:
             await super().restore(record)
 
     async def verify(self) -> AsyncGenerator[None, None]:
-        async for page in pages(self._get, "", min(self._unread, default="")):
-            for row in page["rows"]:
-                self._unread.pop(row["key"], None)
-            if not self._unread:
+        async for page in pages(self._get, "", min(self._unverified, default="")):
+            for entry in page["rows"]:
+                self._unverified.pop(entry["key"], None)
+            if not self._unverified:
                 return
             yield
         expired_at = self.kernel.wall() + _CLOCK_SKEW_S
-        if not (missing := sorted(key for key, at in self._unread.items() if at > expired_at)):
+        if not (missing := sorted(key for key, at in self._unverified.items() if at > expired_at)):
             return
         try:
-            deleted = set(await self.ask(await self._leader(), "deleted", self.run.floor))
+            deleted = set(await self.send_request(await self._leader(), "deleted", self.run.floor))
         except NotFound:
             self.run.note_unread("some keys")
             return
@@ -312,15 +315,15 @@ class ConsensusBackup(_StoreWriter):
         kept = [it for it in present.entries if it.name in names or it == present.owner(requester or b"")]
         entries = [*kept, *(it for it in saved.entries if it.name not in {each.name for each in kept})]
         wanted = str(Authorized(entries, present.revision, saved.rules.all))
-        await self.kernel.host.run(self.kernel.control.requests.answer_here("fdn.keys.put", wanted))
+        await self.kernel.host.run(self.kernel.control.requests.handle_locally("fdn.keys.put", wanted))
         return ""
 
-    async def _present(self) -> AsyncIterator[list[str]]:
+    async def _existing_keys(self) -> AsyncIterator[list[str]]:
         """Yield pages of this cluster's keys that the restore selects, without ephemeral keys."""
         async for page in pages(self._get, ""):
-            keys = (row["key"] for row in page["rows"] if not row["session"])
-            yield [key for key in keys if _is_plain(key) and self.run.wants(f"{KEYS}/{key}")]
+            keys = (entry["key"] for entry in page["rows"] if not entry["session"])
+            yield [key for key in keys if _is_user_key(key) and self.run.wants(f"{KEYS}/{key}")]
 
-    async def _get(self, wanted: dict[str, Any]) -> Any:
-        asking = self.kernel.consensus.ask_store("fdn.kv.get", wanted | {"timeout_s": _TIMEOUT_S})
-        return await self.kernel.host.run(asking)
+    async def _get(self, fields: dict[str, Any]) -> Any:
+        request = self.kernel.consensus.request_store("fdn.kv.get", fields | {"timeout_s": _TIMEOUT_S})
+        return await self.kernel.host.run(request)

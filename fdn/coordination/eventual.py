@@ -6,12 +6,12 @@ These handles only send requests. `fdn.coordination.leaderless` stores and repli
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from fdn.handle import Handle
+from fdn.system_requests.handle import Handle
 from fdn.values.raw_values import bytes_of, valid_text
 
 __all__ = ("Eventual", "EventualCounter", "EventualMap", "EventualSet")
 
-Ask = Callable[[str, dict[str, Any], float | None], Awaitable[Any]]
+SendRequest = Callable[[str, dict[str, Any], float | None], Awaitable[Any]]
 
 
 class Eventual(Handle):
@@ -31,41 +31,41 @@ class Eventual(Handle):
     or a lock for uniqueness.
     """
 
-    def __init__(self, ask: Ask) -> None:
-        self._ask = ask
+    def __init__(self, ask: SendRequest) -> None:
+        self._send_request = ask
 
     def __repr__(self) -> str:
         return "<CRDTs: counter, set, map>"
 
     def counter(self, name: str) -> "EventualCounter":
         """Return a CRDT counter."""
-        return EventualCounter(self._ask, "counter", name)
+        return EventualCounter(self._send_request, "counter", name)
 
     def set(self, name: str) -> "EventualSet":
         """Return an add-wins CRDT set."""
-        return EventualSet(self._ask, "set", name)
+        return EventualSet(self._send_request, "set", name)
 
     def map(self, name: str) -> "EventualMap":
         """Return a last-writer-wins CRDT map."""
-        return EventualMap(self._ask, "map", name)
+        return EventualMap(self._send_request, "map", name)
 
 
-class _Object(Handle):
-    def __init__(self, ask: Ask, kind: str, name: str) -> None:
-        self._ask = ask
+class _CrdtHandle(Handle):
+    def __init__(self, send_request: SendRequest, kind: str, name: str) -> None:
+        self._send_request = send_request
         self._fields = {"kind": kind, "name": name}
 
     def __repr__(self) -> str:
         return f"<eventual {self._fields['kind']} {self._fields['name']!r}>"
 
     async def _change(self, **fields: Any) -> None:
-        await self._ask("fdn.eventual.change", self._fields | fields, None)
+        await self._send_request("fdn.eventual.change", self._fields | fields, None)
 
     async def _read(self, **fields: Any) -> Any:
-        return await self._ask("fdn.eventual.read", self._fields | fields, None)
+        return await self._send_request("fdn.eventual.read", self._fields | fields, None)
 
 
-class EventualCounter(_Object):
+class EventualCounter(_CrdtHandle):
     """A CRDT counter. Each change counts once, but the local value can be stale.
 
     Use `node.counter` or a semaphore to enforce a limit.
@@ -85,7 +85,7 @@ class EventualCounter(_Object):
         return value
 
 
-class EventualSet(_Object):
+class EventualSet(_CrdtHandle):
     """A CRDT set of strings. An add wins over a concurrent discard."""
 
     async def add(self, element: str) -> None:
@@ -109,7 +109,7 @@ class EventualSet(_Object):
         return {*await self._read()}
 
 
-class EventualMap(_Object):
+class EventualMap(_CrdtHandle):
     """A last-writer-wins CRDT map.
 
     Hybrid logical clocks order the writes. A write wins over every value that its node has seen. Wall clocks decide

@@ -6,19 +6,19 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from fdn.coordination.key_value.rows import warn_of_ignored_fields
+from fdn.coordination.key_value.kv_validation import warn_of_ignored_fields
 from fdn.coordination.raft_group.member import ConsensusMember
 from fdn.coordination.raft_group.vote_hand_over import hand_over_vote, safety_of_stop
-from fdn.keys.sealed import check_transaction, mask_rows
+from fdn.keys.sealed_secrets import check_transaction, mask_config_entries
 from fdn.parts import PartOf
-from fdn.problems import Problem
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety
 from fdn.runtime.parts.part import Part
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.coordination.locks.claim_problems import ClaimWatch
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
+    from fdn.coordination.locks.claim_problems import ClaimMonitor
 
 __all__ = ("ConsensusPart",)
 
@@ -32,11 +32,11 @@ class ConsensusPart(Part):
         self._member = ConsensusMember(
             kernel.consensus, kernel.host.loop, rng, kernel.boottime, kernel.wall, lambda: kernel.clock.is_confirmed
         )
-        self._claims: ClaimWatch | None = None
+        self._claims: ClaimMonitor | None = None
 
     async def start(self) -> None:
         await self._member.start()
-        self.kernel.consensus.awake = self._member
+        self.kernel.consensus.started_member = self._member
 
     async def hand_over(self) -> Sequence[PendingMove]:
         return await hand_over_vote(self._member, self.kernel.consensus)
@@ -64,25 +64,26 @@ class ConsensusPart(Part):
 
     def _claim_problems(self) -> Iterable[Problem]:
         group, kernel = self._member.group, self.kernel
-        if group is None or group.status().leader != self._member.me or not len(group.machine.lines):
+        if group is None or group.status().leader != self._member.me or not len(group.machine.wait_queues):
             self._claims = None
             return ()
-        from fdn.coordination.locks.claim_problems import ClaimWatch  # here, because only a leader with claims needs it
+        # here, because only a leader with claims needs it
+        from fdn.coordination.locks.claim_problems import ClaimMonitor
 
-        self._claims = self._claims or ClaimWatch(kernel.settings.consensus.hold_warn_s, kernel.started_at)
+        self._claims = self._claims or ClaimMonitor(kernel.settings.consensus.hold_warn_s, kernel.started_at)
         return self._claims.problems(group.machine, group.ages, kernel.host.loop.time())
 
     def on_view(self, view: View) -> None:
         self._member.on_view()
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         if name == "fdn.kv.txn":
             check_transaction(payload)
             warn_of_ignored_fields(payload.values() if isinstance(payload, dict) else (), lambda: self.kernel.warnings)
-        answer = await self._member.answer(name, payload)
+        reply = await self._member.handle_request(name, payload)
         if name.startswith("fdn.kv."):
-            mask_rows(answer)
-        return answer
+            mask_config_entries(reply)
+        return reply
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
         self._member.on_message(sender, protocol, body)

@@ -3,8 +3,8 @@
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from fdn.coordination.eventual import Ask
-from fdn.handle import Handle
+from fdn.coordination.eventual import SendRequest
+from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import bytes_of, valid_text
 
@@ -51,9 +51,9 @@ class QuorumRegisters(Handle):
     """
 
     def __init__(
-        self, ask: Ask, name: str, replicas: Collection[str], *, r: int = 0, w: int = 0, sloppy: bool = False
+        self, ask: SendRequest, name: str, replicas: Collection[str], *, r: int = 0, w: int = 0, sloppy: bool = False
     ) -> None:
-        self._ask = ask
+        self._send_request = ask
         self._fields = {"name": name, "replicas": [*replicas], "r": r, "w": w, "sloppy": sloppy}
 
     def __repr__(self) -> str:
@@ -70,8 +70,8 @@ class QuorumRegisters(Handle):
         found = await self._request("fdn.quorum.read", key, timeout)
         if found["value"] is None:
             return None
-        said = {replica: (stamp[0], stamp[1]) for replica, stamp in found["said"].items()}
-        return QuorumRow(found["value"], (found["version"][0], found["version"][1]), said)
+        versions = {replica: (stamp[0], stamp[1]) for replica, stamp in found["said"].items()}
+        return QuorumRow(found["value"], (found["version"][0], found["version"][1]), versions)
 
     async def write(self, key: str, value: bytes | str, *, timeout: Duration | None = None) -> tuple[int, int]:
         """Write a register to `w` replicas, and return its version.
@@ -90,4 +90,4 @@ class QuorumRegisters(Handle):
 
     async def _request(self, name: str, key: str, timeout: Duration | None, **fields: Any) -> Any:
         payload = {**self._fields, "key": valid_text("the key", key), **fields}
-        return await self._ask(name, payload, to_seconds("timeout", timeout))
+        return await self._send_request(name, payload, to_seconds("timeout", timeout))

@@ -5,7 +5,7 @@ import os
 import msgspec
 
 from fdn.app import App
-from fdn.demo.orders import SLOTS, ship
+from fdn.demo.gated_tasks import SLOTS, ship
 from fdn.demo.source import IndexEntry, index_source
 from fdn.scopes.context import Context
 

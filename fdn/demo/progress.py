@@ -6,7 +6,7 @@ from typing import Final, TextIO
 
 __all__ = ("ProgressBar",)
 
-_CELLS: Final = 28
+_BAR_WIDTH: Final = 28
 _REDRAW_S: Final = 0.1
 _STEPS: Final = 5  # the total number of lines if the stream is not a terminal
 
@@ -36,8 +36,8 @@ class ProgressBar:
             if now - self._drawn_at < _REDRAW_S and done < self.total:
                 return
             self._drawn_at = now
-            cells = _CELLS * done // max(self.total, 1)
-            self._redraw(f"[{'#' * cells}{'.' * (_CELLS - cells)}] {self._text(done, by_node, now)}")
+            cells = _BAR_WIDTH * done // max(self.total, 1)
+            self._redraw(f"[{'#' * cells}{'.' * (_BAR_WIDTH - cells)}] {self._text(done, by_node, now)}")
         elif done * _STEPS // max(self.total, 1) > self._steps:
             self._steps = done * _STEPS // max(self.total, 1)
             self.stream.write(self._text(done, by_node, now) + "\n")

@@ -7,9 +7,9 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fdn.demo.ledger import Ledger
+from fdn.demo.merged_index import MergedIndex
 
-__all__ = ("DETECT_MS_MAX", "PROMISES", "Report")
+__all__ = ("DETECT_MS_MAX", "PROMISES", "DemoReport")
 
 DETECT_MS_MAX = 1000.0
 
@@ -32,7 +32,7 @@ PROMISES: Mapping[str, str] = {
 
 
 @dataclasses.dataclass(slots=True)
-class Report:
+class DemoReport:
     """The demonstration's measurements. All durations are wall time.
 
     Attributes:
@@ -76,7 +76,7 @@ class Report:
         """Return one line for each promise, marked "ok" or "FAIL"."""
         return [f"{'ok' if self.promises.get(name) else 'FAIL':<5}{text}" for name, text in PROMISES.items()]
 
-    def as_object(self, ledger: Ledger, root: str) -> dict[str, Any]:
+    def as_object(self, index: MergedIndex, root: str) -> dict[str, Any]:
         """Return the report as a JSON object, with one row for each file."""
         files = [
             {
@@ -90,7 +90,7 @@ class Report:
                 "names": len(result.entry.names),
                 "error": result.entry.error,
             }
-            for path, result in sorted(ledger.results.items())
+            for path, result in sorted(index.results.items())
         ]
         return {
             "event": "demo",
@@ -110,7 +110,7 @@ class Report:
             },
             "files_per_s": self.files_per_s,
             "rtt_ms": self.rtt_ms,
-            "by_node": ledger.by_node(),
+            "by_node": index.by_node(),
             "done_while_dead": self.done_while_dead,
             "dealt_again": self.dealt_again,
             "root": root,

@@ -9,13 +9,19 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
-from fdn.background import cancel_all
-from fdn.demo.show import APP, Demonstration
+from fdn.demo.demonstration import APP, Demonstration
 from fdn.errors import Error
-from fdn.hosting.processes.cluster import DRIVER, ClusterPlan, LocalCluster, LocalNode, describe_end
+from fdn.hosting.processes.child_cluster import DRIVER, ClusterPlan, LocalCluster, LocalNode, describe_end
 from fdn.hosting.processes.interrupt import Interrupt
-from fdn.hosting.processes.views import Eye, Rows, changes, is_whole, until_seen
+from fdn.hosting.processes.member_views import (
+    MemberEntries,
+    MemberViewClient,
+    describe_changes,
+    is_converged,
+    until_seen,
+)
 from fdn.node import Node
+from fdn.scopes.background import cancel_all
 from fdn.settings import Settings
 from fdn.values.backoff import Backoff
 
@@ -23,8 +29,8 @@ __all__ = ("ClusterReporter", "UpOptions", "up")
 
 INTERRUPTED: Final = 130
 TARGET_MISSED: Final = 10
-_FORM_S: Final = 15.0
-_LOOK_S: Final = 0.25  # the interval at which the member list is polled while the cluster stays up
+_FORMATION_TIMEOUT_S: Final = 15.0
+_POLL_S: Final = 0.25  # the interval at which the member list is polled while the cluster stays up
 _BACKOFF: Final = Backoff(0.5, 30.0)
 
 
@@ -70,8 +76,8 @@ class ClusterReporter:
     dashboard: Callable[[str], None] = lambda link: None
 
 
-async def up(order: UpOptions, voice: ClusterReporter) -> int:
-    """Run the cluster as `order` says, and stop every started process on exit. Call this on the main thread.
+async def up(options: UpOptions, reporter: ClusterReporter) -> int:
+    """Run the cluster as `options` says, and stop every started process on exit. Call this on the main thread.
 
     Returns:
         The exit status. It is 0 on success, and `TARGET_MISSED` if a check of the demonstration failed. It is
@@ -81,81 +87,81 @@ async def up(order: UpOptions, voice: ClusterReporter) -> int:
     Raises:
         Error: The cluster could not be started, or the demonstration could not be completed.
     """
-    cluster = LocalCluster(_with_app(order))
-    page = contextlib.AsyncExitStack()
+    cluster = LocalCluster(_with_app(options))
+    dashboard_stack = contextlib.AsyncExitStack()
     with Interrupt() as interrupt:
         status = INTERRUPTED
         try:
-            work = asyncio.create_task(_work(order, cluster, voice, page))
+            work = asyncio.create_task(_start_and_demonstrate(options, cluster, reporter, dashboard_stack))
             if await interrupt.finishes(work):
                 status = work.result()
-                if order.stay and not interrupt.first.is_set():
-                    voice.note("Ctrl-C ends the cluster; once more ends it at once")
-                    keep = asyncio.create_task(_keep(order, cluster, voice))
-                    if await interrupt.finishes(keep):
-                        status = keep.result()
+                if options.stay and not interrupt.first.is_set():
+                    reporter.note("Ctrl-C ends the cluster; once more ends it at once")
+                    supervising = asyncio.create_task(_supervise_all(options, cluster, reporter))
+                    if await interrupt.finishes(supervising):
+                        status = supervising.result()
         finally:
             if interrupt.first.is_set():
-                voice.note("the nodes drain; Ctrl-C again ends them at once")
-            await page.aclose()
-            in_order = await cluster.close(interrupt.second)
-        return status if in_order else INTERRUPTED
+                reporter.note("the nodes drain; Ctrl-C again ends them at once")
+            await dashboard_stack.aclose()
+            is_graceful = await cluster.close(interrupt.second)
+        return status if is_graceful else INTERRUPTED
 
 
-async def _work(
-    order: UpOptions, cluster: LocalCluster, voice: ClusterReporter, page: contextlib.AsyncExitStack
+async def _start_and_demonstrate(
+    options: UpOptions, cluster: LocalCluster, reporter: ClusterReporter, dashboard_stack: contextlib.AsyncExitStack
 ) -> int:
     """Start the cluster, wait until it has formed, and start the dashboard and the demonstration if requested."""
     started = time.monotonic()
-    await cluster.start(order.count)
+    await cluster.start(options.count)
     ids = [node.id for node in cluster.nodes]
     endpoints = {node.name: node.endpoint for node in cluster.nodes}
     name = cluster.plan.cluster
     await until_seen(
         endpoints,
         name,
-        lambda rows: is_whole(rows, ids),
-        f"all {order.count} nodes in every view",
-        _FORM_S,
+        lambda members: is_converged(members, ids),
+        f"all {options.count} nodes in every view",
+        _FORMATION_TIMEOUT_S,
         cluster.plan.key_file(),
     )
     form_s = round(time.monotonic() - started, 3)
-    if order.dashboard:
+    if options.dashboard:
         try:
             from fdn.services.dashboard.server import serve_as_client
 
-            settings = dataclasses.replace(order.settings.section("dashboard"), listen=order.dashboard)
+            settings = dataclasses.replace(options.settings.section("dashboard"), listen=options.dashboard)
             serving = serve_as_client(list(endpoints.values()), name, cluster.plan.key_file(), settings)
-            voice.dashboard((await page.enter_async_context(serving)).link())
+            reporter.dashboard((await dashboard_stack.enter_async_context(serving)).link())
         except (Error, ImportError) as error:
-            voice.note(f"the cluster runs without a dashboard: {error}")
-    voice.ready([node.describe() for node in cluster.nodes], form_s)
-    return await _demonstrate(order, cluster, voice, form_s) if order.demo else 0
+            reporter.note(f"the cluster runs without a dashboard: {error}")
+    reporter.ready([node.describe() for node in cluster.nodes], form_s)
+    return await _demonstrate(options, cluster, reporter, form_s) if options.demo else 0
 
 
-async def _demonstrate(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter, form_s: float) -> int:
-    async with _driver(order, cluster) as driver:
-        demonstration = Demonstration(cluster, driver, voice.fact, sys.stderr)
+async def _demonstrate(options: UpOptions, cluster: LocalCluster, reporter: ClusterReporter, form_s: float) -> int:
+    async with _driver(options, cluster) as driver:
+        demonstration = Demonstration(cluster, driver, reporter.fact, sys.stderr)
         demonstration.report.form_s = form_s
         report = await demonstration.run()
     for line in report.verdicts():
-        voice.fact(line)
-    voice.result(demonstration.as_object())
-    voice.fact(
+        reporter.fact(line)
+    reporter.result(demonstration.as_object())
+    reporter.fact(
         "try next, in another terminal:"
-        if order.stay
+        if options.stay
         else "without --exit the cluster stays up; try then, in another terminal:"
     )
     for line in demonstration.commands():
-        voice.fact(f"  {line}")
+        reporter.fact(f"  {line}")
     return 0 if report.all_held else TARGET_MISSED
 
 
 @contextlib.asynccontextmanager
-async def _driver(order: UpOptions, cluster: LocalCluster) -> AsyncIterator[Node]:
+async def _driver(options: UpOptions, cluster: LocalCluster) -> AsyncIterator[Node]:
     seeds = tuple(node.endpoint for node in cluster.nodes)
     settings = dataclasses.replace(
-        order.settings,
+        options.settings,
         name=DRIVER,
         bind="tcp://127.0.0.1:0",
         advertise="",
@@ -168,63 +174,63 @@ async def _driver(order: UpOptions, cluster: LocalCluster) -> AsyncIterator[Node
         yield driver
 
 
-async def _keep(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter) -> int:
+async def _supervise_all(options: UpOptions, cluster: LocalCluster, reporter: ClusterReporter) -> int:
     """Supervise the nodes and report membership changes. Return 1 once every node has exited."""
-    look = asyncio.create_task(_look(cluster, voice))
-    tends = [asyncio.create_task(_tend(order, cluster, node, voice)) for node in cluster.nodes]
+    watcher = asyncio.create_task(_watch_members(cluster, reporter))
+    supervisors = [asyncio.create_task(_supervise(options, cluster, node, reporter)) for node in cluster.nodes]
     try:
-        await asyncio.gather(*tends)
-        voice.note("every node has ended")
+        await asyncio.gather(*supervisors)
+        reporter.note("every node has ended")
         return 1
     finally:
-        await cancel_all(look, *tends)
+        await cancel_all(watcher, *supervisors)
 
 
-async def _tend(order: UpOptions, cluster: LocalCluster, node: LocalNode, voice: ClusterReporter) -> None:
+async def _supervise(options: UpOptions, cluster: LocalCluster, node: LocalNode, reporter: ClusterReporter) -> None:
     """Restart `node` with backoff whenever it fails, if restarts are enabled. Return when it stays down.
 
     A node that exits with status 0 has left on purpose, and is not restarted.
     """
-    pause = _BACKOFF.first_s
+    backoff_s = _BACKOFF.first_s
     while True:
         status = await node.ended()
         if status == 0:
-            voice.note(f"{node.name} (pid {node.pid}) has left")
+            reporter.note(f"{node.name} (pid {node.pid}) has left")
             return
-        voice.note(f"{node.name} (pid {node.pid}) {describe_end(status)}; its log is {node.log}")
-        if not order.restart:
+        reporter.note(f"{node.name} (pid {node.pid}) {describe_end(status)}; its log is {node.log}")
+        if not options.restart:
             return
-        await asyncio.sleep(pause)
-        pause = _BACKOFF.after(pause)
+        await asyncio.sleep(backoff_s)
+        backoff_s = _BACKOFF.after(backoff_s)
         try:
             await cluster.restart(node)
         except Error as error:
-            voice.note(f"{node.name} could not be started again: {error}")
+            reporter.note(f"{node.name} could not be started again: {error}")
         else:
-            voice.note(f"{node.name} runs again: pid {node.pid}, {node.endpoint}")
+            reporter.note(f"{node.name} runs again: pid {node.pid}, {node.endpoint}")
 
 
-async def _look(cluster: LocalCluster, voice: ClusterReporter) -> None:
+async def _watch_members(cluster: LocalCluster, reporter: ClusterReporter) -> None:
     """Poll one node's member list, and report the changes. Move to the next node when that node stops replying."""
     loop = asyncio.get_running_loop()
-    known: Rows = ()
+    known: MemberEntries = ()
     with concurrent.futures.ThreadPoolExecutor(1, "fdn-eye") as thread:
         while True:
             for node in [node for node in cluster.nodes if node.runs]:
-                eye = Eye(node.endpoint, cluster.plan.cluster, cluster.plan.key_file())
+                client = MemberViewClient(node.endpoint, cluster.plan.cluster, cluster.plan.key_file())
                 try:
                     while node.runs:
-                        rows = await loop.run_in_executor(thread, eye.look)
-                        for line in changes(known, rows) if known else ():
-                            voice.note(f"{node.name} sees: {line}")
-                        known = rows
-                        await asyncio.sleep(_LOOK_S)
+                        members = await loop.run_in_executor(thread, client.fetch)
+                        for line in describe_changes(known, members) if known else ():
+                            reporter.note(f"{node.name} sees: {line}")
+                        known = members
+                        await asyncio.sleep(_POLL_S)
                 except Error:
                     pass  # no reply; the next node's member list will show what became of this node
                 finally:
-                    thread.submit(eye.close)
-            await asyncio.sleep(_LOOK_S)
+                    thread.submit(client.close)
+            await asyncio.sleep(_POLL_S)
 
 
-def _with_app(order: UpOptions) -> ClusterPlan:
-    return dataclasses.replace(order.plan, apps=(*order.plan.apps, APP)) if order.demo else order.plan
+def _with_app(options: UpOptions) -> ClusterPlan:
+    return dataclasses.replace(options.plan, apps=(*options.plan.apps, APP)) if options.demo else options.plan

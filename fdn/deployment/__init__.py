@@ -5,10 +5,10 @@ The folder `static` holds a Grafana dashboard and Prometheus rules.
 
 from typing import Any
 
-from fdn.deployment.containers import compose_file_of
+from fdn.deployment.compose_file import compose_file_of
 from fdn.deployment.description import Deployment, name_of
 from fdn.deployment.manifests import manifests_of
-from fdn.deployment.units import home_folders, unit_of
+from fdn.deployment.systemd_unit import home_folders, unit_of
 
 __all__ = ("compose", "home_folders", "kubernetes", "name_of", "systemd")
 

@@ -6,7 +6,7 @@ Workers form a StatefulSet too, because each pod's name selects its key.
 from typing import Final
 
 from fdn.deployment.description import DASHBOARD_PORT, GRACE_S, HTTP_PORT, Deployment, NodeGroup, exact_size
-from fdn.deployment.templates import filled, flow_list
+from fdn.deployment.templates import flow_list, render_template
 
 __all__ = ("NEEDED_INSTANCES", "manifests_of")
 
@@ -192,25 +192,33 @@ spec:
 """
 
 
-def manifests_of(it: Deployment) -> str:
+def manifests_of(deployment: Deployment) -> str:
     """Return all manifests as one YAML stream."""
-    numbers = " ".join(map(str, range(it.nodes)))
-    head = filled(_HEAD, **vars(it), summary=it.summary, numbers=numbers, last_worker=it.workers_ceiling - 1)
-    documents = [_group(it, group) for group in it.groups]
-    if it.dashboard:
-        documents.append(filled(_DASHBOARD, name=it.name, port=DASHBOARD_PORT))
-    if it.autoscale:
-        counts = {"least": it.workers, "most": it.workers_ceiling}
-        name = it.groups[-1].name
-        documents.append(filled(_AUTOSCALER, name=name, metric=NEEDED_INSTANCES, service=it.autoscale, **counts))
+    numbers = " ".join(map(str, range(deployment.nodes)))
+    head = render_template(
+        _HEAD,
+        **vars(deployment),
+        summary=deployment.summary,
+        numbers=numbers,
+        last_worker=deployment.workers_ceiling - 1,
+    )
+    documents = [_group(deployment, group) for group in deployment.groups]
+    if deployment.dashboard:
+        documents.append(render_template(_DASHBOARD, name=deployment.name, port=DASHBOARD_PORT))
+    if deployment.autoscale:
+        counts = {"least": deployment.workers, "most": deployment.workers_ceiling}
+        name = deployment.groups[-1].name
+        documents.append(
+            render_template(_AUTOSCALER, name=name, metric=NEEDED_INSTANCES, service=deployment.autoscale, **counts)
+        )
     return head + "---\n".join(documents)
 
 
-def _group(it: Deployment, group: NodeGroup) -> str:
-    return filled(
+def _group(deployment: Deployment, group: NodeGroup) -> str:
+    return render_template(
         _GROUP,
         name=group.name,
-        cluster=it.name,
+        cluster=deployment.name,
         count=group.count,
         image=group.image,
         command=flow_list(group.command),
@@ -218,9 +226,9 @@ def _group(it: Deployment, group: NodeGroup) -> str:
         resources=_resources(group),
         is_worker=group.role == "worker",
         memory=group.memory and group.role != "state",
-        backups=it.backups and group.role != "worker",
-        lacks_backups=not it.backups and group.role != "worker",
-        is_scaled=group.role == "worker" and it.autoscale,
+        backups=deployment.backups and group.role != "worker",
+        lacks_backups=not deployment.backups and group.role != "worker",
+        is_scaled=group.role == "worker" and deployment.autoscale,
         metrics="FDN_METRICS__PUBLIC" in group.variables,
         dashboard=group.has_dashboard,
         dashboard_port=DASHBOARD_PORT,

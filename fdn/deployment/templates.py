@@ -5,12 +5,12 @@ import re
 import string
 from collections.abc import Iterable
 
-__all__ = ("filled", "flow_list")
+__all__ = ("flow_list", "render_template")
 
 _CONDITION = re.compile(r"\?(!?)(\w+) ")
 
 
-def filled(template: str, **values: object) -> str:
+def render_template(template: str, **values: object) -> str:
     """Substitute each `$name` in `template`.
 
     A line that begins with `?name ` is kept only if that value is true, and one with `?!name ` only if it is false.

@@ -12,16 +12,16 @@ import re
 from pathlib import Path
 from typing import ClassVar, Final
 
-from fdn.discovery.strategy import Found, LookFailed, Surroundings
+from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
 from fdn.errors import ConfigError
 from fdn.values.addresses import parse_join
-from fdn.values.sources import DEFAULT_PORT, Source
+from fdn.values.discovery_sources import DEFAULT_PORT, Source
 from fdn.values.text import check_encoding, trim, unquote
 from fdn.values.text_files import read_text
 
 __all__ = ("AddressesFile", "read_address")
 
-_GLANCE_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 _FAULTS_SHOWN_MAX: Final = 10
 _COMMENT: Final = re.compile(r"#|%")
 _WITH_ZONE: Final = re.compile(r"""["']?(tcp://)?(\[[0-9a-f:.]+|fe80:[0-9a-f:]+)%""", re.IGNORECASE)
@@ -31,15 +31,15 @@ _ERLANG_HOST: Final = re.compile(r"'([^']+)'\.")
 class AddressesFile:
     """The discovery strategy that reads addresses from a file."""
 
-    waits: ClassVar[bool] = True
+    is_watching: ClassVar[bool] = True
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
+    def __init__(self, source: Source, context: DiscoveryContext) -> None:
         self._path = Path(source.path)
-        self._read: tuple[int, ...] | None = None  # inode, size and mtime at the last read
+        self._last_state: tuple[int, ...] | None = None  # inode, size and mtime at the last read
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Wait until the file has changed, and return its addresses. The first call does not wait."""
-        await self._change()
+        await self._wait_for_change()
         try:
             text = read_text(self._path, strict=False)
         except ConfigError as error:
@@ -58,25 +58,26 @@ class AddressesFile:
             faults[_FAULTS_SHOWN_MAX:] = [f"and {len(faults) - _FAULTS_SHOWN_MAX} more lines"]
         if faults and not nodes:
             raise LookFailed("; ".join(faults))
-        return Found(nodes, is_whole=not faults, fault="; ".join(faults))  # a mistyped address must not count as gone
+        # a mistyped address must not count as gone
+        return LookupResult(nodes, is_whole=not faults, fault="; ".join(faults))
 
     async def close(self) -> None:
         """Do nothing: the file is not kept open."""
 
-    async def _change(self) -> None:
+    async def _wait_for_change(self) -> None:
         """Poll the file until it differs from the state that was read last."""
         while True:
             state = self._state()
-            if state != self._read:
-                self._read = state  # even if the read fails: a retry is pointless until the file changes
+            if state != self._last_state:
+                self._last_state = state  # even if the read fails: a retry is pointless until the file changes
                 return
-            await asyncio.sleep(_GLANCE_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _state(self) -> tuple[int, ...]:
         try:
             status = os.stat(self._path)
         except OSError as error:
-            self._read = None  # read the file as soon as it exists
+            self._last_state = None  # read the file as soon as it exists
             raise LookFailed(f"{self._path} cannot be read: {error.strerror}") from error
         return status.st_ino, status.st_size, status.st_mtime_ns
 

@@ -12,11 +12,11 @@ from typing import Final
 import msgspec
 from blake3 import blake3
 
-__all__ = ("BYTES_MAX", "Announcement", "opened", "sealed", "secret_key")
+__all__ = ("BYTES_MAX", "Announcement", "decode_announcement", "encode_announcement", "secret_key")
 
 BYTES_MAX: Final = 1024
-_MARK: Final = b"fdn1"
-_SEAL_BYTES: Final = 32
+_MAGIC: Final = b"fdn1"
+_MAC_BYTES: Final = 32
 _CONTEXT: Final = "fdn discovery, announcements, 2026"
 
 
@@ -37,23 +37,23 @@ def secret_key(secret: bytes) -> bytes:
     return blake3(secret, derive_key_context=_CONTEXT).digest()
 
 
-def sealed(said: Announcement, key: bytes) -> bytes:
+def encode_announcement(announcement: Announcement, key: bytes) -> bytes:
     """Encode an announcement as one datagram, with its MAC."""
-    body = _encode(said)
-    return _MARK + blake3(body, key=key).digest() + body
+    body = _encode(announcement)
+    return _MAGIC + blake3(body, key=key).digest() + body
 
 
-def opened(datagram: bytes, key: bytes) -> Announcement:
+def decode_announcement(datagram: bytes, key: bytes) -> Announcement:
     """Verify a datagram's MAC, and decode its announcement.
 
     Raises:
         ValueError: The datagram is not an announcement, or its MAC was made with another key.
     """
-    start = len(_MARK) + _SEAL_BYTES
-    if len(datagram) > BYTES_MAX or len(datagram) <= start or not datagram.startswith(_MARK):
+    start = len(_MAGIC) + _MAC_BYTES
+    if len(datagram) > BYTES_MAX or len(datagram) <= start or not datagram.startswith(_MAGIC):
         raise ValueError("no announcement of a node")
     body = datagram[start:]
-    if not hmac.compare_digest(datagram[len(_MARK) : start], blake3(body, key=key).digest()):
+    if not hmac.compare_digest(datagram[len(_MAGIC) : start], blake3(body, key=key).digest()):
         raise ValueError("sealed with another secret")
     try:
         return _decode(body)

@@ -10,11 +10,11 @@ from typing import ClassVar, Final
 import msgspec
 
 from fdn.discovery.consul_agent import ConsulAgent, is_filtered
-from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import HttpResponse
+from fdn.discovery.http_client import HttpResponse
+from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
-from fdn.values.sources import Source
+from fdn.values.discovery_sources import Source
 
 __all__ = ("Consul",)
 
@@ -50,47 +50,49 @@ _decode: Final = msgspec.json.Decoder(list[_Instance]).decode
 class Consul:
     """The discovery strategy that reads a service's instances from Consul."""
 
-    waits: ClassVar[bool] = True
+    is_watching: ClassVar[bool] = True
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
-        self._agent = ConsulAgent(source, around.rng)
+    def __init__(self, source: Source, context: DiscoveryContext) -> None:
+        self._agent = ConsulAgent(source, context.rng)
         self._service = source.path
         self._query = {"tag": source.options["tag"]} if "tag" in source.options else {}
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Wait until the service's instances have changed, and return them. The first call does not wait."""
-        return await self._agent.follow(f"/v1/health/service/{self._service}", self._query, self._understand)
+        return await self._agent.watch(f"/v1/health/service/{self._service}", self._query, self._parse)
 
     async def close(self) -> None:
         """Close the connection to the agent."""
         await self._agent.close()
 
-    def _understand(self, answer: HttpResponse) -> Found:
+    def _parse(self, response: HttpResponse) -> LookupResult:
         needs = (
             f'service "{self._service}" {{ policy = "read" }} and node_prefix "" {{ policy = "read" }}; '
             "name the token with ?token_file=PATH"
         )
-        if answer.status == 403:
+        if response.status == 403:
             raise LookFailed(f'this token may not read service "{self._service}": it needs {needs}')
-        if answer.status != 200:
-            raise LookFailed(f"{self._agent.base} does not list {self._service}: {answer}")
+        if response.status != 200:
+            raise LookFailed(f"{self._agent.base} does not list {self._service}: {response}")
         try:
-            instances = _decode(answer.body)
+            instances = _decode(response.body)
         except msgspec.MsgspecError as error:
             raise LookFailed(f"{self._agent.base} does not answer as Consul does: {error}") from error
         found = _found(instances)
-        if is_filtered(answer):  # Consul omits what a token may not read, and still replies 200
+        if is_filtered(response):  # Consul omits what a token may not read, and still replies 200
             hidden = f'ACLs hide instances of service "{self._service}": the token needs {needs}'
             if not instances:
                 raise LookFailed(hidden)
             return dataclasses.replace(found, notes=(*found.notes, hidden))
         if not instances:
             tag = f' with the tag "{self._query["tag"]}"' if self._query else ""
-            return Found({}, (f'Consul lists no service "{self._service}"{tag}; with ACLs, the token needs {needs}',))
+            return LookupResult(
+                {}, (f'Consul lists no service "{self._service}"{tag}; with ACLs, the token needs {needs}',)
+            )
         return found
 
 
-def _found(instances: list[_Instance]) -> Found:
+def _found(instances: list[_Instance]) -> LookupResult:
     nodes: dict[str, str] = {}
     notes: list[str] = []
     for instance in instances:
@@ -105,4 +107,4 @@ def _found(instances: list[_Instance]) -> Found:
             notes.append(f"{instance.node.node}: {error}")
             continue
         nodes[str(endpoint)] = f"on {instance.node.node}"
-    return Found(nodes, tuple(notes))
+    return LookupResult(nodes, tuple(notes))

@@ -16,9 +16,9 @@ import dns.inet
 import dns.resolver
 
 from fdn._dataclass import dataclass
-from fdn.discovery.strategy import Found, LookFailed, Surroundings
+from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
 from fdn.transports.endpoint import Endpoint
-from fdn.values.sources import DEFAULT_PORT, Source
+from fdn.values.discovery_sources import DEFAULT_PORT, Source
 
 __all__ = ("Addresses", "Services")
 
@@ -30,18 +30,18 @@ _RESOLV_CONF: Final = Path("/etc/resolv.conf")
 class Addresses:
     """The discovery strategy for A and AAAA records: every address of a name, on one port."""
 
-    waits: ClassVar[bool] = False
+    is_watching: ClassVar[bool] = False
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
+    def __init__(self, source: Source, context: DiscoveryContext) -> None:
         self._source = source
         self._name = source.host
         self._port = source.port or DEFAULT_PORT
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Resolve the name, and return its addresses."""
         host = await _search(_resolver(self._source), self._name)
         nodes = {_endpoint(address, self._port): f"{family} of {self._name}" for address, family in host.addresses}
-        return Found(nodes, host.notes, is_whole=host.is_whole)
+        return LookupResult(nodes, host.notes, is_whole=host.is_whole)
 
     async def close(self) -> None:
         """Do nothing: no resolver is kept between lookups."""
@@ -50,23 +50,23 @@ class Addresses:
 class Services:
     """The discovery strategy for SRV records (RFC 2782): all their hosts and ports, whatever their priorities."""
 
-    waits: ClassVar[bool] = False
+    is_watching: ClassVar[bool] = False
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
+    def __init__(self, source: Source, context: DiscoveryContext) -> None:
         self._source = source
         self._name = source.host
-        self._own_port = Endpoint.parse(around.endpoint).port if around.endpoint else 0
+        self._own_port = Endpoint.parse(context.endpoint).port if context.endpoint else 0
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Resolve the SRV records and their targets, and return the addresses."""
         resolver = _resolver(self._source)
         records = None
         for candidate in _candidates(resolver, self._name):
             with contextlib.suppress(dns.resolver.NXDOMAIN):
-                if records := await _ask(resolver, candidate, "SRV"):
+                if records := await _query(resolver, candidate, "SRV"):
                     break
         if records is None:
-            return Found({}, (f"{self._name} does not exist",))
+            return LookupResult({}, (f"{self._name} does not exist",))
         targets: dict[str, set[int]] = {}
         for record in records:
             targets.setdefault(str(record.target).rstrip("."), set()).add(int(record.port))
@@ -81,7 +81,7 @@ class Services:
                     nodes |= {_endpoint(address, port): how for address, _ in host.addresses}
                 else:
                     notes.append(f"{how} cannot be dialled; add ?port={DEFAULT_PORT}")
-        return Found(nodes, tuple(notes), is_whole=all(host.is_whole for host in hosts))
+        return LookupResult(nodes, tuple(notes), is_whole=all(host.is_whole for host in hosts))
 
     async def close(self) -> None:
         """Do nothing: no resolver is kept between lookups."""
@@ -137,7 +137,7 @@ async def _resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
     Raises:
         LookFailed: The queries of both families failed.
     """
-    answers = await asyncio.gather(*(_ask(resolver, name, family) for family in _FAMILIES), return_exceptions=True)
+    answers = await asyncio.gather(*(_query(resolver, name, family) for family in _FAMILIES), return_exceptions=True)
     if all(isinstance(answer, dns.resolver.NXDOMAIN) for answer in answers):
         return _Host(notes=(f"{name} does not exist",))
     addresses: list[tuple[str, str]] = []
@@ -156,7 +156,7 @@ async def _resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
     return _Host(tuple(addresses), tuple(map(str, failures)), not failures)
 
 
-async def _ask(resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> list[Any]:
+async def _query(resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> list[Any]:
     """Return the records of one type; an empty list if the name has none.
 
     Raises:

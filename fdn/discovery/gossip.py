@@ -12,19 +12,19 @@ import struct
 from pathlib import Path
 from typing import ClassVar, Final
 
-from fdn.background import cancel, done_within
-from fdn.discovery.announcement import Announcement, opened, sealed, secret_key
-from fdn.discovery.strategy import Found, LookFailed, Surroundings
+from fdn.discovery.announcement import Announcement, decode_announcement, encode_announcement, secret_key
+from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
+from fdn.scopes.background import cancel, done_within
 from fdn.values.addresses import parse_join
-from fdn.values.sources import Source
+from fdn.values.discovery_sources import Source
 
 __all__ = ("MulticastDiscovery",)
 
-_BEAT_S: Final = 2.0
-_SILENT_S: Final = 5 * _BEAT_S
-_FIRST_S: Final = 0.5  # time for which the first lookup collects replies
-_ANSWER_S: Final = 0.1  # longest random delay of a reply, so that the replies are spread out
-_HEARD_MAX: Final = 4096
+_HEARTBEAT_S: Final = 2.0
+_SILENT_S: Final = 5 * _HEARTBEAT_S
+_FIRST_LOOKUP_S: Final = 0.5  # time for which the first lookup collects replies
+_REPLY_DELAY_S_MAX: Final = 0.1  # longest random delay of a reply, so that the replies are spread out
+_ENDPOINTS_MAX: Final = 4096
 _SECRET_BYTES_MIN: Final = 16
 _INTERFACE_HINT: Final = "name an interface by an address of this machine: ?interface=ADDRESS"
 
@@ -32,41 +32,41 @@ _INTERFACE_HINT: Final = "name an interface by an address of this machine: ?inte
 class MulticastDiscovery(asyncio.DatagramProtocol):
     """The discovery strategy that announces and listens by multicast or broadcast."""
 
-    waits: ClassVar[bool] = True
+    is_watching: ClassVar[bool] = True
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
+    def __init__(self, source: Source, context: DiscoveryContext) -> None:
         self._source = source
-        self._around = around
+        self._context = context
         self._target = (source.host, source.port)
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.DatagramTransport | None = None
         self._sender: asyncio.DatagramTransport | None = None
         self._next: asyncio.TimerHandle | None = None
         self._key = b""
-        self._heard: dict[str, float] = {}  # endpoint -> time of its last announcement
-        self._told: frozenset[str] | None = None  # the result of the last lookup
+        self._last_seen: dict[str, float] = {}  # endpoint -> time of its last announcement
+        self._last_result: frozenset[str] | None = None  # the result of the last lookup
         self._changed = asyncio.Event()
         self._fault: OSError | None = None
-        self._strangers = 0  # datagrams that were invalid, unauthenticated or from another machine
+        self._rejected_count = 0  # datagrams that were invalid, unauthenticated or from another machine
 
     # -- the strategy interface
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Wait until the set of announced nodes has changed, and return it. The first call opens the socket."""
         if self._transport is None:
             await self._open()
-            self._say(asks=True)
-            await asyncio.sleep(_FIRST_S)
-        while (now := self._living()) == self._told and self._fault is None:
+            self._announce(wants_replies=True)
+            await asyncio.sleep(_FIRST_LOOKUP_S)
+        while (now := self._live_endpoints()) == self._last_result and self._fault is None:
             self._changed.clear()
-            await done_within(_BEAT_S, self._changed.wait())  # to notice nodes that have fallen silent
+            await done_within(_HEARTBEAT_S, self._changed.wait())  # to notice nodes that have fallen silent
         if self._fault is not None:
             fault, self._fault = self._fault, None
             await self.close()
             raise LookFailed(f"nothing can be sent to {self._target[0]}: {fault.strerror}") from fault
-        self._told = now
-        notes = (f"{self._strangers} datagrams of others, or with another secret",) if self._strangers else ()
-        return Found(dict.fromkeys(sorted(now), "it said so"), notes)
+        self._last_result = now
+        notes = (f"{self._rejected_count} datagrams of others, or with another secret",) if self._rejected_count else ()
+        return LookupResult(dict.fromkeys(sorted(now), "it said so"), notes)
 
     async def close(self) -> None:
         """Stop announcing, and close the sockets."""
@@ -80,25 +80,25 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         """Handle a received announcement."""
-        if self._source.stays_here and not ipaddress.ip_address(addr[0]).is_loopback:
-            self._strangers += 1
+        if self._source.is_loopback_only and not ipaddress.ip_address(addr[0]).is_loopback:
+            self._rejected_count += 1
             return
         try:
-            said = opened(data, self._key)
-            if said.cluster != self._around.cluster:
+            announcement = decode_announcement(data, self._key)
+            if announcement.cluster != self._context.cluster:
                 return
-            endpoint = parse_join(said.endpoint) if said.endpoint else ""
+            endpoint = parse_join(announcement.endpoint) if announcement.endpoint else ""
         except ValueError:
-            self._strangers += 1
+            self._rejected_count += 1
             return
-        if endpoint == self._around.endpoint:
+        if endpoint == self._context.endpoint:
             return
-        if said.asks:
-            self._say_within(_ANSWER_S)
-        if endpoint and (endpoint in self._heard or len(self._heard) < _HEARD_MAX):
-            if endpoint not in self._heard:
+        if announcement.asks:
+            self._announce_within(_REPLY_DELAY_S_MAX)
+        if endpoint and (endpoint in self._last_seen or len(self._last_seen) < _ENDPOINTS_MAX):
+            if endpoint not in self._last_seen:
                 self._changed.set()
-            self._heard[endpoint] = self._loop.time()
+            self._last_seen[endpoint] = self._loop.time()
 
     def error_received(self, exc: Exception) -> None:
         """Handle a failed send. A unicast address without a listener is no fault."""
@@ -108,30 +108,30 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
 
     # -- internals
 
-    def _living(self) -> frozenset[str]:
+    def _live_endpoints(self) -> frozenset[str]:
         """Drop the endpoints that have been silent for too long, and return the rest."""
         silent_since = self._loop.time() - _SILENT_S
-        self._heard = {endpoint: at for endpoint, at in self._heard.items() if at > silent_since}
-        return frozenset(self._heard)
+        self._last_seen = {endpoint: at for endpoint, at in self._last_seen.items() if at > silent_since}
+        return frozenset(self._last_seen)
 
-    def _say(self, asks: bool = False) -> None:
-        """Send an announcement, and schedule the next. With `asks`, request the other nodes' announcements."""
+    def _announce(self, wants_replies: bool = False) -> None:
+        """Send an announcement, and schedule the next. With `wants_replies`, request the other nodes' announcements."""
         if self._transport is None:
             return
-        if self._around.endpoint or asks:
-            said = Announcement(self._around.cluster, self._around.endpoint, asks)
-            (self._sender or self._transport).sendto(sealed(said, self._key), self._target)
+        if self._context.endpoint or wants_replies:
+            announcement = Announcement(self._context.cluster, self._context.endpoint, wants_replies)
+            (self._sender or self._transport).sendto(encode_announcement(announcement, self._key), self._target)
         self._next = None
-        self._say_within(_BEAT_S, least_s=_BEAT_S / 2)
+        self._announce_within(_HEARTBEAT_S, least_s=_HEARTBEAT_S / 2)
 
-    def _say_within(self, seconds: float, least_s: float = 0.0) -> None:
+    def _announce_within(self, seconds: float, least_s: float = 0.0) -> None:
         """Schedule an announcement after a random delay of up to `seconds`, unless one is due earlier."""
-        due = self._loop.time() + self._around.rng.uniform(least_s, seconds)
+        due = self._loop.time() + self._context.rng.uniform(least_s, seconds)
         if self._next is not None:
             if self._next.when() <= due:
                 return
             self._next.cancel()
-        self._next = self._loop.call_at(due, self._say)
+        self._next = self._loop.call_at(due, self._announce)
 
     async def _open(self) -> None:
         self._key = secret_key(self._secret())
@@ -177,25 +177,25 @@ def _open_socket(source: Source) -> socket.socket:
         LookFailed: The operating system refused a step. The message names the step and a remedy.
     """
     address, interface = source.host, source.options.get("interface", "0.0.0.0")
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     doing = ""
     try:
         doing = f"listen on UDP port {source.port}"
-        made.setblocking(False)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if hasattr(socket, "SO_REUSEPORT"):
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        made.bind(("", source.port))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.bind(("", source.port))
         if ipaddress.ip_address(address).is_multicast:
             doing = f"join the group {address} on the interface with the address {interface}"
             request = struct.pack("4s4s", socket.inet_aton(address), socket.inet_aton(interface))
-            made.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, request)
-            made.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(interface))
-            made.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, int(source.options.get("ttl", "1")))
-            made.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, request)
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(interface))
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, int(source.options.get("ttl", "1")))
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
         else:
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
     except OSError as error:
-        made.close()
+        sock.close()
         raise LookFailed(f"cannot {doing}: {error.strerror}; {_INTERFACE_HINT}") from error
-    return made
+    return sock

@@ -16,17 +16,17 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import HttpResponse, Web, decoded, read_secret
+from fdn.discovery.http_client import DiscoveryHttpClient, HttpResponse, decoded, read_secret
+from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
 from fdn.transports.endpoint import Endpoint
-from fdn.values.sources import DEFAULT_PORT, Source
+from fdn.values.discovery_sources import DEFAULT_PORT, Source
 
 __all__ = ("Kubernetes",)
 
 _ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 _PAGE: Final = "500"
 _WATCH_S: Final = 240
-_AGAIN_S: Final = 0.5  # delay from the end of a watch to the next watch or list
+_REWATCH_DELAY_S: Final = 0.5  # delay from the end of a watch to the next watch or list
 _POLL_S: Final = 5.0  # delay between lists, if watching is forbidden
 _PORT_NAME: Final = "fdn"
 
@@ -95,7 +95,7 @@ class _Event(msgspec.Struct, frozen=True):
     object: msgspec.Raw
 
 
-class _Trouble(msgspec.Struct, frozen=True):
+class _ApiError(msgspec.Struct, frozen=True):
     code: int = 0
     message: str = ""
 
@@ -108,9 +108,9 @@ class _Listing(msgspec.Struct, frozen=True):
 class Kubernetes:
     """The discovery strategy that lists and watches Kubernetes pods."""
 
-    waits: ClassVar[bool] = True
+    is_watching: ClassVar[bool] = True
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
+    def __init__(self, source: Source, context: DiscoveryContext) -> None:
         options = source.options
         self._account = options.get("account", _ACCOUNT)
         self._namespace = source.host
@@ -120,16 +120,16 @@ class Kubernetes:
         self._resource = "pods" if self._kind is _Pod else "endpointslices"
         self._group = "/api/v1" if self._kind is _Pod else "/apis/discovery.k8s.io/v1"
         ca = Path(self._account, "ca.crt")
-        self._rng = around.rng
+        self._rng = context.rng
         self._may_watch = True
-        self._web = Web(options.get("api") or _api(), str(ca) if ca.exists() else "")
+        self._http = DiscoveryHttpClient(options.get("api") or _api(), str(ca) if ca.exists() else "")
         self._version = ""  # the resource version to watch from; empty if a list is needed
-        self._held: dict[str, _Slice | _Pod] = {}
-        self._told: Found | None = None
+        self._resources: dict[str, _Slice | _Pod] = {}
+        self._last_result: LookupResult | None = None
         self._watch: AsyncIterator[bytes] | None = None
         self._watching = AsyncExitStack()
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Wait until the matching addresses have changed, and return them. The first call does not wait."""
         try:
             while True:
@@ -137,21 +137,23 @@ class Kubernetes:
                     await self._list()
                 elif not await self._next_event():
                     await self._stop_watching()
-                    await asyncio.sleep(self._rng.uniform(0.5, 1.5) * (_AGAIN_S if self._may_watch else _POLL_S))
+                    await asyncio.sleep(
+                        self._rng.uniform(0.5, 1.5) * (_REWATCH_DELAY_S if self._may_watch else _POLL_S)
+                    )
                     continue
                 found = self._found()
-                if found != self._told:
-                    self._told = found
+                if found != self._last_result:
+                    self._last_result = found
                     return found
         except LookFailed:
-            self._version, self._told = "", None  # list again, and return the result even if it is unchanged
+            self._version, self._last_result = "", None  # list again, and return the result even if it is unchanged
             await self.close()
             raise
 
     async def close(self) -> None:
         """End the watch, and close the connection."""
         await self._stop_watching()
-        await self._web.close()
+        await self._http.close()
 
     # -- requests
 
@@ -160,17 +162,17 @@ class Kubernetes:
         more = ""
         while True:
             query = {"labelSelector": self._selector, "limit": _PAGE} | ({"continue": more} if more else {})
-            answer = await self._web.ask(self._path(), query=query, headers=self._headers())
-            if answer.status != 200:
-                raise self._refusal(answer, "list")
-            page = _decoded(answer.body, _Listing)
+            response = await self._http.request(self._path(), query=query, headers=self._headers())
+            if response.status != 200:
+                raise self._refusal(response, "list")
+            page = _decoded(response.body, _Listing)
             for item in page.items or ():
                 one = _decoded(item, self._kind)
                 held[one.metadata.name] = one
             more = page.metadata.more
             if not more:
                 break
-        self._held, self._version = held, page.metadata.resource_version
+        self._resources, self._version = held, page.metadata.resource_version
 
     async def _next_event(self) -> bool:
         """Apply the next watch event, and open the watch if needed. Return False if the watch has ended.
@@ -185,32 +187,32 @@ class Kubernetes:
                 "resourceVersion": self._version,
                 "timeoutSeconds": str(_WATCH_S),
             }
-            answer, lines = await self._watching.enter_async_context(
-                self._web.stream(self._path(), query=query, headers=self._headers(), silence_s=_WATCH_S + 30.0)
+            response, lines = await self._watching.enter_async_context(
+                self._http.stream(self._path(), query=query, headers=self._headers(), silence_s=_WATCH_S + 30.0)
             )
-            if answer.status in (403, 410):
-                self._may_watch = answer.status != 403
+            if response.status in (403, 410):
+                self._may_watch = response.status != 403
                 self._version = ""
                 return False
-            if answer.status != 200:
-                raise self._refusal(answer, "watch")
+            if response.status != 200:
+                raise self._refusal(response, "watch")
             self._watch = lines
         line = await anext(self._watch, None)
         if line is None:
             return False
         event = _decoded(line, _Event)
         if event.type == "ERROR":
-            trouble = _decoded(event.object, _Trouble)
-            if trouble.code == 410:
+            api_error = _decoded(event.object, _ApiError)
+            if api_error.code == 410:
                 self._version = ""
                 return False
-            raise LookFailed(f"{self._web.base}: {trouble.code} {trouble.message}")
+            raise LookFailed(f"{self._http.base}: {api_error.code} {api_error.message}")
         one = _decoded(event.object, self._kind)
         self._version = one.metadata.resource_version or self._version
         if event.type == "DELETED":
-            self._held.pop(one.metadata.name, None)
+            self._resources.pop(one.metadata.name, None)
         elif event.type in ("ADDED", "MODIFIED"):
-            self._held[one.metadata.name] = one
+            self._resources[one.metadata.name] = one
         return True
 
     async def _stop_watching(self) -> None:
@@ -226,10 +228,10 @@ class Kubernetes:
         token = Path(self._account, "token")
         return {"Authorization": f"Bearer {read_secret(str(token))}"} if token.exists() else {}
 
-    def _refusal(self, answer: HttpResponse, verb: str) -> LookFailed:
-        if answer.status == 403:
+    def _refusal(self, response: HttpResponse, verb: str) -> LookFailed:
+        if response.status == 403:
             return self._forbidden(verb)
-        return LookFailed(f"{self._web.base} does not {verb} {self._resource}: {answer}")
+        return LookFailed(f"{self._http.base} does not {verb} {self._resource}: {response}")
 
     def _forbidden(self, verb: str) -> LookFailed:
         group = "" if self._kind is _Pod else "discovery.k8s.io"
@@ -240,22 +242,22 @@ class Kubernetes:
 
     # -- the result
 
-    def _found(self) -> Found:
+    def _found(self) -> LookupResult:
         nodes: dict[str, str] = {}
         notes = [] if self._may_watch else [str(self._forbidden("watch"))]
-        for one in self._held.values():
-            for address, port, how in one.nodes(self._port):
+        for one in self._resources.values():
+            for address, port, origin in one.nodes(self._port):
                 if port:
-                    nodes[str(Endpoint("tcp", address, port))] = how
+                    nodes[str(Endpoint("tcp", address, port))] = origin
                 else:
-                    notes.append(f"{how} is ending")
+                    notes.append(f"{origin} is ending")
         where = f'the selector "{self._selector}" in namespace "{self._namespace}"'
-        if not self._held:
+        if not self._resources:
             labels = "" if self._kind is _Pod else "; a slice has its Service's labels, and ?of=pods selects pods"
             notes.append(f"no {self._resource} match {where}{labels}")
         elif not (nodes or notes):
             notes.append(f"the {self._resource} that match {where} have no pod with an address")
-        return Found(nodes, tuple(notes))
+        return LookupResult(nodes, tuple(notes))
 
 
 def _api() -> str:

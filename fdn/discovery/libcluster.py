@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.discovery.elixir import Atom, Code, Repeated, keep_repeated, read_values
-from fdn.discovery.libcluster_strategies import STRATEGIES, Options
+from fdn.discovery.elixir_parser import Atom, ElixirExpression, ShadowedKey, keep_repeated, read_values
+from fdn.discovery.libcluster_strategies import STRATEGIES, LibclusterOptions
 from fdn.errors import ConfigError
-from fdn.values.sources import Source, parse_source
+from fdn.values.discovery_sources import Source, parse_source
 from fdn.values.text_files import read_text
 from fdn.values.toml_file import read_toml
 
-__all__ = ("Migration", "OptionVerdict", "Step", "migrate", "read_topologies")
+__all__ = ("Migration", "MigrationStep", "OptionVerdict", "migrate", "read_topologies")
 
 _DEFAULT_CALLS: Final = {
     "connect": {"net_kernel.connect_node", "net_kernel.connect", "Node.connect"},
@@ -39,7 +39,7 @@ class OptionVerdict(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class MigrationStep:
     """The verdict on one option of one topology, with its reason."""
 
     topology: str
@@ -63,15 +63,15 @@ class Migration:
     sources: tuple[str, ...]
     interval_s: float | None
     secrets: Mapping[str, str]
-    steps: tuple[Step, ...]
+    steps: tuple[MigrationStep, ...]
 
     @property
-    def refused(self) -> tuple[Step, ...]:
+    def refused(self) -> tuple[MigrationStep, ...]:
         """The options whose effect fdn cannot reproduce."""
         return tuple(step for step in self.steps if step.verdict is OptionVerdict.REFUSED)
 
     @property
-    def ignored(self) -> tuple[Step, ...]:
+    def ignored(self) -> tuple[MigrationStep, ...]:
         """The entries that have no effect, such as a duplicate name. A node still starts, with a warning."""
         return tuple(step for step in self.steps if step.verdict is OptionVerdict.IGNORED)
 
@@ -107,45 +107,51 @@ def read_topologies(path: Path) -> dict[str, Mapping[str, Any]]:
 def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
     """Convert topologies to discovery sources, and judge each of their options."""
     sources: list[str] = []
-    steps: list[Step] = []
+    steps: list[MigrationStep] = []
     secrets: dict[str, str] = {}
     intervals: list[float] = []
     for name, topology in topologies.items():
-        if isinstance(name, Repeated) or not _is_topology(topology):
-            why = _twice(name) if isinstance(name, Repeated) else f"{name} names no strategy as a value"
-            steps.append(Step(str(name), "topology", _shown("", topology), OptionVerdict.IGNORED, why))
+        if isinstance(name, ShadowedKey) or not _is_topology(topology):
+            why = _duplicate_reason(name) if isinstance(name, ShadowedKey) else f"{name} names no strategy as a value"
+            steps.append(MigrationStep(str(name), "topology", _format_value("", topology), OptionVerdict.IGNORED, why))
             continue
         strategy = str(topology.get("strategy", "")).removeprefix("Elixir.")
         make = STRATEGIES.get(strategy)
         if make is None:
             why = "no such strategy here: have a script write the addresses to a file, and name it as file:///PATH"
-            steps.append(Step(name, "strategy", strategy or "none", OptionVerdict.REFUSED, why))
+            steps.append(MigrationStep(name, "strategy", strategy or "none", OptionVerdict.REFUSED, why))
             continue
         config = topology.get("config") or {}
         if not isinstance(config, Mapping):
             steps.append(
-                Step(name, "config", _shown("", config), OptionVerdict.IGNORED, "write it as a list of options")
+                MigrationStep(
+                    name, "config", _format_value("", config), OptionVerdict.IGNORED, "write it as a list of options"
+                )
             )
-        options = Options(config if isinstance(config, Mapping) else {})
+        options = LibclusterOptions(config if isinstance(config, Mapping) else {})
         found = make(options)
         sources += found
         secrets |= options.secrets
         intervals += options.intervals_s
         became = ", ".join(found) if found else options.why_not
-        steps.append(Step(name, "strategy", strategy, OptionVerdict.KEPT if found else OptionVerdict.REFUSED, became))
+        steps.append(
+            MigrationStep(name, "strategy", strategy, OptionVerdict.KEPT if found else OptionVerdict.REFUSED, became)
+        )
         steps += (
-            Step(name, str(option), _shown(option, value), *_judged(options, option, value))
+            MigrationStep(name, str(option), _format_value(option, value), *_verdict_for(options, option, value))
             for option, value in options
         )
-        steps += (Step(name, option, "none", OptionVerdict.REFUSED, why) for option, why in options.missing.items())
-        steps += _others(name, topology)
+        steps += (
+            MigrationStep(name, option, "none", OptionVerdict.REFUSED, why) for option, why in options.missing.items()
+        )
+        steps += _judge_other_keys(name, topology)
     return Migration(tuple(dict.fromkeys(sources)), min(intervals, default=None), secrets, tuple(steps))
 
 
-def _judged(options: Options, option: str, value: Any) -> tuple[OptionVerdict, str]:
-    if isinstance(option, Repeated):
-        return OptionVerdict.IGNORED, _twice(option)
-    if isinstance(value, Code) and option not in options.refused:
+def _verdict_for(options: LibclusterOptions, option: str, value: Any) -> tuple[OptionVerdict, str]:
+    if isinstance(option, ShadowedKey):
+        return OptionVerdict.IGNORED, _duplicate_reason(option)
+    if isinstance(value, ElixirExpression) and option not in options.refused:
         return OptionVerdict.REFUSED, "it is code, and only values are read: replace it with its value"
     if option in options.ignored:
         return OptionVerdict.IGNORED, options.ignored[option]
@@ -156,28 +162,32 @@ def _judged(options: Options, option: str, value: Any) -> tuple[OptionVerdict, s
     return OptionVerdict.REFUSED, options.refused.get(option, "the strategy has no such option")
 
 
-def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
+def _judge_other_keys(name: str, topology: Mapping[str, Any]) -> Iterator[MigrationStep]:
     """Yield the verdicts on a topology's keys other than `strategy` and `config`."""
     for option, value in topology.items():
         if option in ("strategy", "config"):
             continue
         called = tuple(value[:2]) if isinstance(value, Sequence) and not isinstance(value, str) else ()
-        if isinstance(option, Repeated):
-            yield Step(name, str(option), _shown(option, value), OptionVerdict.IGNORED, _twice(option))
+        if isinstance(option, ShadowedKey):
+            yield MigrationStep(
+                name, str(option), _format_value(option, value), OptionVerdict.IGNORED, _duplicate_reason(option)
+            )
         elif ".".join(map(str, called)) in _DEFAULT_CALLS.get(option, ()) or (
             called and str(called[0]).lower().startswith("partisan")
         ):
-            yield Step(name, option, _shown(option, value), OptionVerdict.NEEDLESS, "nodes connect by themselves")
+            yield MigrationStep(
+                name, option, _format_value(option, value), OptionVerdict.NEEDLESS, "nodes connect by themselves"
+            )
         else:
             why = (
                 "functions are not called: `node.facts()` reports membership changes"
                 if called
                 else "it means nothing here"
             )
-            yield Step(name, option, _shown(option, value), OptionVerdict.REFUSED, why)
+            yield MigrationStep(name, option, _format_value(option, value), OptionVerdict.REFUSED, why)
 
 
-def _twice(name: str) -> str:
+def _duplicate_reason(name: str) -> str:
     return f"{name} appears twice in the file, and only the last one counts; remove one, or rename it"
 
 
@@ -206,12 +216,12 @@ def _below(tree: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
     ]
 
 
-def _shown(option: str, value: Any) -> str:
+def _format_value(option: str, value: Any) -> str:
     """Format an option's value in Elixir syntax, and mask a secret."""
     if str(option) == "secret":
         return "..."
     match value:
-        case Code():
+        case ElixirExpression():
             return str(value)
         case Atom():
             return str(value) if value[:1].isupper() else f":{value}"
@@ -220,9 +230,9 @@ def _shown(option: str, value: Any) -> str:
         case str():
             return json.dumps(value)
         case Mapping():
-            return "[" + ", ".join(f"{name}: {_shown(name, inner)}" for name, inner in value.items()) + "]"
+            return "[" + ", ".join(f"{name}: {_format_value(name, inner)}" for name, inner in value.items()) + "]"
         case list():
-            return "[" + ", ".join(_shown("", inner) for inner in value) + "]"
+            return "[" + ", ".join(_format_value("", inner) for inner in value) + "]"
         case tuple():
-            return "{" + ", ".join(_shown("", inner) for inner in value) + "}"
+            return "{" + ", ".join(_format_value("", inner) for inner in value) + "}"
     return str(value)

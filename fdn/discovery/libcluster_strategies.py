@@ -11,21 +11,21 @@ import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from fdn.discovery.elixir import Code
-from fdn.values.sources import DEFAULT_PORT
+from fdn.discovery.elixir_parser import ElixirExpression
+from fdn.values.discovery_sources import DEFAULT_PORT
 from fdn.values.text import trim
 from fdn.values.units import parse_duration
 
-__all__ = ("STRATEGIES", "Options")
+__all__ = ("STRATEGIES", "LibclusterOptions")
 
 _PORTS: Final = 4  # consecutive ports that one node uses
 _NO_NAMES: Final = "nodes are dialled by address, and say their names themselves"
 _ALWAYS: Final = "fdn looks for as long as a node runs"
-_TOLD: Final = "changes are told as they happen"
+_WATCHED: Final = "changes are told as they happen"
 _SECRET_FILE: Final = "gossip.secret"
 
 
-class Options:
+class LibclusterOptions:
     """The options of one topology, and the verdicts that its converter records on them.
 
     Attributes:
@@ -53,15 +53,15 @@ class Options:
     def __iter__(self) -> Iterator[tuple[str, Any]]:
         return iter(self._given.items())
 
-    def take(self, option: str, became: str) -> Any:
+    def keep(self, option: str, became: str) -> Any:
         """Mark an option as kept, and return its value; None if it is absent or is an expression."""
         value = self._given.get(option)
         self.kept[option] = became
-        return None if isinstance(value, Code) else value
+        return None if isinstance(value, ElixirExpression) else value
 
-    def need(self, option: str, became: str) -> str:
+    def require(self, option: str, became: str) -> str:
         """Return a required option's value. If it is missing, the result is empty and there is no source."""
-        value = self.take(option, became)
+        value = self.keep(option, became)
         if not value:
             self.why_not = f"{option} is not given as a value"
         return trim(str(value or ""))
@@ -70,28 +70,28 @@ class Options:
         """Mark options as not needed, for the reason `why`."""
         self.needless |= dict.fromkeys(options, why)
 
-    def poll(self) -> None:
+    def keep_poll_interval(self) -> None:
         """Convert the polling interval, which libcluster gives in milliseconds."""
         for option in ("polling_interval", "poll_interval"):
-            pause = self.take(option, "discovery.interval_s")
-            text = trim(str(pause))
+            interval = self.keep(option, "discovery.interval_s")
+            text = trim(str(interval))
             try:
-                pause_s = parse_duration(text) / (1 if text[-1:].isalpha() else 1000)
+                interval_s = parse_duration(text) / (1 if text[-1:].isalpha() else 1000)
             except ValueError:
-                pause_s = 0.0
-            if 0 < pause_s < math.inf:
-                self.intervals_s.append(pause_s)
+                interval_s = 0.0
+            if 0 < interval_s < math.inf:
+                self.intervals_s.append(interval_s)
             else:
                 self.ignored[option] = "expected milliseconds above 0, such as 5000"
 
 
-def _epmd(options: Options) -> list[str]:
-    hosts = options.take("hosts", "an address each, with the base ports of nodes that share a host counted from 7400")
+def _epmd(options: LibclusterOptions) -> list[str]:
+    hosts = options.keep("hosts", "an address each, with the base ports of nodes that share a host counted from 7400")
     options.drop(_ALWAYS, "timeout")
     ports: dict[str, int] = {}
     sources = []
     for node in hosts if isinstance(hosts, list) else ():
-        if isinstance(node, Code) or "#{" in str(node):
+        if isinstance(node, ElixirExpression) or "#{" in str(node):
             options.kept.pop("hosts", None)
             options.refused["hosts"] = f"{node} is code, and only values are read"
             continue
@@ -102,19 +102,19 @@ def _epmd(options: Options) -> list[str]:
     return sources
 
 
-def _local_epmd(options: Options) -> list[str]:
+def _local_epmd(options: LibclusterOptions) -> list[str]:
     return ["gossip://?interface=127.0.0.1"]
 
 
-def _erlang_hosts(options: Options) -> list[str]:
+def _erlang_hosts(options: LibclusterOptions) -> list[str]:
     options.drop(_ALWAYS, "timeout")
     return ["file://.hosts.erlang"]
 
 
-def _gossip(options: Options) -> list[str]:
-    port = options.take("port", "the port of the source") or 45892
-    group = _ipv4(options.take("multicast_addr", "the address of the source") or "233.252.1.32")
-    broadcasts = str(options.take("broadcast_only", f"{group} as the address")).lower() in ("true", "yes", "1")
+def _gossip(options: LibclusterOptions) -> list[str]:
+    port = options.keep("port", "the port of the source") or 45892
+    group = _ipv4(options.keep("multicast_addr", "the address of the source") or "233.252.1.32")
+    broadcasts = str(options.keep("broadcast_only", f"{group} as the address")).lower() in ("true", "yes", "1")
     if broadcasts and _is_multicast(group):
         group = "255.255.255.255"
         options.kept["broadcast_only"] = f"{group} as the address"
@@ -122,15 +122,15 @@ def _gossip(options: Options) -> list[str]:
         options.drop("a multicast group is not a broadcast address", "multicast_addr")
     query = {}
     for option in ("if_addr", "multicast_if"):
-        address = _ipv4(options.take(option, "interface=") or "0.0.0.0")
+        address = _ipv4(options.keep(option, "interface=") or "0.0.0.0")
         if address != "0.0.0.0":
             query["interface"] = address
         else:
             options.kept[option] = "no interface="
-    ttl = options.take("multicast_ttl", "ttl=")
+    ttl = options.keep("multicast_ttl", "ttl=")
     if ttl not in (None, 1):
         query["ttl"] = str(ttl)
-    secret = options.take(
+    secret = options.keep(
         "secret", f"key_file={_SECRET_FILE}: write it there, and chmod 600; it has 16 characters or more"
     )
     if secret:
@@ -144,51 +144,51 @@ def _gossip(options: Options) -> list[str]:
     return [_source("gossip", f"{group}:{port}", query)]
 
 
-def _kubernetes(options: Options) -> list[str]:
-    selector = options.need("kubernetes_selector", "selector=")
-    namespace = options.take("kubernetes_namespace", "the namespace of the source") or ""
+def _kubernetes(options: LibclusterOptions) -> list[str]:
+    selector = options.require("kubernetes_selector", "selector=")
+    namespace = options.keep("kubernetes_namespace", "the namespace of the source") or ""
     query = {"selector": selector}
-    if options.take("kubernetes_ip_lookup_mode", "of=pods, or the endpoints of services by default") == "pods":
+    if options.keep("kubernetes_ip_lookup_mode", "of=pods, or the endpoints of services by default") == "pods":
         query["of"] = "pods"
-    master = options.take("kubernetes_master", "api=")
+    master = options.keep("kubernetes_master", "api=")
     if master and master != "kubernetes.default.svc":
         query["api"] = f"https://{str(master).removeprefix('https://').rstrip('/')}"
-    account = options.take("kubernetes_service_account_path", "account=")
+    account = options.keep("kubernetes_service_account_path", "account=")
     if account and account != "/var/run/secrets/kubernetes.io/serviceaccount":
         query["account"] = str(account)
     options.drop(_NO_NAMES, "kubernetes_node_basename", "mode", "kubernetes_service_name", "kubernetes_cluster_name")
-    options.drop(_TOLD, "polling_interval", "kubernetes_use_cached_resources")
+    options.drop(_WATCHED, "polling_interval", "kubernetes_use_cached_resources")
     return [_source("k8s", str(namespace), query)] if selector else []
 
 
-def _kubernetes_dns(options: Options) -> list[str]:
-    service = options.need("service", "the name of the source")
+def _kubernetes_dns(options: LibclusterOptions) -> list[str]:
+    service = options.require("service", "the name of the source")
     options.drop(_NO_NAMES, "application_name")
     return _by_name(options, service)
 
 
-def _kubernetes_srv(options: Options) -> list[str]:
-    service = options.need("service", "the name of the source; each pod is dialled on one base port")
-    namespace = options.need("namespace", "part of the name of the source")
+def _kubernetes_srv(options: LibclusterOptions) -> list[str]:
+    service = options.require("service", "the name of the source; each pod is dialled on one base port")
+    namespace = options.require("namespace", "part of the name of the source")
     options.drop(_NO_NAMES, "application_name")
     _resolve(options)
     domain = trim(os.environ.get("CLUSTER_DOMAIN", "")) or "cluster.local."
     return [f"srv://{service}.{namespace}.svc.{domain}?port=auto"] if service and namespace else []
 
 
-def _dns_poll(options: Options) -> list[str]:
-    query = options.need("query", "the name of the source")
+def _dns_poll(options: LibclusterOptions) -> list[str]:
+    query = options.require("query", "the name of the source")
     options.drop(_NO_NAMES, "node_basename")
     return _by_name(options, query)
 
 
-def _rancher(options: Options) -> list[str]:
+def _rancher(options: LibclusterOptions) -> list[str]:
     options.why_not = "the metadata service of Rancher 1 is not asked: use dns:// or k8s://"
     options.refused |= dict.fromkeys(("node_basename", "polling_interval"), "there is no source for it")
     return []
 
 
-STRATEGIES: Final[Mapping[str, Callable[[Options], list[str]]]] = {
+STRATEGIES: Final[Mapping[str, Callable[[LibclusterOptions], list[str]]]] = {
     "Cluster.Strategy.Epmd": _epmd,
     "Cluster.Strategy.LocalEpmd": _local_epmd,
     "Cluster.Strategy.ErlangHosts": _erlang_hosts,
@@ -201,13 +201,13 @@ STRATEGIES: Final[Mapping[str, Callable[[Options], list[str]]]] = {
 }
 
 
-def _by_name(options: Options, name: str) -> list[str]:
+def _by_name(options: LibclusterOptions, name: str) -> list[str]:
     _resolve(options)
     return [f"dns://{name}:{DEFAULT_PORT}"] if name else []
 
 
-def _resolve(options: Options) -> None:
-    options.poll()
+def _resolve(options: LibclusterOptions) -> None:
+    options.keep_poll_interval()
     options.refused["resolver"] = "functions are not called: name a server with ?resolver=ADDRESS:PORT"
 
 

@@ -4,8 +4,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from fdn.background import cancel_all, start_task
 from fdn.discovery.strategy import LookFailed
+from fdn.scopes.background import cancel_all, start_task
 
 __all__ = ("SelfRegistration",)
 
@@ -30,7 +30,7 @@ class SelfRegistration:
         if self._task is None:
             if fault := await self._attempt():
                 return fault
-            self._task = start_task(self._repeat())
+            self._task = start_task(self._renew_forever())
         return ""
 
     async def stop(self) -> None:
@@ -45,7 +45,7 @@ class SelfRegistration:
             return str(error)
         return ""
 
-    async def _repeat(self) -> None:
+    async def _renew_forever(self) -> None:
         fault = ""
         while True:
             await asyncio.sleep(self._interval_s)

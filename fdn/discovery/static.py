@@ -3,8 +3,8 @@
 import asyncio
 from typing import ClassVar
 
-from fdn.discovery.strategy import Found, Surroundings
-from fdn.values.sources import Source
+from fdn.discovery.strategy import DiscoveryContext, LookupResult
+from fdn.values.discovery_sources import Source
 
 __all__ = ("Static",)
 
@@ -12,12 +12,12 @@ __all__ = ("Static",)
 class Static:
     """The discovery strategy for one fixed address."""
 
-    waits: ClassVar[bool] = True
+    is_watching: ClassVar[bool] = True
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
-        self._found: Found | None = Found({source.host: "a configured address"})
+    def __init__(self, source: Source, context: DiscoveryContext) -> None:
+        self._found: LookupResult | None = LookupResult({source.host: "a configured address"})
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Return the address on the first call. Later calls wait for ever, because it never changes."""
         found, self._found = self._found, None
         return found or await asyncio.get_running_loop().create_future()

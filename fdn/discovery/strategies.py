@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from fdn.discovery.strategy import Strategy, Surroundings
+from fdn.discovery.strategy import DiscoveryContext, Strategy
 from fdn.errors import ConfigError
 from fdn.settings import DiscoverySettings
-from fdn.values.sources import Source, parse_source
+from fdn.values.discovery_sources import Source, parse_source
 
 __all__ = ("make_strategy", "sources_of")
 
@@ -51,7 +51,7 @@ def sources_of(settings: DiscoverySettings) -> tuple[list[Source], float]:
     return [*sources, *migration.parsed()], migration.interval_s or settings.interval_s
 
 
-def make_strategy(source: Source, around: Surroundings) -> Strategy:
+def make_strategy(source: Source, context: DiscoveryContext) -> Strategy:
     """Import and create the strategy for a source.
 
     Raises:
@@ -67,5 +67,5 @@ def make_strategy(source: Source, around: Surroundings) -> Strategy:
             hint="install it with the clone's extra: pip install '/path/to/the/clone[discovery]'",
             key="discovery.sources",
         ) from error
-    strategy: Strategy = getattr(found, name)(source, around)
+    strategy: Strategy = getattr(found, name)(source, context)
     return strategy

@@ -1,7 +1,7 @@
 """The interface of discovery strategies: each looks up nodes, and reports how it found them.
 
-A strategy has no policy of its own. `fdn.discovery.desired` and `fdn.discovery.finder` handle errors, missing addresses
-and intervals for all strategies.
+A strategy has no policy of its own. `fdn.discovery.address_set` and `fdn.discovery.discovery_loop` handle errors,
+missing addresses and intervals for all strategies.
 """
 
 import random
@@ -10,11 +10,11 @@ from typing import ClassVar, Protocol
 
 from fdn._dataclass import dataclass
 
-__all__ = ("Found", "LookFailed", "Strategy", "Surroundings")
+__all__ = ("DiscoveryContext", "LookFailed", "LookupResult", "Strategy")
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class LookupResult:
     """The result of one lookup.
 
     Attributes:
@@ -35,7 +35,7 @@ class LookFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class DiscoveryContext:
     """The properties of the searching node that a strategy may use.
 
     Attributes:
@@ -53,14 +53,14 @@ class Strategy(Protocol):
     """The lookup of nodes in one source.
 
     Attributes:
-        waits: True if the strategy watches its source: after the first call, `look` blocks until the result changes. An
-            address that is missing from a result is then gone. If False, `look` returns at once and is polled, and an
-            address may be missing by chance.
+        is_watching: True if the strategy watches its source: after the first call, `lookup` blocks until the result
+            changes. An address that is missing from a result is then gone. If False, `lookup` returns at once and is
+            polled, and an address may be missing by chance.
     """
 
-    waits: ClassVar[bool]
+    is_watching: ClassVar[bool]
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         """Return all nodes that the source knows.
 
         Raises:

@@ -18,7 +18,7 @@ from fdn.django import outbox
 from fdn.django.project import declared, find_task, listed, name_of, queue_of, split_name
 from fdn.django.results import BaseBackend, change, error_of, errors, new_result, signals, submitted, tasks
 from fdn.django.running import define
-from fdn.services.outbox.table import columns_of, read_task
+from fdn.services.outbox.outbox_table import columns_of, read_task
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.face.submission import new_task
 

@@ -25,19 +25,19 @@ def autodiscover_tasks(app: fdn.App) -> None:
 
 def installed_task_apps() -> list[AppContents]:
     """Return the apps of fdn that have a task in one of Django's installed apps."""
-    holder_of = importlib.import_module("django.apps").apps.get_containing_app_config
+    app_config_of = importlib.import_module("django.apps").apps.get_containing_app_config
     declared = [(app, app.tasks.get(name)) for name, app in declaring_apps.items()]
-    return [app for app, task in declared if task is not None and holder_of(task.function.__module__ or "")]
+    return [app for app, task in declared if task is not None and app_config_of(task.function.__module__ or "")]
 
 
 def _discover() -> list[AppContents]:
     importlib.import_module("fdn.django.whole_project").load_project()
-    _name_celery_tasks()
+    _warn_about_celery_tasks()
     return installed_task_apps()
 
 
 @functools.cache
-def _name_celery_tasks() -> None:
+def _warn_about_celery_tasks() -> None:
     """Warn once about the tasks of the installed apps that are declared with Celery, which fdn does not run."""
     configs = importlib.import_module("django.apps").apps.get_app_configs()
     names = [

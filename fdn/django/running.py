@@ -18,8 +18,8 @@ from fdn.django.project import find_task, home_of, name_of, options_of, own_back
 from fdn.django.results import CLASS_NOTE, as_json, base, change, new_result, signals, submitted, tasks
 from fdn.errors import BadRequest
 from fdn.messages.payloads import PLAIN
-from fdn.services.tasks.face.celery_options import CELERY_FORMS
-from fdn.services.tasks.face.definition import TaskDefinition, define_task, read_span
+from fdn.services.tasks.face.celery_options import CELERY_HINTS
+from fdn.services.tasks.face.definition import TaskDefinition, define_task, parse_duration_option
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
 
@@ -45,7 +45,7 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     """
     task, options = find_task(path), options_of(path)
     if unknown := sorted(options.keys() - inspect.signature(define_task).parameters.keys()):
-        hint = CELERY_FORMS.get(unknown[0], "expected an option of @app.task")
+        hint = CELERY_HINTS.get(unknown[0], "expected an option of @app.task")
         raise fdn.ConfigError(f"{path} has the option {unknown[0]!r}", hint=hint)
     if queue != home_of(path)[1]:
         options = {key: value for key, value in options.items() if key not in _SCHEDULE}
@@ -53,13 +53,13 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     is_spread = len(queues) > 1 and queue_of(path, "") == ""
     if may_share and is_spread and (options.get("rate") or options.get("concurrency")):
         options["shared"] = options.get("shared") or name_of(path, "default")
-    function = _runner(path, backend, queue)
+    function = _task_function(path, backend, queue)
     vars(function)["__signature__"] = _named_parameters(task)
     definition = define_task(function, **options | {"name": name_of(path, queue)})
     limits = msgspec.structs.replace(definition.limits, queue_of=name_of(path, "default"))
     # for an `async def`, `_call` applies it
     soft_timeout_s = 0.0 if iscoroutinefunction(task.func) else definition.soft_timeout_s
-    definition = dataclasses.replace(definition, limits=limits, soft_timeout_s=soft_timeout_s).marked()
+    definition = dataclasses.replace(definition, limits=limits, soft_timeout_s=soft_timeout_s).attach()
     vars(definition)["signature"] = _PlainSignature(definition.name, function, task)
     return definition
 
@@ -103,7 +103,7 @@ def _is_plain(default: Any) -> bool:
     return default is inspect.Parameter.empty or type(default) in (str, int, float, bool)
 
 
-def _runner(path: str, backend: str, queue: str) -> Callable[..., Any]:
+def _task_function(path: str, backend: str, queue: str) -> Callable[..., Any]:
     """Return the function of an fdn task. It holds only names, so that a worker process can run it too."""
 
     def run(*args: Any, _fdn_task: fdn.TaskContext, _fdn_context: fdn.Context, **kwargs: Any) -> Any:
@@ -119,7 +119,9 @@ def _runner(path: str, backend: str, queue: str) -> Callable[..., Any]:
 def _call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Call a task's function. The thread of an `async def` only waits, so its coroutine must get the soft timeout."""
     if iscoroutinefunction(task.func) and (limit := options_of(task.module_path).get("soft_timeout")):
-        return async_to_sync(with_soft_timeout(task.func, read_span("soft_timeout", limit, 0.0)))(*args, **kwargs)
+        return async_to_sync(with_soft_timeout(task.func, parse_duration_option("soft_timeout", limit, 0.0)))(
+            *args, **kwargs
+        )
     return task.call(*args, **kwargs)
 
 
@@ -134,7 +136,7 @@ def _run(result: Any, own: fdn.TaskContext) -> Any:
         value = as_json(_call(result.task, [*context, *result.args], result.kwargs))
     except (Exception, SystemExit) as error:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
-        if own._rule is None or not own._rule.repeats(type(error)):
+        if own._rule is None or not own._rule.should_retry(type(error)):
             result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             change(result, status=statuses.FAILED, finished_at=timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)

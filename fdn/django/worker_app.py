@@ -11,11 +11,11 @@ from fdn.django.project import declared, home_of, import_tasks, listed, own_back
 from fdn.django.running import define
 from fdn.errors import UNANSWERED
 from fdn.services.tasks.part import TasksPart
-from fdn.services.tasks.worker.runner import TaskRunner
+from fdn.services.tasks.worker.task_runner import TaskRunner
 
 __all__ = ("worker",)
 
-_NEW_QUEUES_S: Final = 2.0  # the interval of the scan for queues that no setting names
+_QUEUE_SCAN_INTERVAL_S: Final = 2.0  # the interval of the scan for queues that no setting names
 
 
 def worker() -> fdn.App:
@@ -35,19 +35,19 @@ def worker() -> fdn.App:
         raise fdn.ConfigError("the Django project has no task for fdn", hint=hint)
     for backend in backends:
         _check(backend)
-    places = [
+    placements = [
         (path, backend.alias, queue)
         for backend in backends
         for path in list(declared)
         for queue in _queues_of(backend, path)
         if _backend_of(path, queue) is backend and queue_of(path, queue) == queue
     ]
-    for place in places:
-        definition = define(*place)
+    for placement in placements:
+        definition = define(*placement)
         if app.tasks.setdefault(definition.name, definition) is not definition:
             raise fdn.ConfigError(f"two tasks have the name {definition.name!r}", hint="correct name=")
     if any(it.limits.shared for it in app.tasks.values()):
-        _share_once_upgraded(app, places)
+        _share_once_upgraded(app, placements)
     for database in databases:
         outbox.rows(database)  # it raises if the outbox is not installed
         outbox.relay(app, database)
@@ -74,7 +74,7 @@ def _backend_of(path: str, queue: str) -> Any:
     return next((it for it in (home_of(path)[0], *own_backends()) if not it.queues or queue in it.queues), None)
 
 
-def _share_once_upgraded(app: fdn.App, places: list[tuple[str, str, str]]) -> None:
+def _share_once_upgraded(app: fdn.App, placements: list[tuple[str, str, str]]) -> None:
     """Fall back to one limit for each queue if the cluster has members of version 0.2.0.
 
     A task with a shared limit would not run in such a cluster.
@@ -83,14 +83,14 @@ def _share_once_upgraded(app: fdn.App, places: list[tuple[str, str, str]]) -> No
     @app.lifespan
     async def choose_limits(node: fdn.Node) -> AsyncIterator[None]:
         if not (await node._parts.load(TasksPart))._takes_new_options():
-            app.tasks |= {it.name: it for it in (define(*place, may_share=False) for place in places)}
+            app.tasks |= {it.name: it for it in (define(*placement, may_share=False) for placement in placements)}
         yield
 
 
 def _follow_queues(app: fdn.App, aliases: set[str]) -> None:
     """Make each node declare the queues in which tasks are waiting. With empty `QUEUES`, Django allows any queue."""
 
-    @app.every(_NEW_QUEUES_S, at_once=True)
+    @app.every(_QUEUE_SCAN_INTERVAL_S, at_once=True)
     async def follow_django_queues(node: fdn.Node) -> None:
         part, counts = await node._parts.load(TasksPart), []
         with contextlib.suppress(*UNANSWERED):  # an outage is reported by other problems

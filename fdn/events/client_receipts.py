@@ -10,8 +10,8 @@ import collections
 import msgspec
 
 from fdn.errors import Overloaded
-from fdn.messages.receipt import Receipt
-from fdn.messages.reporting import FailureLog
+from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.failure_log import FailureLog
 from fdn.settings import DeliverySettings
 
 __all__ = ("ClientReceipts",)

@@ -12,7 +12,7 @@ from typing import Any, Final
 from fdn.calls.flow_queues import FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error
 from fdn.events.flows import ClientSender
-from fdn.events.service import Events
+from fdn.events.pubsub import Events
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.payloads import encode
 from fdn.messages.subjects import valid_event_id
@@ -63,7 +63,7 @@ class ClientRuns:
     def take(self, session: Session, first: Envelope, waiting: Iterable[WaitingMessage]) -> bool:
         """Start storing the run at the head of a client's queue. Return False if `first` cannot begin a run."""
         sink = self._events.gate.sink
-        stream = self._events.gate.sure_stream(first.to)
+        stream = self._events.gate.known_stream(first.to)
         if sink is None or not stream or self._events.observer is not None:
             return False
         run, events = self._gather(stream, first.deadline_ms, waiting)
@@ -98,7 +98,7 @@ class ClientRuns:
                     break
                 if envelope.to != subject:
                     subject = envelope.to
-                    if self._events.gate.sure_stream(subject) != stream or self._is_wanted(subject):
+                    if self._events.gate.known_stream(subject) != stream or self._has_subscribers(subject):
                         break
                 events.append((subject, envelope.body, key, valid_event_id(meta.get(_DEDUP_ID))))
                 run.append(message)
@@ -107,7 +107,7 @@ class ClientRuns:
                     break
         return run, events
 
-    def _is_wanted(self, subject: str) -> bool:
+    def _has_subscribers(self, subject: str) -> bool:
         route = self._events.publisher.route(subject)
         return bool(route.nodes or route.groups)
 
@@ -129,32 +129,32 @@ class ClientRuns:
         else:
             meters, publisher = self._meters, self._events.publisher
             # subjects that have gained a subscriber since the run began
-            wanted = set(filter(self._is_wanted, {it.envelope.to for it in run}))
+            wanted = set(filter(self._has_subscribers, {it.envelope.to for it in run}))
             for position, message in enumerate(run):
                 envelope = message.envelope
-                receipt = _DUPLICATE if position in duplicates else _STORED
+                ack_body = _DUPLICATE if position in duplicates else _STORED
                 if ~position in duplicates and (sink := self._events.gate.sink) is not None:
-                    receipt = ID_REUSED_ACK
+                    ack_body = ID_REUSED_ACK
                     try:
                         sink.on_reused_id(envelope.to)
                     except Error as error:
                         self._fail(session, envelope, error, scope, began)
                         continue
-                if receipt is _STORED and envelope.to in wanted:
+                if ack_body is _STORED and envelope.to in wanted:
                     options = options_from_wire(envelope.meta) or NO_OPTIONS
                     try:
                         route = publisher.route(envelope.to)
                         client = ClientSender(self._queues, session, message.ticket)
-                        sent = await publisher.announce(route, envelope.to, envelope.body, options, client)
-                        receipt = encode((sent, False))
+                        sent = await publisher.fan_out(route, envelope.to, envelope.body, options, client)
+                        ack_body = encode((sent, False))
                     except Error as error:
                         self._fail(session, envelope, error, scope, began)
                         continue
                 else:
-                    publisher.published += receipt is _STORED
+                    publisher.published += ack_body is _STORED
                 (meters.known.get(envelope.to) or meters[envelope.to]).done(began, scope, "")
                 if envelope.id:
-                    session.answer(Envelope(_ACK, "", envelope.id, 0, None, receipt))
+                    session.reply(Envelope(_ACK, "", envelope.id, 0, None, ack_body))
         finally:
             self.waiting -= len(run)
             for message in run:

@@ -17,39 +17,39 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all, done_within, start_task
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_window import ClientWindow
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
-from fdn.events.delivery.frames import HANDLED
+from fdn.events.delivery.wire_format import HANDLED
+from fdn.events.pubsub import Events
 from fdn.events.queue import EventQueue, Gap, OverflowPolicy
-from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.handlers.holdup_watch import WatchedReceiver
+from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import Holdup
-from fdn.messages.latest import LATEST
 from fdn.messages.offers import Interest
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import needs_dtypes
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import TaskSet, cancel_all, done_within, start_task
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import EVENT_RUNS, HEADER_RUNS
 from fdn.values.dtypes import FEATURE as DTYPES
 
-__all__ = ("ClientSubscriptions", "Wanted")
+__all__ = ("ClientSubscriptions", "SubscribeBody")
 
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 _HEADERS: Final = int(MetaKey.HEADERS)
 _RUN_BYTES_MAX: Final = 16 * 1024  # the limit of every batch to a client, because `answers_hwm` batches may be queued
-_PATIENCE_S: Final = 2.0  # how long publishers wait for a client that takes no event
-_BURST_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
+_STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes no event
+_BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class SubscribeBody(msgspec.Struct, frozen=True):
     """The body of a client's SUBSCRIBE.
 
     Attributes:
@@ -61,14 +61,14 @@ class Wanted(msgspec.Struct, frozen=True):
     timeout_ms: int | None = None
 
 
-_wanted_decoder = msgspec.msgpack.Decoder(Wanted | None)
+_subscribe_decoder = msgspec.msgpack.Decoder(SubscribeBody | None)
 
 
-class _Patience:
+class _SlowClientGrace:
     """The grace period of a slow client: publishers wait for its full queue, until the queue starts to drop.
 
-    The period ends after `_PATIENCE_S` without progress, or after `_BURST_S` of lagging. It is available again once the
-    client has emptied the queue.
+    The period ends after `_STALL_GRACE_S` without progress, or after `_BURST_GRACE_S` of lagging. It is available again
+    once the client has emptied the queue.
     """
 
     def __init__(self, queue: EventQueue, window: ClientWindow, loop: asyncio.AbstractEventLoop) -> None:
@@ -77,19 +77,19 @@ class _Patience:
         self._loop = loop
         self._taken = asyncio.Event()
         self._behind_since = self._blocked_since = 0.0
-        self.is_tried = False  # true from the first blocked send until the client has caught up
+        self.is_lagging = False  # true from the first blocked send until the client has caught up
         window.on_taken = self._taken.set
-        queue.is_patient = window.has_marks
+        queue.is_in_grace = window.has_marks
 
     def on_blocked(self) -> None:
         """Note that the next event cannot be sent to the client, and end the grace period if it has run out."""
         now = self._loop.time()
-        if not self.is_tried:
-            self.is_tried = True
+        if not self.is_lagging:
+            self.is_lagging = True
             self._behind_since = now
         self._blocked_since = self._blocked_since or now
-        if now >= self._blocked_since + _PATIENCE_S or now >= self._behind_since + _BURST_S:
-            self._queue.lose_patience()
+        if now >= self._blocked_since + _STALL_GRACE_S or now >= self._behind_since + _BURST_GRACE_S:
+            self._queue.end_grace()
 
     async def wait_open(self) -> None:
         """Wait until the client's window has space for another event."""
@@ -97,14 +97,14 @@ class _Patience:
         while self._window.is_closed:
             self.on_blocked()
             self._taken.clear()
-            await done_within(_PATIENCE_S if self._queue.is_patient else None, self._taken.wait())
+            await done_within(_STALL_GRACE_S if self._queue.is_in_grace else None, self._taken.wait())
             if self._taken.is_set():
                 self._blocked_since = 0.0
             else:
-                self._queue.lose_patience()
+                self._queue.end_grace()
         if not self._queue.count:
-            self.is_tried = False
-            self._queue.is_patient = self._window.has_marks
+            self.is_lagging = False
+            self._queue.is_in_grace = self._window.has_marks
 
 
 class ClientSubscriptions:
@@ -118,9 +118,9 @@ class ClientSubscriptions:
         self._delivery = settings.delivery
         self._node = node
         self._loop = loop
-        self._each_max = settings.events.client_subscriptions_max
+        self._per_session_max = settings.events.client_subscriptions_max
         # The limit for all sessions of one client name, so that a client with many connections cannot starve others.
-        self._owner_max = max(1, settings.events.subscriptions_max // 2)
+        self._per_owner_max = max(1, settings.events.subscriptions_max // 2)
         self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
         self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # same keys as `_forwarding`
@@ -146,26 +146,26 @@ class ClientSubscriptions:
         if key in self._forwarding:
             self._fail(origin, envelope.id, BadRequest(f"subscription {envelope.id} exists", hint="choose another id"))
             return
-        if sum(each.owner == origin.owner for each, _ in self._forwarding) >= self._owner_max:
+        if sum(each.owner == origin.owner for each, _ in self._forwarding) >= self._per_owner_max:
             full = Overloaded(
-                f"clients of one name have {self._owner_max} subscriptions, half of `events.subscriptions_max`",
+                f"clients of one name have {self._per_owner_max} subscriptions, half of `events.subscriptions_max`",
                 hint="subscribe to fewer, wider patterns, or at another node",
             )
             self._fail(origin, envelope.id, full)
             return
-        if sum(each is origin for each, _ in self._forwarding) >= self._each_max:
+        if sum(each is origin for each, _ in self._forwarding) >= self._per_session_max:
             full = Overloaded(
-                f"this client has {self._each_max} subscriptions (events.client_subscriptions_max)",
+                f"this client has {self._per_session_max} subscriptions (events.client_subscriptions_max)",
                 hint="subscribe to fewer, wider patterns",
             )
             self._fail(origin, envelope.id, full)
             return
         try:
-            wanted = _wanted_decoder.decode(envelope.body) or Wanted()
+            request = _subscribe_decoder.decode(envelope.body) or SubscribeBody()
             subscription = self._events.add(
                 envelope.to,
                 None,
-                queue=wanted.queue,
+                queue=request.queue,
                 policy=OverflowPolicy.DROP_OLDEST,
                 queue_max=None,
                 concurrency=1,
@@ -177,7 +177,7 @@ class ClientSubscriptions:
         except (ValueError, RecursionError) as error:
             self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
             return
-        timeout_s = None if wanted.timeout_ms is None else max(0.0, wanted.timeout_ms / 1000)
+        timeout_s = None if request.timeout_ms is None else max(0.0, request.timeout_ms / 1000)
         self._windows[key] = ClientWindow(origin, envelope.id, self._window_bytes, self._loop)
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
         self._forwarding[key], self._subscriptions[key] = task, subscription
@@ -215,10 +215,10 @@ class ClientSubscriptions:
         for key in [key for key in self._forwarding if key[0] is session]:
             self._forwarding[key].cancel()
 
-    def judge_again(self, object_to: Callable[[str, str, str], Error | None]) -> None:
+    def recheck_permissions(self, check_permission: Callable[[str, str, str], Error | None]) -> None:
         """End the subscriptions that the changed permission rules deny."""
         for (session, number), subscription in list(self._subscriptions.items()):
-            if denied := object_to(session.peer, "subscribe", subscription.pattern):
+            if denied := check_permission(session.peer, "subscribe", subscription.pattern):
                 self._forwarding[session, number].cancel()
                 self._fail(session, number, denied)
 
@@ -235,12 +235,12 @@ class ClientSubscriptions:
         """Announce a subscription to the cluster, confirm it to the client, and forward its events until it ends."""
         try:
             await self._events.announced(subscription, timeout_s)
-            session.answer(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
+            session.reply(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
             await self._forward(session, number, subscription)
             if (session, number) in self._draining:
                 outlet = session.outlet()
                 while not outlet.try_send(Envelope(Kind.END, "", number, 0, None, None)):
-                    await outlet.wait_room()
+                    await outlet.wait_capacity()
                 # keep the receipts open for the client's HANDLED reports, until it unsubscribes
                 await self._loop.create_future()
         except Error as error:
@@ -254,7 +254,7 @@ class ClientSubscriptions:
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         """Send the subscription's events to the client, in runs where possible, until the subscription ends."""
         missed, outlet = 0, session.outlet()
-        reports = subscription.queue and HANDLED in session.hello.features
+        reports_handled = subscription.queue and HANDLED in session.hello.features
         queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
         takes_runs = EVENT_RUNS in session.hello.features
         # An event that the client cannot read travels alone, so that its refusal costs no other event.
@@ -262,7 +262,7 @@ class ClientSubscriptions:
         takes_headers = takes_runs and HEADER_RUNS in session.hello.features
         is_waiting = False  # true while an event has left the queue and waits for capacity
         window = self._windows[session, number]
-        patience = _Patience(queue, window, self._loop)
+        grace = _SlowClientGrace(queue, window, self._loop)
 
         def pass_on(subject: str, bodies: Sequence[msgspec.Raw], shared: dict[int, Any] | None) -> bool:
             """Send a run directly to the client, past the empty queue. Return False if the events must be queued."""
@@ -279,7 +279,7 @@ class ClientSubscriptions:
             window.on_sent(size, len(bodies))
             return True
 
-        subscription._pass_on = pass_on if takes_runs else None
+        subscription._forward_run = pass_on if takes_runs else None
         async for event in subscription:
             if isinstance(event, Gap):
                 missed += event.count
@@ -288,7 +288,7 @@ class ClientSubscriptions:
             meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
             if event.redelivered:
                 meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
-            if reports and (receipt := subscription._take_receipt()) is not None:
+            if reports_handled and (receipt := subscription._take_receipt()) is not None:
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
             elif subscription.queue:  # outside a group, no other subscriber could take the event over
                 subscription._warn_of_receipt("a client without the feature `handled`")
@@ -297,27 +297,28 @@ class ClientSubscriptions:
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
-            room, count = _RUN_BYTES_MAX - len(event.payload), 1
+            bytes_left, count = _RUN_BYTES_MAX - len(event.payload), 1
             shared = {_HEADERS: meta[_HEADERS]} if takes_headers and _HEADERS in meta else None
             may_run = takes_runs and len(meta) == (2 if shared else 1) and type(event.payload) is msgspec.Raw
             may_run = may_run and not (is_unreadable and is_unreadable(event.payload))
-            if may_run and (bodies := queue.take_run(event.subject, event.origin, room, is_unreadable, shared)):
+            if may_run and (bodies := queue.take_run(event.subject, event.origin, bytes_left, is_unreadable, shared)):
                 envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
                 meters[event.subject].untimed += len(bodies)
                 count += len(bodies)
             is_waiting = True
             try:
                 while not outlet.try_send(envelope):
-                    patience.on_blocked()
-                    await outlet.wait_room()  # new events wait in the subscription's queue meanwhile, or are dropped
+                    grace.on_blocked()
+                    # new events wait in the subscription's queue meanwhile, or are dropped
+                    await outlet.wait_capacity()
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1
             else:
                 missed = 0
                 window.on_sent(len(envelope.body), count)
-            if window.is_closed or patience.is_tried:
-                await patience.wait_open()
+            if window.is_closed or grace.is_lagging:
+                await grace.wait_open()
             is_waiting = False
 
     def _receipts_of(self, session: Session, number: int) -> ClientReceipts:
@@ -330,4 +331,4 @@ class ClientSubscriptions:
         return self._tasks.keep(start_task(coroutine, self._loop, name="fdn-event-gateway"))
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
-        session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+        session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))

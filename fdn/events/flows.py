@@ -32,20 +32,20 @@ class EventFlows:
 
     Args:
         node: This node's id.
-        here: The subscriptions of this node.
-        wanted: The routing table with the subscriptions of all members.
+        local: The subscriptions of this node.
+        interests: The routing table with the subscriptions of all members.
         allowances: The send limits that full subscriptions on other nodes have set.
     """
 
-    def __init__(self, node: str, here: LocalSubscriptions, wanted: Interests, allowances: NodeAllowances) -> None:
+    def __init__(self, node: str, local: LocalSubscriptions, interests: Interests, allowances: NodeAllowances) -> None:
         self._node = node
-        self._here = here
-        self._wanted = wanted
+        self._local = local
+        self._interests = interests
         self._allowances = allowances
 
     def to_node(self, node: str, subject: str) -> FlowKeys:
         """Return the flow of a subject's events to another node."""
-        receivers = tuple((node, pattern) for pattern in self._wanted.patterns_of(subject).get(node, (subject,)))
+        receivers = tuple((node, pattern) for pattern in self._interests.patterns_of(subject).get(node, (subject,)))
         return FlowKeys((node,), receivers, functools.partial(self._is_blocked, node, subject))
 
     def to_subscription(self, subscription: Subscription[Any]) -> FlowKeys:
@@ -54,25 +54,25 @@ class EventFlows:
 
     def of(self, subject: str) -> list[FlowKeys]:
         """Return all flows that a subject's events may take."""
-        remote = [self.to_node(node, subject) for node in self._wanted.patterns_of(subject) if node != self._node]
-        return remote + [self.to_subscription(it) for it in self._here.matching(subject)]
+        remote = [self.to_node(node, subject) for node in self._interests.patterns_of(subject) if node != self._node]
+        return remote + [self.to_subscription(it) for it in self._local.matching(subject)]
 
     def is_blocked(self, subject: str) -> bool:
         """Return whether any receiver of a subject is full."""
-        is_full_here = any(subscription.full for subscription in self._here.matching(subject))
+        is_full_here = any(subscription.full for subscription in self._local.matching(subject))
         return is_full_here or any(self._is_blocked(node, subject) for node in list(self._allowances.by_node))
 
     def receiver_of(self, queues: FlowQueues, session: Session, subject: str) -> str:
         """Return the pattern of a subscription for which a session's events wait, or else their subject."""
-        for subscription in self._here.matching(subject):
-            if subscription.full or queues.holds(session, self.to_subscription(subscription)):
+        for subscription in self._local.matching(subject):
+            if subscription.full or queues.must_wait(session, self.to_subscription(subscription)):
                 return subscription.pattern
-        remote = self._wanted.patterns_of(subject).items() if session in queues.backlogs else ()
+        remote = self._interests.patterns_of(subject).items() if session in queues.backlogs else ()
         for node, patterns in remote:
             for pattern in patterns:
-                if queues.holds(session, FlowKeys(((node, pattern),))):
+                if queues.must_wait(session, FlowKeys(((node, pattern),))):
                     return pattern
-        return next((patterns[0] for node, patterns in remote if queues.holds(session, FlowKeys((node,)))), subject)
+        return next((patterns[0] for node, patterns in remote if queues.must_wait(session, FlowKeys((node,)))), subject)
 
     def _is_blocked(self, node: str, subject: str) -> bool:
         return bool(self._allowances.blocker(node, subject))

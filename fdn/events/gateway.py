@@ -18,17 +18,16 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import start_task
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns
 from fdn.events.client_subscriptions import ClientSubscriptions
-from fdn.events.delivery.classes import Promise
-from fdn.events.delivery.courier import Courier
-from fdn.events.delivery.frames import read_message_id
+from fdn.events.delivery.acked_delivery import AckedDelivery
+from fdn.events.delivery.guarantees import DeliveryGuarantees
+from fdn.events.delivery.wire_format import read_message_id
 from fdn.events.flows import ClientSender
-from fdn.events.service import Events
+from fdn.events.pubsub import Events
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import ID_REUSED, Published
@@ -36,7 +35,8 @@ from fdn.messages.subjects import valid_event_id, valid_subject
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.context import forwarded_scope, patient_scope, scope_var, unpack_headers
+from fdn.scopes.background import start_task
+from fdn.scopes.context import forwarded_scope, one_way_scope, scope_var, unpack_headers
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, split_run
@@ -55,7 +55,7 @@ class EventGateway:
     def __init__(
         self,
         events: Events,
-        courier: Courier,
+        acked_delivery: AckedDelivery,
         queues: FlowQueues,
         probe: ClientProbe,
         node: str,
@@ -63,15 +63,17 @@ class EventGateway:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._events = events
-        self._courier = courier
+        self._acked_delivery = acked_delivery
         self._queues = queues
         self._flows = events.publisher.flows
         self._publish_with = observed(events.observer, "event.out", events.publisher.publish_with)
-        self._publish_kept = observed(events.observer, "event.out", events.recorder.timed("event.out", courier.publish))
+        self._submit_acknowledged = observed(
+            events.observer, "event.out", events.recorder.timed("event.out", acked_delivery.publish)
+        )
         self.subscriptions = ClientSubscriptions(events, probe, node, settings, loop)
         self.on_subscribe = self.subscriptions.on_subscribe
         self.on_unsubscribe = self.subscriptions.on_unsubscribe
-        self.judge_again = self.subscriptions.judge_again
+        self.recheck_permissions = self.subscriptions.recheck_permissions
         self._node = node
         self._loop = loop
         self._waiting_max = settings.data.credit_messages
@@ -100,28 +102,30 @@ class EventGateway:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
         queues = self._queues
-        if not queues.holds(origin, _INTAKE):
-            if not queues.fence.is_shut() and self._pass_on(origin, envelope):
+        if not queues.must_wait(origin, _INTAKE):
+            if not queues.fence.is_shut() and self._try_forward(origin, envelope):
                 return
             self._storing_singly.discard(origin)
         # The last batch within the credit may exceed the limit, so only messages without credit are refused.
         if isinstance(ticket, NoTicket) and queues.count_of(origin) >= self._waiting_max:
             self._refuse(origin, envelope, Overloaded("the client has sent more than its credit"))
         else:
-            queues.put(origin, WaitingMessage(_INTAKE, envelope, ticket, functools.partial(self._take_in, origin)))
+            queues.put(
+                origin, WaitingMessage(_INTAKE, envelope, ticket, functools.partial(self._process_intake, origin))
+            )
 
     def receiver_of(self, session: Session, subject: str) -> str:
         """Return the pattern of the subscription for which a session's events wait, or else their subject."""
         return self._flows.receiver_of(self._queues, session, subject)
 
-    async def _take_in(self, session: Session, message: WaitingMessage) -> None:
+    async def _process_intake(self, session: Session, message: WaitingMessage) -> None:
         """Publish the message at the head of a client's intake queue."""
         envelope = message.envelope
-        has_room = self._storing + self._runs.waiting < self._waiting_max
-        may_run = self._events.gate.is_active and has_room and session not in self._storing_singly
+        has_capacity = self._storing + self._runs.waiting < self._waiting_max
+        may_run = self._events.gate.is_active and has_capacity and session not in self._storing_singly
         if may_run and self._runs.take(session, envelope, self._queues.queued(session, _INTAKE.path[0])):
             return
-        if self._pass_on(session, envelope):
+        if self._try_forward(session, envelope):
             return
         for event in split_run(envelope, Kind.EVENT, envelope.meta) if envelope.kind == _RUN else (envelope,):
             try:
@@ -141,11 +145,11 @@ class EventGateway:
             flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
 
             async def send(_: WaitingMessage) -> None:
-                await self._publish_surely(session, event, meta, options or NO_OPTIONS)
+                await self._publish_acknowledged(session, event, meta, options or NO_OPTIONS)
 
             self._queues.put(session, WaitingMessage(flow, event, ticket, send))
             return
-        scope_var.set(patient_scope(event.meta, event.deadline_ms, message.arrived_at))
+        scope_var.set(one_way_scope(event.meta, event.deadline_ms, message.arrived_at))
         await self._publish_with(event.to, event.body, options, ClientSender(self._queues, session, ticket))
 
     def _must_wait(self, session: Session, subject: str) -> bool:
@@ -157,12 +161,12 @@ class EventGateway:
         if backlog is None or backlog.queues.keys() == {_INTAKE.path[0]}:
             return False
         try:
-            return any(self._queues.holds(session, flow) for flow in self._flows.of(subject))
+            return any(self._queues.must_wait(session, flow) for flow in self._flows.of(subject))
         except BadRequest:
             return True  # the general path reports the invalid subject
 
-    def _pass_on(self, session: Session, envelope: Envelope) -> bool:
-        """Try the fast path `Publisher.pass_on`. Return False if the message needs the general path."""
+    def _try_forward(self, session: Session, envelope: Envelope) -> bool:
+        """Try the fast path `Publisher.try_forward`. Return False if the message needs the general path."""
         if envelope.id or envelope.deadline_ms:
             return False
         if (meta := envelope.meta) is not None and (len(meta) != 1 or not unpack_headers(meta.get(_HEADERS))):
@@ -170,7 +174,7 @@ class EventGateway:
         if self._no_options is not None or self._events.observer is not None or self._is_behind(session, envelope.to):
             return False
         bodies = bodies_of(envelope) if envelope.kind == _RUN else [envelope.body]
-        return self._events.publisher.pass_on(envelope.to, bodies, meta)
+        return self._events.publisher.try_forward(envelope.to, bodies, meta)
 
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""
@@ -193,12 +197,12 @@ class EventGateway:
             if (id := _id_of(envelope)) is not None:
                 options = options.with_id(valid_event_id(id))
             if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
-                await self._publish_surely(session, envelope, envelope.meta, options)
+                await self._publish_acknowledged(session, envelope, envelope.meta, options)
                 return
             client = ClientSender(self._queues, session, ticket)
             result = await self._publish_with(envelope.to, envelope.body, options, client)
             if envelope.id:
-                session.answer(_acknowledgement(envelope.id, result))
+                session.reply(_acknowledgement(envelope.id, result))
         except Error as error:
             self._refuse(session, envelope, error)
         finally:
@@ -212,7 +216,7 @@ class EventGateway:
         else:
             self._drops.report("event", envelope.to, error)
 
-    async def _publish_surely(
+    async def _publish_acknowledged(
         self, session: Session, envelope: Envelope, meta: dict[int, Any], options: SendOptions
     ) -> None:
         """Submit a client's event for acknowledged delivery, and send the client an ACK or an error."""
@@ -222,16 +226,16 @@ class EventGateway:
         identity = read_message_id(meta)
         if identity is not None and identity.origin != session.peer:
             identity = None  # a client may not claim the message id of another origin
-        asked = Promise(key=options.key or "", priority=options.priority, id=options.id)
+        guarantees = DeliveryGuarantees(key=options.key or "", priority=options.priority, id=options.id)
         try:
             for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
-                if self._queues.holds(session, flow):
+                if self._queues.must_wait(session, flow):
                     await self._queues.turn(session, flow)
-            result = await self._publish_kept(envelope.to, envelope.body, asked, identity)
+            result = await self._submit_acknowledged(envelope.to, envelope.body, guarantees, identity)
         except Error as error:
             self._fail(session, envelope.id, error)
         else:
-            session.answer(_acknowledgement(envelope.id, result))
+            session.reply(_acknowledgement(envelope.id, result))
 
     # -- subscriptions and sessions
 
@@ -241,7 +245,7 @@ class EventGateway:
         if origin.is_client:
             self.subscriptions.on_handled(origin, envelope)
         else:
-            self._courier.on_handled(origin, envelope)
+            self._acked_delivery.on_handled(origin, envelope)
 
     def session_closed(self, session: Session) -> None:
         """End the subscriptions of a closed session. The events that the client has published are still sent."""
@@ -275,7 +279,7 @@ class EventGateway:
         return task
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
-        session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+        session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
 
 
 def _acknowledgement(number: int, result: int) -> Envelope:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from fdn.errors import Error
-from fdn.messages.directory import Balance
 from fdn.messages.offers import Interest, decode_interests, sections
-from fdn.messages.subjects import Patterns, is_pattern
+from fdn.messages.route_directory import BalancingPolicy
+from fdn.messages.subjects import PatternTrie, is_pattern
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
 __all__ = ("Interests", "QueueGroup", "SubjectRoute")
@@ -26,17 +26,17 @@ class QueueGroup:
     Attributes:
         name: The name of the group.
         nodes: The ids of the group's healthy nodes, or of all its nodes if none is healthy. Never empty.
-        next: Returns the next node, by round robin or by the given `Balance`.
+        next: Returns the next node, by round robin or by the given `BalancingPolicy`.
     """
 
     __slots__ = ("_balance", "name", "next", "nodes")
 
-    def __init__(self, name: str, nodes: tuple[str, ...], first: int, balance: Balance | None = None) -> None:
+    def __init__(self, name: str, nodes: tuple[str, ...], first: int, balance: BalancingPolicy | None = None) -> None:
         self.name = name
         self.nodes = nodes
         first %= len(nodes)
-        turns = itertools.cycle((*nodes[first:], *nodes[:first]))
-        self.next: Callable[[], str] = turns.__next__ if balance is None else balance.next
+        rotation = itertools.cycle((*nodes[first:], *nodes[:first]))
+        self.next: Callable[[], str] = rotation.__next__ if balance is None else balance.next
         self._balance = balance
 
     def next_but(self, avoid: Collection[str]) -> str | None:
@@ -89,14 +89,15 @@ class Interests:
     def __init__(self, me: str, own: Callable[[], Iterable[Interest]] = tuple) -> None:
         self._me = me
         self._own = own
-        self.balance: Callable[[str, Sequence[str]], Balance | None] = lambda group, nodes: None
+        self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda group, nodes: None
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] = lambda node: None
         self._view = EMPTY_VIEW
         # a cache of decoded interests, filled only when this node publishes
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}
-        self._wants: dict[str, tuple[bytes, bool]] = {}  # by node id: its encoded interests, and whether it is healthy
+        # by node id: its encoded interests, and whether it is healthy
+        self._remote_interests: dict[str, tuple[bytes, bool]] = {}
         self._own_drains = False
-        self._patterns: Patterns[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
+        self._patterns: PatternTrie[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
         self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
         self._changes = 0
         self.routes: dict[str, SubjectRoute] = {}
@@ -106,27 +107,33 @@ class Interests:
     def on_view(self, view: View) -> None:
         """Apply a membership change, and clear the cached routes if any member's interests or health have changed."""
         former, self._view = self._view, view
-        wants = dict(self._wants)
+        remote = dict(self._remote_interests)
         for node in view.changed_since(former):
             member, encoded = view.members.get(node), view.offers.get(node)
-            wants.pop(node, None)
-            if member and encoded and node != self._me and _takes_events(member) and (wish := sections(encoded)[1]):
-                wants[node] = wish, _is_well(member)
+            remote.pop(node, None)
+            if (
+                member
+                and encoded
+                and node != self._me
+                and _takes_events(member)
+                and (encoded_interests := sections(encoded)[1])
+            ):
+                remote[node] = encoded_interests, _is_healthy(member)
         me = view.members.get(self._me)
         drains = me is not None and me.state is NodeState.DRAINING
-        if wants != self._wants or drains != self._own_drains:
-            self._wants, self._own_drains = dict(sorted(wants.items())), drains
-            self._forget()
+        if remote != self._remote_interests or drains != self._own_drains:
+            self._remote_interests, self._own_drains = dict(sorted(remote.items())), drains
+            self._invalidate()
 
     def own_changed(self) -> None:
         """Clear the cached routes, because this node's interests have changed."""
-        self._forget()
+        self._invalidate()
 
     def route(self, subject: str) -> SubjectRoute:
         """Return the receivers of a valid subject. There may be none."""
         route = self.routes.get(subject) or self.stored_routes.get(subject)
         if route is None:
-            route = self._make(subject)
+            route = self._build_route(subject)
             route.is_stored = self.is_stored(subject)
             routes = self.stored_routes if route.is_stored else self.routes
             if len(routes) >= _ROUTES_MAX:
@@ -147,15 +154,15 @@ class Interests:
         self.routes.clear()
         self.stored_routes.clear()
 
-    def _forget(self) -> None:
+    def _invalidate(self) -> None:
         self._patterns = None
         self.forget_routes()
         self._groups.clear()
         self._changes += 1
 
-    def _make(self, subject: str) -> SubjectRoute:
+    def _build_route(self, subject: str) -> SubjectRoute:
         if self._patterns is None:
-            self._patterns = Patterns()
+            self._patterns = PatternTrie()
             for interest in self._all():
                 self._patterns.add(interest[0], interest)
         plain: dict[str, None] = {}
@@ -173,35 +180,35 @@ class Interests:
         return route
 
     def _group(self, name: str, nodes: Iterable[str]) -> QueueGroup:
-        well = tuple(sorted(node for node in nodes if self._well(node))) or tuple(sorted(nodes))
+        healthy = tuple(sorted(node for node in nodes if self._is_node_healthy(node))) or tuple(sorted(nodes))
         # All subjects share one rotation. Otherwise the first node would get the first event of every subject.
-        group = self._groups.get((name, well))
+        group = self._groups.get((name, healthy))
         if group is None:
-            group = self._groups[name, well] = QueueGroup(name, well, self._changes, self.balance(name, well))
+            group = self._groups[name, healthy] = QueueGroup(name, healthy, self._changes, self.balance(name, healthy))
         return group
 
-    def _well(self, node: str) -> bool:
-        return not self._own_drains if node == self._me else self._wants[node][1]
+    def _is_node_healthy(self, node: str) -> bool:
+        return not self._own_drains if node == self._me else self._remote_interests[node][1]
 
     def _all(self) -> Iterator[tuple[str, str, str]]:
         """Yield the pattern, node id and queue group of every interest that the permissions allow."""
         for interest in self._own():
             yield interest.pattern, self._me, interest.queue
         former, self._decoded = self._decoded, {}
-        for node, (encoded, _) in self._wants.items():
-            interests = self._decoded[encoded] = former.get(encoded) or _readable(decode_interests(encoded))
-            object_to = self.restrict(node)
+        for node, (encoded, _) in self._remote_interests.items():
+            interests = self._decoded[encoded] = former.get(encoded) or _valid_interests(decode_interests(encoded))
+            check_permission = self.restrict(node)
             for interest in interests:
-                if object_to is None or not object_to("subscribe", interest.pattern):
+                if check_permission is None or not check_permission("subscribe", interest.pattern):
                     yield interest.pattern, node, interest.queue
 
 
-def _readable(interests: tuple[Interest, ...]) -> tuple[Interest, ...]:
+def _valid_interests(interests: tuple[Interest, ...]) -> tuple[Interest, ...]:
     """Return the interests without a peer's invalid entries."""
     return tuple(interest for interest in interests if is_pattern(interest.pattern))
 
 
-def _is_well(member: Member) -> bool:
+def _is_healthy(member: Member) -> bool:
     return member.status == "alive" and member.state is NodeState.SERVING
 
 

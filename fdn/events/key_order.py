@@ -11,7 +11,7 @@ import math
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
-from fdn.messages.latest import Series
+from fdn.messages.conflation import Series
 
 __all__ = ("KeyOrder",)
 
@@ -41,8 +41,8 @@ class KeyOrder(Generic[T]):
     def __init__(self, held_max: int, bytes_max: float = math.inf) -> None:
         self._held_max = held_max
         self._bytes_max = bytes_max
-        self._behind: dict[Hashable, collections.deque[_Held[T]]] = {}  # for each busy key, its held events
-        self._places: dict[tuple[Hashable, Series], _Held[T]] = {}
+        self._held_by_key: dict[Hashable, collections.deque[_Held[T]]] = {}  # for each busy key, its held events
+        self._held_by_series: dict[tuple[Hashable, Series], _Held[T]] = {}
         self._size = 0
         self.held = 0
 
@@ -53,7 +53,7 @@ class KeyOrder(Generic[T]):
 
     def held_by(self, key: Hashable) -> int:
         """Return the number of events that wait for the running event of a key."""
-        return len(self._behind.get(key, ()))
+        return len(self._held_by_key.get(key, ()))
 
     def begin(self, key: Hashable) -> bool:
         """Mark a key as busy, and return True. If it is busy already, return False; the caller must `hold` the event.
@@ -61,44 +61,44 @@ class KeyOrder(Generic[T]):
         Raises:
             TypeError: The key cannot be hashed.
         """
-        if key in self._behind:
+        if key in self._held_by_key:
             return False
-        self._behind[key] = collections.deque()
+        self._held_by_key[key] = collections.deque()
         return True
 
     def hold(self, key: Hashable, item: T, size: int = 0, series: Series | None = None) -> bool:
         """Keep an event until the earlier events of its key have ended. Return whether it replaces one of them."""
         self._size += size
-        if series is not None and (older := self._places.get((key, series))) is not None:
+        if series is not None and (older := self._held_by_series.get((key, series))) is not None:
             self._size -= older.size
             older.item = item
             older.size = size
             return True
         held = _Held(item, size, series)
         if series is not None:
-            self._places[key, series] = held
-        self._behind[key].append(held)
+            self._held_by_series[key, series] = held
+        self._held_by_key[key].append(held)
         self.held += 1
         return False
 
     def done(self, key: Hashable) -> T | None:
         """End the running event of a key. Return the key's next event, which may begin now, or None."""
-        behind = self._behind[key]
-        if not behind:
-            del self._behind[key]
+        waiting = self._held_by_key[key]
+        if not waiting:
+            del self._held_by_key[key]
             return None
-        held = behind.popleft()
+        held = waiting.popleft()
         self.held -= 1
         self._size -= held.size
         if held.series is not None:
-            del self._places[key, held.series]
+            del self._held_by_series[key, held.series]
         return held.item
 
     def clear(self) -> list[T]:
         """Remove and return the items that are held back."""
-        dropped = [held.item for behind in self._behind.values() for held in behind]
+        dropped = [held.item for waiting in self._held_by_key.values() for held in waiting]
         self.held = self._size = 0
-        self._places.clear()
-        for behind in self._behind.values():
-            behind.clear()
+        self._held_by_series.clear()
+        for waiting in self._held_by_key.values():
+            waiting.clear()
         return dropped

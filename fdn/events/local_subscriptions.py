@@ -10,14 +10,14 @@ from msgspec import Raw
 
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Interest
-from fdn.messages.subjects import Patterns
+from fdn.messages.subjects import PatternTrie
 
-__all__ = ("Local", "LocalSubscriptions", "Turns")
+__all__ = ("LocalQueueGroup", "LocalSubscriptions", "SubjectSubscriptions")
 
 _SUBJECTS_MAX: Final = 4096  # subjects whose matching subscriptions are cached
 
 
-class Turns:
+class LocalQueueGroup:
     """A round-robin rotation over the subscriptions of one queue group on this node."""
 
     __slots__ = ("_members", "_next")
@@ -28,7 +28,7 @@ class Turns:
         self._next = itertools.cycle(self._members).__next__
 
     @property
-    def has_room(self) -> bool:
+    def has_space(self) -> bool:
         """Whether any member's queue has free space."""
         return any(member.has_room for member in self._members)
 
@@ -36,7 +36,7 @@ class Turns:
         """Return whether every member's queue has space for `count` events with `size` bytes in total."""
         return all(member._takes(count, size) for member in self._members)
 
-    def deal(self, bodies: Sequence[Raw]) -> list[tuple[Subscription[Any], Sequence[Raw]]]:
+    def distribute(self, bodies: Sequence[Raw]) -> list[tuple[Subscription[Any], Sequence[Raw]]]:
         """Split events among the members by round robin, and return each member with its share."""
         count = len(self._members)
         order = [self._next() for _ in range(count)]
@@ -53,7 +53,7 @@ class Turns:
         return self._next()
 
 
-class Local:
+class SubjectSubscriptions:
     """The subscriptions of this node that match one subject.
 
     Attributes:
@@ -63,7 +63,7 @@ class Local:
 
     __slots__ = ("groups", "plain")
 
-    def __init__(self, plain: Sequence[Subscription[Any]], groups: dict[str, Turns]) -> None:
+    def __init__(self, plain: Sequence[Subscription[Any]], groups: dict[str, LocalQueueGroup]) -> None:
         self.plain = tuple(plain)
         self.groups = groups
 
@@ -74,14 +74,14 @@ class LocalSubscriptions:
     def __init__(self) -> None:
         self._all: dict[Subscription[Any], None] = {}
         # the number of announced subscriptions, by pattern and queue group
-        self._wanted: collections.Counter[tuple[str, str]] = collections.Counter()
-        self._interests: list[Interest] = []  # the keys of `_wanted`, sorted
+        self._interest_counts: collections.Counter[tuple[str, str]] = collections.Counter()
+        self._interests: list[Interest] = []  # the keys of `_interest_counts`, sorted
         self._withdrawn: set[Subscription[Any]] = set()
-        self._patterns: Patterns[Subscription[Any]] = Patterns()
-        self._turns: dict[tuple[Subscription[Any], ...], Turns] = {}
+        self._patterns: PatternTrie[Subscription[Any]] = PatternTrie()
+        self._groups: dict[tuple[Subscription[Any], ...], LocalQueueGroup] = {}
         self._changes = 0
-        self._gone = [0, 0, 0]  # the dropped, failed and expired events of closed subscriptions
-        self.by_subject: dict[str, Local] = {}
+        self._closed_counts = [0, 0, 0]  # the dropped, failed and expired events of closed subscriptions
+        self.by_subject: dict[str, SubjectSubscriptions] = {}
 
     def __len__(self) -> int:
         return len(self._all)
@@ -97,7 +97,7 @@ class LocalSubscriptions:
         """Add a subscription. Return whether the node has gained an interest."""
         self._all[subscription] = None
         self._patterns.add(subscription.pattern, subscription)
-        self._forget()
+        self._invalidate()
         return self._count(subscription, 1)
 
     def withdraw(self, subscription: Subscription[Any]) -> bool:
@@ -111,14 +111,14 @@ class LocalSubscriptions:
         """Remove a subscription. Return whether the node has lost an interest."""
         if subscription not in self._all:
             return False
-        wants_less = self.withdraw(subscription)
+        lost_interest = self.withdraw(subscription)
         del self._all[subscription]
         self._withdrawn.discard(subscription)
         self._patterns.discard(subscription.pattern, subscription)
         for index, count in enumerate((subscription.dropped, subscription.failed, subscription.expired)):
-            self._gone[index] += count
-        self._forget()
-        return wants_less
+            self._closed_counts[index] += count
+        self._invalidate()
+        return lost_interest
 
     def interests(self) -> tuple[Interest, ...]:
         """Return the sorted interests that this node announces to the cluster."""
@@ -132,11 +132,11 @@ class LocalSubscriptions:
         """Return all local subscriptions that match a subject, with all members of each queue group."""
         return self._patterns.matching(subject)
 
-    def of(self, subject: str) -> Local:
+    def of(self, subject: str) -> SubjectSubscriptions:
         """Return the local subscriptions that match a subject."""
         return self.by_subject.get(subject) or self._match(subject)
 
-    def _match(self, subject: str) -> Local:
+    def _match(self, subject: str) -> SubjectSubscriptions:
         plain: list[Subscription[Any]] = []
         members: dict[str, list[Subscription[Any]]] = {}
         for subscription in self._patterns.matching(subject):
@@ -146,13 +146,13 @@ class LocalSubscriptions:
                 plain.append(subscription)
         if len(self.by_subject) >= _SUBJECTS_MAX:
             self.by_subject.clear()
-        local = Local(plain, {name: self._turns_of(tuple(group)) for name, group in members.items()})
+        local = SubjectSubscriptions(plain, {name: self._group_of(tuple(group)) for name, group in members.items()})
         self.by_subject[subject] = local
         return local
 
     def counts(self) -> tuple[int, int, int]:
         """Return the numbers of dropped, failed and expired events, including those of closed subscriptions."""
-        dropped, failed, expired = self._gone
+        dropped, failed, expired = self._closed_counts
         for subscription in self._all:
             dropped += subscription.dropped
             failed += subscription.failed
@@ -165,25 +165,25 @@ class LocalSubscriptions:
         Return whether the interests have changed.
         """
         key = (subscription.pattern, subscription.queue)
-        self._wanted[key] += change
+        self._interest_counts[key] += change
         place = bisect.bisect_left(self._interests, key, key=lambda each: (each.pattern, each.queue))
-        if not self._wanted[key]:
-            del self._wanted[key], self._interests[place]
+        if not self._interest_counts[key]:
+            del self._interest_counts[key], self._interests[place]
             return True
-        is_new = change > 0 and self._wanted[key] == 1
+        is_new = change > 0 and self._interest_counts[key] == 1
         if is_new:
             self._interests.insert(place, Interest(*key))
         return is_new
 
-    def _forget(self) -> None:
+    def _invalidate(self) -> None:
         self._changes += 1
         self.by_subject.clear()
-        self._turns.clear()
+        self._groups.clear()
 
-    def _turns_of(self, members: tuple[Subscription[Any], ...]) -> Turns:
+    def _group_of(self, members: tuple[Subscription[Any], ...]) -> LocalQueueGroup:
         # All subjects share one rotation. It starts at another member after each change, so that the first member is
         # not favoured.
-        turns = self._turns.get(members)
-        if turns is None:
-            turns = self._turns[members] = Turns(members, self._changes)
-        return turns
+        group_rotation = self._groups.get(members)
+        if group_rotation is None:
+            group_rotation = self._groups[members] = LocalQueueGroup(members, self._changes)
+        return group_rotation

@@ -1,8 +1,8 @@
 """The sending side of at-most-once events: from `node.publish` to every subscribing node, this one included.
 
 `Publisher.publish` is the hot path. It sends without a coroutine when the route is cached and all links have capacity.
-Every other event takes `_send_to_all`, which makes one `_Errand` for each receiving node, and waits for the slow ones
-concurrently. An event for a durable stream passes `StreamGate` first. Acknowledged delivery is in
+Every other event takes `_send_to_all`, which makes one `_SendTarget` for each receiving node, and waits for the slow
+ones concurrently. An event for a durable stream passes `StreamGate` first. Acknowledged delivery is in
 `fdn.events.delivery`.
 """
 
@@ -17,6 +17,7 @@ from msgspec import Raw
 
 from fdn.calls.flow_queues import FlowKeys, WaitingMessage
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
+from fdn.events.broadcast_trees import EventTrees
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
@@ -24,15 +25,14 @@ from fdn.events.queue import Delivery
 from fdn.events.savings import TrafficSavings
 from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription
-from fdn.events.trees import EventTrees
-from fdn.handlers.handler_tasks import loop_pass
+from fdn.handlers.worker_tasks import yield_to_loop
+from fdn.messages.borrowed_sends import send_borrowed, send_with_options
+from fdn.messages.completed_future import CompletedFuture, completed_future
+from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.meters import Recorder
 from fdn.messages.node_allowances import NodeAllowances
-from fdn.messages.payloads import arrive, encode
+from fdn.messages.payloads import encode, prepare_local_delivery
 from fdn.messages.published import ID_REUSED, Published
-from fdn.messages.receipt import Receipt
-from fdn.messages.settled import Settled, settled
-from fdn.messages.snapshots import send_borrowed, send_with_options
 from fdn.messages.subjects import valid_subject
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import NoTicket
@@ -42,7 +42,7 @@ from fdn.runtime.links.link import Link, LinkState
 from fdn.runtime.membership.view import View
 from fdn.scopes.context import DEADLINE_S_MAX, Scope, expiry_of, get_scope, inherited_meta, set_scope
 from fdn.settings import Settings
-from fdn.transports.borrowed import has_borrowed
+from fdn.transports.buffer_ownership import has_borrowed
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import Parcel
@@ -63,7 +63,7 @@ class Publisher:
     Args:
         node: This node's id.
         here: The subscriptions of this node.
-        wanted: The routing table with the interests of all members.
+        interests: The routing table with the interests of all members.
         trees: Broadcasts the events that have too many receivers for direct links.
 
     Attributes:
@@ -80,7 +80,7 @@ class Publisher:
         node: str,
         links: DataLinks,
         here: LocalSubscriptions,
-        wanted: Interests,
+        interests: Interests,
         trees: EventTrees,
         settings: Settings,
         loop: asyncio.AbstractEventLoop,
@@ -94,10 +94,10 @@ class Publisher:
         self._node = node
         self._data_links = links
         self._here = here
-        self._wanted = wanted
-        links.patterns_of = wanted.patterns_of
-        self._routes = wanted.routes
-        self._stored_routes = wanted.stored_routes
+        self._interests = interests
+        links.patterns_of = interests.patterns_of
+        self._routes = interests.routes
+        self._stored_routes = interests.stored_routes
         self._gate = gate
         self._trees = trees
         self._loop = loop
@@ -106,16 +106,17 @@ class Publisher:
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self.sends_per_pass_max = settings.data.sends_per_pass_max
         # the value of `published` at which `publish` next yields to the event loop
-        self._turn_at = self.sends_per_pass_max
-        self._sent_to: dict[int, Settled[int]] = {}  # completed awaitables by node count, for events that need no wait
-        self._sent_to_none, self._sent_to_one = settled(0, loop), settled(1, loop)
+        self._yield_at = self.sends_per_pass_max
+        # completed awaitables by node count, for events that need no wait
+        self._sent_to: dict[int, CompletedFuture[int]] = {}
+        self._sent_to_none, self._sent_to_one = completed_future(0, loop), completed_future(1, loop)
         self._direct_max = sys.maxsize  # an event for more nodes than this is broadcast along the trees
         self._links: dict[str, Link] = {}
         self._failing: dict[str, Link] = {}  # the links whose last attempt to open failed
         self.published = self.sent = self.unreachable = 0
         self.allowances = NodeAllowances(loop, of_events=True)
         self._limited = self.allowances.by_node
-        self.flows = EventFlows(node, here, wanted, self.allowances)
+        self.flows = EventFlows(node, here, interests, self.allowances)
         self.savings = TrafficSavings()
 
     def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
@@ -135,7 +136,7 @@ class Publisher:
         if route is None:
             if subject in self._stored_routes:
                 return self.publish_with(subject, payload, None)
-            return self._publish_slowly(subject, payload)
+            return self._publish_uncached(subject, payload)
         body = payload
         if type(payload) is not bytes:
             try:
@@ -163,12 +164,12 @@ class Publisher:
             sent, done = 1, self._sent_to_one
         else:
             event = Envelope(_EVENT, subject, 0, 0, meta, body)
-            if not self._send_at_once(route, event, deadline_at):
-                return self._publish_late(route, event, deadline_at)
+            if not self._try_send_all(route, event, deadline_at):
+                return self._publish_waiting(route, event, deadline_at)
             sent = len(route.nodes)
-            done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, settled(sent, self._loop))
+            done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
         (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
-        return done if published < self._turn_at else self._after_a_turn(sent)
+        return done if published < self._yield_at else self._yield_to_loop(sent)
 
     async def _publish_with(
         self, subject: str, payload: Any, options: SendOptions | None, client: ClientSender | None = None
@@ -189,28 +190,28 @@ class Publisher:
             raise self._too_large(subject, len(body))
         if type(body) is Parcel and body is not payload and has_borrowed(body):
             return await send_with_options(self._publish_with, subject, body, options)
-        asked = options or NO_OPTIONS
-        if route.is_stored or asked.id is not None:
+        effective = options or NO_OPTIONS
+        if route.is_stored or effective.id is not None:
             gate = self._gate
-            if gate.sink is not None and (stream := gate.sure_stream(subject)):  # saves a coroutine
+            if gate.sink is not None and (stream := gate.known_stream(subject)):  # saves a coroutine
                 is_new: bool | Published | None = await gate.sink.store(
-                    stream, subject, body, asked.key, asked.id or ""
+                    stream, subject, body, effective.key, effective.id or ""
                 )
             else:
-                is_new = await gate.store(subject, body, asked.key, asked.id)
+                is_new = await gate.store(subject, body, effective.key, effective.id)
             if is_new is ID_REUSED and gate.sink is not None:
                 gate.sink.on_reused_id(subject)
                 return ID_REUSED
             if is_new is False:
                 return Published(0, duplicate=True)
             route = self._stored_routes.get(subject) or self.route(subject)
-            self._turn_at += bool(is_new)  # storing the event has yielded to the event loop
-        sent = await self.announce(route, subject, body, options, client)
-        if asked.id is not None:
+            self._yield_at += bool(is_new)  # storing the event has yielded to the event loop
+        sent = await self.fan_out(route, subject, body, options, client)
+        if effective.id is not None:
             return Published(sent)
-        return sent if self.published < self._turn_at else await self._after_a_turn(sent)
+        return sent if self.published < self._yield_at else await self._yield_to_loop(sent)
 
-    def announce(
+    def fan_out(
         self, route: SubjectRoute, subject: str, body: Any, options: SendOptions | None, client: ClientSender | None
     ) -> Awaitable[int]:
         """Send an encoded event to its subscribers, after any stream has stored it. Return the number of nodes."""
@@ -223,7 +224,7 @@ class Publisher:
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         return self._send_to_all(route, event, deadline_at, options, client)
 
-    def pass_on(self, subject: str, bodies: Sequence[Raw], meta: dict[int, Any] | None = None) -> bool:
+    def try_forward(self, subject: str, bodies: Sequence[Raw], meta: dict[int, Any] | None = None) -> bool:
         """Send a client's events at once, to all receivers or to none. `meta` may hold only their headers.
 
         Returns:
@@ -240,10 +241,10 @@ class Publisher:
                 return False
         groups = []
         for group in route.groups:
-            turns = self._here.of(subject).groups.get(group.name)
-            if group.nodes != (self._node,) or turns is None or not turns.takes(len(bodies), size):
+            local_group = self._here.of(subject).groups.get(group.name)
+            if group.nodes != (self._node,) or local_group is None or not local_group.takes(len(bodies), size):
                 return False
-            groups.append(turns)
+            groups.append(local_group)
         connections = self._connections([node for node in route.nodes if node != self._node], subject)
         if connections is None:
             return False
@@ -251,10 +252,10 @@ class Publisher:
             for body in bodies:
                 connection.send(Envelope(_EVENT, subject, 0, 0, meta, body))
         shares = [(subscription, bodies) for subscription in here]
-        for turns in groups:
-            shares += turns.deal(bodies)
+        for local_group in groups:
+            shares += local_group.distribute(bodies)
         for subscription, share in shares:
-            if subscription._pass_on is None or not subscription._pass_on(subject, share, meta):
+            if subscription._forward_run is None or not subscription._forward_run(subject, share, meta):
                 for body in share:
                     subscription.deliver(Delivery(Envelope(_EVENT, subject, 0, 0, meta, body), self._node), _NO_TICKET)
         self.published += len(bodies)
@@ -269,7 +270,7 @@ class Publisher:
             BadRequest: The subject is invalid.
         """
         known = self._routes.get(subject) or self._stored_routes.get(subject)
-        return known or self._wanted.route(valid_subject(subject))
+        return known or self._interests.route(valid_subject(subject))
 
     def pick(self, group: QueueGroup, subject: str) -> str:
         """Return the next node of a queue group, skipping full and unreachable nodes unless all are so."""
@@ -280,7 +281,7 @@ class Publisher:
             node = group.next()
         return first
 
-    async def send_here(
+    async def send_local(
         self,
         event: Envelope,
         plain: bool,
@@ -301,11 +302,11 @@ class Publisher:
         Raises:
             DeadlineExceeded: A subscription stayed full until the deadline.
         """
-        errand = _Errand(self._node, plain, groups)
-        errand.issue = issue
-        for waiting in self._send_here_at_once(errand, event, deadline_at, None):
+        target = _SendTarget(self._node, plain, groups)
+        target.issue = issue
+        for waiting in self._try_send_local(target, event, deadline_at, None):
             await self._wait_and_send(waiting, event, deadline_at)
-        return any(not subscription.closed for subscription in errand.here)
+        return any(not subscription.closed for subscription in target.here)
 
     def on_view(self, view: View) -> None:
         """Apply a membership change: drop the links and the allowances of former members."""
@@ -318,11 +319,11 @@ class Publisher:
             if not self._data_links.is_member(node):
                 self.allowances.put(node, {})
 
-    async def _publish_slowly(self, subject: str, payload: Any) -> int:
-        self._wanted.route(valid_subject(subject))  # caches the route, so that `publish` finds it
+    async def _publish_uncached(self, subject: str, payload: Any) -> int:
+        self._interests.route(valid_subject(subject))  # caches the route, so that `publish` finds it
         return await self.publish(subject, payload)
 
-    async def _publish_late(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> int:
+    async def _publish_waiting(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> int:
         """Finish a `publish` that could not be sent at once, and record its duration."""
         began = self._now()
         try:
@@ -331,19 +332,19 @@ class Publisher:
             self._meters[event.to].failed(began, get_scope(), "", error)
             raise
         self._meters[event.to].done(began, get_scope(), "")
-        return sent if self.published < self._turn_at else await self._after_a_turn(sent)
+        return sent if self.published < self._yield_at else await self._yield_to_loop(sent)
 
     async def _refuse(self, subject: str, error: Error) -> int:
         self._meters[subject].failed(self._now(), get_scope(), "", error)
         raise error
 
-    async def _after_a_turn(self, sent: int) -> int:
+    async def _yield_to_loop(self, sent: int) -> int:
         """Yield to the event loop once, so that a publishing loop does not starve other tasks. Return `sent`."""
-        self._turn_at = self.published + self.sends_per_pass_max
-        await loop_pass()
+        self._yield_at = self.published + self.sends_per_pass_max
+        await yield_to_loop()
         return sent
 
-    def _send_at_once(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> bool:
+    def _try_send_all(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> bool:
         """Send to all receivers if all are other nodes that can take the event now. Otherwise return False."""
         if route.groups or len(route.nodes) > self._direct_max:
             return False
@@ -382,116 +383,116 @@ class Publisher:
             The number of nodes reached. For a `client`, a node counts once the event is queued in its flow.
         """
         reached: set[str] = set()
-        if len(route.nodes) > self._direct_max and await self._trees.spread(event, deadline_at):
+        if len(route.nodes) > self._direct_max and await self._trees.broadcast(event, deadline_at):
             self.savings.on_spread()
             reached.update(route.nodes)
             route = SubjectRoute((self._node,) if self._node in reached else (), route.groups)
-        later: list[_Errand] = []
+        later: list[_SendTarget] = []
         plainly = not route.groups and options is None
-        for errand in map(_Errand, route.nodes) if plainly else self._errands(route, event.to, options):
-            if errand.node == self._node:
-                waiting = self._send_here_at_once(errand, event, deadline_at, client)
+        for target in map(_SendTarget, route.nodes) if plainly else self._send_targets(route, event.to, options):
+            if target.node == self._node:
+                waiting = self._try_send_local(target, event, deadline_at, client)
                 later += waiting
-                if not waiting or len(waiting) < len(errand.here):
-                    reached.add(errand.node)
-            elif self._send_there_at_once(errand, event, deadline_at, client):
-                reached.add(errand.node)
+                if not waiting or len(waiting) < len(target.here):
+                    reached.add(target.node)
+            elif self._try_send_remote(target, event, deadline_at, client):
+                reached.add(target.node)
             else:
-                later.append(errand)
+                later.append(target)
         if later and client is not None:
-            for errand in later:
-                send = functools.partial(self._send_queued, errand, deadline_at)
+            for target in later:
+                send = functools.partial(self._send_queued, target, deadline_at)
                 client.queues.put(
-                    client.session, WaitingMessage(self._flow_of(errand, event), event, client.ticket, send)
+                    client.session, WaitingMessage(self._flow_of(target, event), event, client.ticket, send)
                 )
-                reached.add(errand.node)
+                reached.add(target.node)
             return len(reached)
         if len(later) == 1:
             try:
-                await self._see_to(later[0], {later[0].node}, reached, event, deadline_at)
+                await self._send_with_failover(later[0], {later[0].node}, reached, event, deadline_at)
             except Error as error:
                 if reached:
                     may_have_run(error)
                 raise
         elif later:
-            tried = {errand.node for errand in later}
-            work = (self._see_to(errand, tried, reached, event, deadline_at) for errand in later)
+            tried = {target.node for target in later}
+            work = (self._send_with_failover(target, tried, reached, event, deadline_at) for target in later)
             failures = [each for each in await asyncio.gather(*work, return_exceptions=True) if each is not None]
             if failures:
                 raise may_have_run(failures[0]) if reached else failures[0]
         return len(reached)
 
-    def _send_there_at_once(
-        self, errand: "_Errand", event: Envelope, deadline_at: float, client: ClientSender | None
+    def _try_send_remote(
+        self, target: "_SendTarget", event: Envelope, deadline_at: float, client: ClientSender | None
     ) -> bool:
         """Send an event to another node, unless it must wait. Return whether it was sent."""
-        link = self._links.get(errand.node)
+        link = self._links.get(target.node)
         connection = None if link is None else link.connection
-        if connection is None or (client and client.queues.holds(client.session, self._flow_of(errand, event))):
+        if connection is None or (client and client.queues.must_wait(client.session, self._flow_of(target, event))):
             return False
         size = 0 if event.body is None else len(event.body)
-        if errand.options is not None:
-            connection = self._data_links.lanes(errand.node, Channel.EVENTS).try_reach(errand.options, size)
-        if connection is None or not connection.has_room(size):
+        if target.options is not None:
+            connection = self._data_links.lanes(target.node, Channel.EVENTS).try_reach(target.options, size)
+        if connection is None or not connection.has_capacity(size):
             return False
-        if self._limited and not self.allowances.try_spend(errand.node, event.to):
+        if self._limited and not self.allowances.try_spend(target.node, event.to):
             return False
-        self._send(connection, errand, event, deadline_at)
+        self._send(connection, target, event, deadline_at)
         return True
 
-    def _send_here_at_once(
-        self, errand: "_Errand", event: Envelope, deadline_at: float, client: ClientSender | None
-    ) -> "list[_Errand]":
+    def _try_send_local(
+        self, target: "_SendTarget", event: Envelope, deadline_at: float, client: ClientSender | None
+    ) -> "list[_SendTarget]":
         """Deliver an event to the local subscriptions that have space. Return a target for each one that must wait."""
-        errand.here = self._targets_here(event.to, errand)
+        target.here = self._local_subscriptions(event.to, target)
         ready, waiting = [], []
-        for subscription in errand.here:
+        for subscription in target.here:
             if subscription._blocks(event, self._node) or (
-                client and client.queues.holds(client.session, self.flows.to_subscription(subscription))
+                client and client.queues.must_wait(client.session, self.flows.to_subscription(subscription))
             ):
-                waiting.append(errand.only_for(subscription))
+                waiting.append(target.only_for(subscription))
             else:
                 ready.append(subscription)
         if ready:
-            self._deliver_here(ready, errand, event, deadline_at)
+            self._deliver_local(ready, target, event, deadline_at)
         return waiting
 
-    def _flow_of(self, errand: "_Errand", event: Envelope) -> FlowKeys:
-        return self.flows.to_subscription(errand.here[0]) if errand.here else self.flows.to_node(errand.node, event.to)
+    def _flow_of(self, target: "_SendTarget", event: Envelope) -> FlowKeys:
+        return self.flows.to_subscription(target.here[0]) if target.here else self.flows.to_node(target.node, event.to)
 
-    async def _send_queued(self, errand: "_Errand", deadline_at: float, message: WaitingMessage) -> None:
+    async def _send_queued(self, target: "_SendTarget", deadline_at: float, message: WaitingMessage) -> None:
         """Send a client's event from its flow. The client's call has returned, so only an expiry limits the wait."""
         event = message.envelope
-        if errand.here and not errand.here[0]._blocks(event, self._node):
-            self._deliver_here(errand.here, errand, event, deadline_at)
-        elif errand.here or not self._send_there_at_once(errand, event, deadline_at, None):
+        if target.here and not target.here[0]._blocks(event, self._node):
+            self._deliver_local(target.here, target, event, deadline_at)
+        elif target.here or not self._try_send_remote(target, event, deadline_at, None):
             set_scope(Scope(deadline_at=deadline_at or self._loop.time() + DEADLINE_S_MAX))
-            await self._see_to(errand, {errand.node}, set(), event, deadline_at)
+            await self._send_with_failover(target, {target.node}, set(), event, deadline_at)
 
-    async def _see_to(
-        self, errand: "_Errand", tried: set[str], reached: set[str], event: Envelope, deadline_at: float
+    async def _send_with_failover(
+        self, target: "_SendTarget", tried: set[str], reached: set[str], event: Envelope, deadline_at: float
     ) -> None:
         """Wait for a target's link or capacity, and send. If a group's node is unreachable, try another member."""
-        errands = [errand]
-        while errands:
-            errand = errands.pop()
+        remaining = [target]
+        while remaining:
+            target = remaining.pop()
             try:
-                await self._wait_and_send(errand, event, deadline_at)
-                reached.add(errand.node)
+                await self._wait_and_send(target, event, deadline_at)
+                reached.add(target.node)
             except Unreachable as error:
                 self.unreachable += 1
-                is_lost = errand.plain
-                for group in errand.groups:
+                is_lost = target.plain
+                for group in target.groups:
                     other = group.next_but(tried)
                     if other is None:
                         is_lost = True
                     else:
                         tried.add(other)
-                        errands.append(_Errand(other, False, (group,), errand.options))
+                        remaining.append(_SendTarget(other, False, (group,), target.options))
                 if is_lost:
                     self._drops.report("event", event.to, error)
 
-    def _errands(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> "list[_Errand]":
+    def _send_targets(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> "list[_SendTarget]":
         """Pick a node for each queue group, and return one target for each receiving node."""
         picked: dict[str, list[QueueGroup]] = {}
         key = None if options is None else options.key
@@ -499,7 +500,7 @@ class Publisher:
             node = self.pick(group, subject) if key is None else self._pick_by_key(group, key)
             picked.setdefault(node, []).append(group)
         return [
-            _Errand(node, node in route.nodes, picked.get(node, ()), options)
+            _SendTarget(node, node in route.nodes, picked.get(node, ()), options)
             for node in dict.fromkeys((*route.nodes, *picked))
         ]
 
@@ -512,8 +513,9 @@ class Publisher:
     def _may_take(self, node: str, group: str, subject: str) -> bool:
         """Return whether a group's node can take an event now, as far as this node knows."""
         if node == self._node:
-            turns = self._here.of(subject).groups.get(group)
-            return turns is not None and turns.has_room  # None: the group has closed since the route was built
+            local_group = self._here.of(subject).groups.get(group)
+            # None: the group has closed since the route was built
+            return local_group is not None and local_group.has_space
         link = self._links.get(node)
         if link is not None and link.connection is not None and not link.connection.has_credit:
             return False
@@ -532,65 +534,65 @@ class Publisher:
         self._failing.pop(node, None)
         return False
 
-    async def _wait_and_send(self, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
+    async def _wait_and_send(self, target: "_SendTarget", event: Envelope, deadline_at: float) -> None:
         """Wait until one target can take the event, and send it."""
         scope = get_scope()
         ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
-        if errand.node == self._node:
+        if target.node == self._node:
             # `here` is empty after a failover from another member of the group
-            targets = errand.here or self._targets_here(event.to, errand)
-            async with self._until(ends_at, "a subscription on this node took nothing in", errand, event):
+            subscriptions = target.here or self._local_subscriptions(event.to, target)
+            async with self._until(ends_at, "a subscription on this node took nothing in", target, event):
                 while (
-                    blocked := next((each for each in targets if each._blocks(event, self._node)), None)
+                    blocked := next((each for each in subscriptions if each._blocks(event, self._node)), None)
                 ) is not None:
                     await blocked.wait_room()  # loop, because another subscription may fill up meanwhile
-            self._deliver_here(targets, errand, event, deadline_at)
+            self._deliver_local(subscriptions, target, event, deadline_at)
             return
         if self._limited:
-            refuses = errand.options is not None and errand.options.refuse
-            await self.allowances.spend(errand.node, event.to, ends_at, refuses=refuses)
-        link = self._data_links.link(errand.node, Channel.EVENTS)
-        if self._failing.get(errand.node) is link and self._still_fails(errand.node, link):
-            raise Unreachable(f"the events link to node {errand.node} cannot be opened: {link.last_failure}")
+            refuses = target.options is not None and target.options.refuse
+            await self.allowances.spend(target.node, event.to, ends_at, refuses=refuses)
+        link = self._data_links.link(target.node, Channel.EVENTS)
+        if self._failing.get(target.node) is link and self._still_fails(target.node, link):
+            raise Unreachable(f"the events link to node {target.node} cannot be opened: {link.last_failure}")
         try:
             async with asyncio.timeout_at(ends_at):
                 connection = await link.wait_open()
         except Unreachable:
-            self._failing[errand.node] = link
-            link.insist()  # events skip the node until the link is open
+            self._failing[target.node] = link
+            link.dial_until_open()  # events skip the node until the link is open
             raise
         except TimeoutError:
             raise DeadlineExceeded(
-                f"the events link to node {errand.node} did not open before the deadline",
+                f"the events link to node {target.node} did not open before the deadline",
                 hint="the node may be down or cut off; see `fdn members`. The other nodes received the event",
-                node=errand.node,
+                node=target.node,
             ) from None
-        self._links[errand.node] = link
-        async with self._until(ends_at, f"node {errand.node} granted no credit", errand, event):
+        self._links[target.node] = link
+        async with self._until(ends_at, f"node {target.node} granted no credit", target, event):
             size = 0 if event.body is None else len(event.body)
-            if errand.options is None:
-                await connection.wait_room(size)
+            if target.options is None:
+                await connection.wait_capacity(size)
             else:
-                link, connection = await self._data_links.lanes(errand.node, Channel.EVENTS).reach(errand.options, size)
+                link, connection = await self._data_links.lanes(target.node, Channel.EVENTS).reach(target.options, size)
         if link.connection is not connection:
-            raise Unreachable(f"the events link to node {errand.node} was lost while events waited for room")
-        self._send(connection, errand, event, deadline_at)
+            raise Unreachable(f"the events link to node {target.node} was lost while events waited for room")
+        self._send(connection, target, event, deadline_at)
 
-    def _send(self, connection: Connection, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
-        if errand.groups or deadline_at:  # each connection writes the remaining time into its own envelope
-            event = Envelope(_EVENT, event.to, 0, 0, errand.meta(event.meta), event.body)
+    def _send(self, connection: Connection, target: "_SendTarget", event: Envelope, deadline_at: float) -> None:
+        if target.groups or deadline_at:  # each connection writes the remaining time into its own envelope
+            event = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
         try:
-            if errand.options is None:
+            if target.options is None:
                 connection.send(event, deadline_at)
             else:
-                lanes = self._data_links.lanes(errand.node, Channel.EVENTS)
-                lanes.send(connection, event, errand.options, deadline_at)
+                lanes = self._data_links.lanes(target.node, Channel.EVENTS)
+                lanes.send(connection, event, target.options, deadline_at)
         except OversizedEnvelope as error:
-            raise does_not_fit_frame(error, errand.node) from error
+            raise does_not_fit_frame(error, target.node) from error
         self.sent += 1
 
     @contextlib.asynccontextmanager
-    async def _until(self, ends_at: float, what: str, errand: "_Errand", event: Envelope) -> AsyncIterator[None]:
+    async def _until(self, ends_at: float, what: str, target: "_SendTarget", event: Envelope) -> AsyncIterator[None]:
         """Apply the deadline `ends_at`, and raise `DeadlineExceeded` with the reason `what` when it passes."""
         try:
             async with asyncio.timeout_at(ends_at):
@@ -600,24 +602,24 @@ class Publisher:
                 f"{what} before the deadline, for an event of {event.to!r}",
                 hint="a subscriber cannot keep up: publish less, add members to its consumer group, or give it a "
                 "policy that drops. The other nodes received the event",
-                node=errand.node,
+                node=target.node,
             ) from None
 
-    def _targets_here(self, subject: str, errand: "_Errand") -> Sequence[Subscription[Any]]:
+    def _local_subscriptions(self, subject: str, target: "_SendTarget") -> Sequence[Subscription[Any]]:
         local = self._here.of(subject)
-        groups = [group for group in errand.groups if group.name in local.groups]
-        return (*(local.plain if errand.plain else ()), *(local.groups[group.name].next() for group in groups))
+        groups = [group for group in target.groups if group.name in local.groups]
+        return (*(local.plain if target.plain else ()), *(local.groups[group.name].next() for group in groups))
 
-    def _deliver_here(
-        self, targets: Sequence[Subscription[Any]], errand: "_Errand", event: Envelope, deadline_at: float
+    def _deliver_local(
+        self, subscriptions: Sequence[Subscription[Any]], target: "_SendTarget", event: Envelope, deadline_at: float
     ) -> None:
         """Deliver an event to local subscriptions, in the form that it would have after crossing the network."""
-        envelope = Envelope(_EVENT, event.to, 0, 0, errand.meta(event.meta), event.body)
-        arrive(envelope)
+        envelope = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
+        prepare_local_delivery(envelope)
         delivery = Delivery(envelope, self._node, deadline_at)
-        if errand.issue is not None and targets and not targets[0].closed:
-            delivery.receipt = errand.issue(envelope, targets[0].queue, deadline_at)
-        for subscription in targets:
+        if target.issue is not None and subscriptions and not subscriptions[0].closed:
+            delivery.receipt = target.issue(envelope, subscriptions[0].queue, deadline_at)
+        for subscription in subscriptions:
             subscription.deliver(delivery, _NO_TICKET)
 
     def _too_large(self, subject: str, size: int) -> BadRequest:
@@ -627,7 +629,7 @@ class Publisher:
         )
 
 
-class _Errand:
+class _SendTarget:
     """One receiving node of an event, and the subscriptions on that node that the event is for.
 
     Attributes:
@@ -651,9 +653,9 @@ class _Errand:
         self.here: Sequence[Subscription[Any]] = ()
         self.issue: _Issue | None = None
 
-    def only_for(self, subscription: Subscription[Any]) -> "_Errand":
+    def only_for(self, subscription: Subscription[Any]) -> "_SendTarget":
         """Return a copy of a local target that is restricted to one subscription."""
-        part = _Errand(self.node, self.plain, self.groups, self.options)
+        part = _SendTarget(self.node, self.plain, self.groups, self.options)
         part.here = (subscription,)
         part.issue = self.issue
         return part

@@ -2,10 +2,10 @@
 
 - `wait`: an event that finds the queue full is queued anyway, and keeps the credit of its batch until there is space.
   Its publisher gets no further credit, and waits. The excess is therefore at most one credit window for each peer.
-- `drop_oldest`, `drop_newest`: events hold no credit, except while `is_patient` is set. Dropped events are counted, and
-  the reader gets a `Gap` in their place.
+- `drop_oldest`, `drop_newest`: events hold no credit, except while `is_in_grace` is set. Dropped events are counted,
+  and the reader gets a `Gap` in their place.
 
-An event with `latest=` replaces the waiting event of its series, and so needs no space: see `fdn.messages.latest`.
+An event with `latest=` replaces the waiting event of its series, and so needs no space: see `fdn.messages.conflation`.
 
 Pure: the queue has no clock and no task, and notifies its reader through a callback.
 """
@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from fdn.messages.latest import LATEST, Series, series_of
-from fdn.messages.receipt import Receipt
+from fdn.messages.conflation import LATEST, Series, series_of
+from fdn.messages.delivery_receipt import Receipt
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope
 
@@ -103,13 +103,13 @@ class EventQueue:
         full: Whether a new event would have to wait or be dropped.
         dropped: Events dropped so far.
         taken_while_full: The number of events that the reader has taken from the full queue.
-        places: The waiting event of each series.
-        is_patient: Whether `drop_oldest` applies back-pressure as `wait` does, while only the limit on bytes is
+        by_series: The waiting event of each series.
+        is_in_grace: Whether `drop_oldest` applies back-pressure as `wait` does, while only the limit on bytes is
             reached.
         on_superseded: Called for each event that a newer one has replaced. Must not raise.
         on_more: Called after an event is queued, if it is set. Must not raise.
         on_overrun: Called for an event that is dropped although the policy is `wait`. Must not raise.
-        on_room: Called when the queue stops being full, if it is set. Must not raise.
+        on_space: Called when the queue stops being full, if it is set. Must not raise.
     """
 
     __slots__ = (
@@ -117,16 +117,16 @@ class EventQueue:
         "_events_max",
         "_held",
         "_policy",
+        "by_series",
         "count",
         "dropped",
         "full",
-        "is_patient",
+        "is_in_grace",
         "items",
         "on_more",
         "on_overrun",
-        "on_room",
+        "on_space",
         "on_superseded",
-        "places",
         "size",
         "taken_while_full",
     )
@@ -141,12 +141,12 @@ class EventQueue:
         self.size = 0
         self.dropped = self.taken_while_full = 0
         self.full = False
-        self.places: dict[Series, Delivery] = {}
-        self.is_patient = False
+        self.by_series: dict[Series, Delivery] = {}
+        self.is_in_grace = False
         self.on_superseded: Callable[[], None] = lambda: None
         self.on_more: Callable[[], None] | None = None
         self.on_overrun: Callable[[], None] = lambda: None
-        self.on_room: Callable[[], None] | None = None
+        self.on_space: Callable[[], None] | None = None
 
     @property
     def used_share(self) -> float:
@@ -156,14 +156,14 @@ class EventQueue:
     @property
     def waits(self) -> bool:
         """Whether publishers wait while the queue is full."""
-        return self._policy is OverflowPolicy.WAIT or (self.is_patient and self.count < self._events_max)
+        return self._policy is OverflowPolicy.WAIT or (self.is_in_grace and self.count < self._events_max)
 
     def replaces(self, series: Series | None, size: int) -> bool:
         """Return whether an event of `size` bytes would replace the waiting event of its series.
 
         A larger event does so only if the other events leave the queue below its limit on bytes.
         """
-        older = None if series is None else self.places.get(series)
+        older = None if series is None else self.by_series.get(series)
         if older is None:
             return False
         return size <= len(older.envelope.body) or self.size - len(older.envelope.body) < self._bytes_max
@@ -179,13 +179,13 @@ class EventQueue:
         meta = delivery.envelope.meta
         if meta is not None and LATEST in meta and (series := delivery.series) is not None:
             if self.replaces(series, len(delivery.envelope.body)):
-                self._replace(self.places[series], delivery)
+                self._replace(self.by_series[series], delivery)
                 return
-            if self.full and not self._take_full(ticket):
+            if self.full and not self._apply_overflow_policy(ticket):
                 return
             # a copy, because `_replace` changes it and other subscriptions share the original
-            delivery = self.places[series] = msgspec.structs.replace(delivery)
-        elif self.full and not self._take_full(ticket):
+            delivery = self.by_series[series] = msgspec.structs.replace(delivery)
+        elif self.full and not self._apply_overflow_policy(ticket):
             delivery.handled()  # an event that the policy drops counts as handled
             return
         body = delivery.envelope.body
@@ -208,10 +208,10 @@ class EventQueue:
         if type(item) is Delivery:
             self.count -= 1
             self.size -= len(item.envelope.body)
-            if self.places:
-                self._vacate(item)
+            if self.by_series:
+                self._unindex_series(item)
             if self.full:
-                self._make_room()
+                self._on_taken_while_full()
             return item
         assert type(item) is Dropped
         return Gap(item.count)
@@ -247,12 +247,12 @@ class EventQueue:
         for ticket in held:
             ticket.release()
 
-    def lose_patience(self) -> None:
-        """End the back-pressure of a `drop_oldest` queue, until `is_patient` is set again."""
-        self.is_patient = False
+    def end_grace(self) -> None:
+        """End the back-pressure of a `drop_oldest` queue, until `is_in_grace` is set again."""
+        self.is_in_grace = False
         self.release()
-        if self.on_room is not None:
-            self.on_room()
+        if self.on_space is not None:
+            self.on_space()
 
     def clear(self) -> None:
         """Empty the queue, and give its at-least-once events back."""
@@ -260,12 +260,12 @@ class EventQueue:
             if type(item) is Delivery:
                 item.give_back()
         self.items.clear()
-        self.places.clear()
+        self.by_series.clear()
         self.count = self.size = 0
         self.release()
         self.full = False
-        if self.on_room is not None:
-            self.on_room()
+        if self.on_space is not None:
+            self.on_space()
 
     def _replace(self, place: Delivery, newer: Delivery) -> None:
         body = newer.envelope.body
@@ -277,11 +277,11 @@ class EventQueue:
         place.deadline_at = newer.deadline_at
         self.on_superseded()
 
-    def _vacate(self, taken: Delivery) -> None:
-        if (series := taken.series) is not None and self.places.get(series) is taken:
-            del self.places[series]
+    def _unindex_series(self, taken: Delivery) -> None:
+        if (series := taken.series) is not None and self.by_series.get(series) is taken:
+            del self.by_series[series]
 
-    def _take_full(self, ticket: Ticket) -> bool:
+    def _apply_overflow_policy(self, ticket: Ticket) -> bool:
         """Apply the overflow policy to a new event. Return whether the event is to be queued."""
         if self.waits and not isinstance(ticket, NoTicket):
             ticket.held += 1
@@ -321,20 +321,20 @@ class EventQueue:
             assert type(oldest) is Delivery  # the only marker was at the head
             self.count -= 1
             self.size -= len(oldest.envelope.body)
-            if self.places:
-                self._vacate(oldest)
+            if self.by_series:
+                self._unindex_series(oldest)
             oldest.handled()  # an event that the policy drops counts as handled
             mark.count += 1
             self.dropped += 1
         items.appendleft(mark)
         self.full = False
 
-    def _make_room(self) -> None:
+    def _on_taken_while_full(self) -> None:
         """Use the space of a taken event: release one held credit, or else recompute `full`."""
         self.taken_while_full += 1
         if self._held:
             self._held.popleft().release()  # an event that held credit takes the freed slot
             return
         self.full = self.count >= self._events_max or self.size >= self._bytes_max
-        if not self.full and self.on_room is not None:
-            self.on_room()
+        if not self.full and self.on_space is not None:
+            self.on_space()

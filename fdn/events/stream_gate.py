@@ -9,7 +9,7 @@ The gate keeps an event from bypassing a stream that this node does not know yet
 - The node is *unsure* while it waits for the members' records after a join, or while its catalog of streams is behind.
   It then captures every subject, and publishers wait.
 - A node that has not met its cluster cannot wait, because it may be the first node. It delivers events at once, and
-  buffers them in `UnplacedEvents` for a stream that it may learn of later.
+  buffers them in `EarlyEventBuffer` for a stream that it may learn of later.
 """
 
 import asyncio
@@ -20,10 +20,10 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
-from fdn.events.unplaced_events import UnplacedEvents
+from fdn.events.early_events import EarlyEventBuffer
 from fdn.messages.published import Published
-from fdn.messages.subjects import Patterns
-from fdn.runtime.links.greeting import Greeter
+from fdn.messages.subjects import PatternTrie
+from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import PlaneHost
 from fdn.runtime.membership.view import View
@@ -87,15 +87,15 @@ class StreamGate:
         self._loop = loop
         self._settings = settings
         self._timeout_s = settings.calls.timeout_s
-        self._declared: Patterns[str] = Patterns()
+        self._declared: PatternTrie[str] = PatternTrie()
         for name, declared in settings.streams.items():
             for pattern in declared.subjects:
                 self._declared.add(pattern, name)
-        self._unplaced: UnplacedEvents | None = None  # from the start until the node knows its cluster's streams
-        self._has_met = True
+        self._early_events: EarlyEventBuffer | None = None  # from the start until the node knows its cluster's streams
+        self._has_met_cluster = True
         self._leaderless_until = -math.inf
         # the members that may bootstrap consensus; remembered, because a dead member has no record
-        self._founders: set[str] = set()
+        self._bootstrappers: set[str] = set()
         self._members_min = 1  # the smallest size of the complete cluster, according to the settings
         # whether another member is known; a sole seed may fall silent between its handshake and its record
         self._knows_others = False
@@ -106,8 +106,8 @@ class StreamGate:
         self._load: Callable[[], None] = lambda: None
         self._is_joining = self._lacks_records = self._has_streams = self._is_unsure = self._is_closed = False
         self._changed = asyncio.Event()
-        self._alone: asyncio.TimerHandle | None = None
-        self._stragglers: asyncio.TimerHandle | None = None
+        self._alone_timer: asyncio.TimerHandle | None = None
+        self._stragglers_timer: asyncio.TimerHandle | None = None
         self._known: Collection[str] = ()
 
     def attach(self, control: "ControlPlane", host: PlaneHost, greeter: Greeter, load: Callable[[str], None]) -> None:
@@ -117,22 +117,22 @@ class StreamGate:
             load: Starts a part by name, on the control plane's loop.
         """
 
-        def tell_clients() -> None:
+        def notify_clients() -> None:
             greeter.set_feature("streams", self.is_active)
             if self.sink is not None or self._has_streams:
                 host.post(control.links.send_clients, Envelope(Kind.CORE, "fdn.streams"))
 
         async def answer(payload: Any) -> Any:
-            return await run_there(self._loop, self._answer(payload))
+            return await run_there(self._loop, self._reply_subjects(payload))
 
         self._load = lambda: host.post(load, PART)
-        self.on_change.append(tell_clients)
-        control.requests.answers["fdn.stream.subjects"] = answer
+        self.on_change.append(notify_clients)
+        control.requests.handlers["fdn.stream.subjects"] = answer
 
     @property
     def is_cut_off(self) -> bool:
         """Whether the node expects other members, and has met none that could know the cluster's streams."""
-        return not self._has_met and (self._members_min > 1 or self._knows_others)
+        return not self._has_met_cluster and (self._members_min > 1 or self._knows_others)
 
     @property
     def lacks_leader(self) -> bool:
@@ -163,15 +163,18 @@ class StreamGate:
             is_dialled: Whether members of an earlier cluster may be dialling this address. The node waits for them.
         """
         settings, redial_s = self._settings, 2 * self._settings.links.redial_max_s
-        if self._stragglers is not None:
-            self._stragglers.cancel()
-        self._stragglers, self._known = None, () if self._lacks_records else known
+        if self._stragglers_timer is not None:
+            self._stragglers_timer.cancel()
+        self._stragglers_timer, self._known = None, () if self._lacks_records else known
         if was_member and self.sink is not None and self.sink.subjects():
-            self._alone = self._loop.call_later(_ALONE_S, self._stay_alone)
+            self._alone_timer = self._loop.call_later(_ALONE_S, self._stay_alone)
         elif is_dialled and not was_member:
-            self._alone = self._loop.call_later(min(redial_s, _HOLD_SHARE * self._timeout_s), self._stay_alone)
+            self._alone_timer = self._loop.call_later(min(redial_s, _HOLD_SHARE * self._timeout_s), self._stay_alone)
         if not known and (was_member or is_dialled or settings.joins or not settings.bind_address.base.is_loopback):
-            self._unplaced, self._has_met = UnplacedEvents(self._loop, settings.events.unplaced_bytes_max), False
+            self._early_events, self._has_met_cluster = (
+                EarlyEventBuffer(self._loop, settings.events.unplaced_bytes_max),
+                False,
+            )
             self._members_min = max(len(settings.join), settings.expect, 1 + (was_member or settings.discovery.looks))
             self._redialled_at = self._loop.time() + redial_s * is_dialled
         self._is_joining, self._lacks_records = False, True
@@ -182,7 +185,7 @@ class StreamGate:
         """Apply a membership change: update the gate's state, and load the streams part once any member gossips it."""
         if view.has_leader:
             self._leaderless_until = -math.inf
-        elif view.is_founded or self._has_lost_founders(view):
+        elif view.is_bootstrapped or self._has_lost_bootstrappers(view):
             self._leaderless_until = math.inf
         else:  # a bootstrapper returns with its old record, and the new one follows
             self._leaderless_until = min(self._leaderless_until, self._loop.time() + _RETURN_S)
@@ -195,54 +198,58 @@ class StreamGate:
             silent = [each for each in others if each.standing is None]
             # A member that died before it sent its record must not hold up ordinary events.
             self._lacks_records = any(each.reachable or len(silent) == len(others) for each in silent)
-            if self._lacks_records and len(silent) < len(others) and self._stragglers is None:
-                self._stragglers = self._loop.call_later(_STRAGGLERS_S, self._skip_stragglers)
-            if self._alone is not None:
+            if self._lacks_records and len(silent) < len(others) and self._stragglers_timer is None:
+                self._stragglers_timer = self._loop.call_later(_STRAGGLERS_S, self._skip_stragglers)
+            if self._alone_timer is not None:
                 roles = [each.standing.role for each in view.members.values() if each.me and each.standing]
                 if others or "leader" in roles:
-                    self._alone.cancel()
-                    self._alone = None
+                    self._alone_timer.cancel()
+                    self._alone_timer = None
                 else:
                     self._lacks_records = True
-        self._knows_others = not self._has_met and any(
+        self._knows_others = not self._has_met_cluster and any(
             not it.me and it.status != "left" for it in view.members.values()
         )
-        if not self._has_met and self._shows_cluster(view):
-            self._has_met = True
+        if not self._has_met_cluster and self._shows_cluster(view):
+            self._has_met_cluster = True
             self.changed()
-        elif self._is_unsure != self._doubts():
+        elif self._is_unsure != self._may_miss_streams():
             self.changed()
 
     def changed(self) -> None:
         """Recompute the state, and wake held publishers. Call it when the sink's subjects or `is_behind` change."""
-        self._is_unsure = self._doubts()
-        if self._unplaced is not None and self._has_met and not self._is_unsure:
-            unplaced, self._unplaced = self._unplaced, None
-            unplaced.place(self._store_late)  # before the held events, which are newer
+        self._is_unsure = self._may_miss_streams()
+        if self._early_events is not None and self._has_met_cluster and not self._is_unsure:
+            early_events, self._early_events = self._early_events, None
+            early_events.flush(self._store_late)  # before the held events, which are newer
         self._changed.set()
         self._changed.clear()
-        self.is_active = self._is_unsure or self.sink is not None or self._unplaced is not None
+        self.is_active = self._is_unsure or self.sink is not None or self._early_events is not None
         for callback in self.on_change:
             callback()
 
     def close(self) -> None:
         """Fail the events that are held."""
         self._is_closed = True
-        if self._unplaced is not None and (self._members_min > 1 or self._knows_others):
-            self._unplaced.abandon()
-        for timer in filter(None, (self._alone, self._stragglers)):
+        if self._early_events is not None and (self._members_min > 1 or self._knows_others):
+            self._early_events.abandon()
+        for timer in filter(None, (self._alone_timer, self._stragglers_timer)):
             timer.cancel()
         self._changed.set()
 
     def captures(self, subject: str) -> bool:
         """Return whether events of `subject` must pass `store`."""
-        return self._is_unsure or self.stores(subject) or (self._unplaced is not None and not self._unplaced.is_full)
+        return (
+            self._is_unsure
+            or self.stores(subject)
+            or (self._early_events is not None and not self._early_events.is_full)
+        )
 
     def stores(self, subject: str) -> bool:
         """Return whether an event of `subject` is stored or refused, because a known or declared stream has it."""
         return self.sink is not None and bool(self.sink.stream_of(subject) or self._declared.matching(subject))
 
-    def sure_stream(self, subject: str) -> str:
+    def known_stream(self, subject: str) -> str:
         """Return the name of the stream that stores `subject`; empty if there is none, or the node is unsure."""
         return "" if self._is_unsure or self.sink is None else self.sink.stream_of(subject)
 
@@ -270,7 +277,7 @@ class StreamGate:
 
     async def redialled(self) -> None:
         """Wait while the node is alone, and members of an earlier cluster may still dial it, and for their records."""
-        if self._alone is not None:
+        if self._alone_timer is not None:
             with contextlib.suppress(Error):
                 await self.settled()
 
@@ -296,24 +303,24 @@ class StreamGate:
             return await self.sink.store(stream, subject, body, key, id or "")
         if id is not None or self._declared.matching(subject):
             raise self._no_stream(subject, "id=" if id else "durable=True")
-        if (unplaced := self._unplaced) is not None and not unplaced.is_full:
-            if not unplaced and self.is_cut_off:
+        if (early_events := self._early_events) is not None and not early_events.is_full:
+            if not early_events and self.is_cut_off:
                 _log.warning(
                     "this node publishes before it has met its cluster; if a stream stores %r, it gets the events "
                     "only if this node runs until then",
                     subject,
                 )
-            unplaced.add(subject, body, key)
-            if unplaced.is_full:
+            early_events.add(subject, body, key)
+            if early_events.is_full:
                 self.changed()
         return None
 
-    async def _answer(self, payload: Any) -> Any:
+    async def _reply_subjects(self, payload: Any) -> Any:
         """Reply to `fdn.stream.subjects`. Only a node that has seen streams can prove that a stream was deleted."""
         subjects = await self.subjects()
         if not isinstance(payload, dict) or not payload.get("detailed"):
             return subjects
-        is_complete = self._has_met and self._has_streams
+        is_complete = self._has_met_cluster and self._has_streams
         return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self.lacks_leader}
 
     def _no_stream(self, subject: str, demand: str) -> Error:
@@ -348,19 +355,19 @@ class StreamGate:
             return True
         return len(living) >= max(2, self._members_min) and self._loop.time() >= self._redialled_at
 
-    def _has_lost_founders(self, view: View) -> bool:
+    def _has_lost_bootstrappers(self, view: View) -> bool:
         """Return whether all members that may bootstrap consensus are silent. They may have bootstrapped it since."""
-        self._founders = {
+        self._bootstrappers = {
             node
             for node, it in view.members.items()
-            if ((it.standing.founds or it.standing.expect) if it.standing else node in self._founders)
+            if ((it.standing.founds or it.standing.expect) if it.standing else node in self._bootstrappers)
         }
-        founders = [it for node in self._founders if (it := view.members[node]).status != "left"]
-        return bool(founders) and not any(it.status == "alive" and it.standing for it in founders)
+        bootstrappers = [it for node in self._bootstrappers if (it := view.members[node]).status != "left"]
+        return bool(bootstrappers) and not any(it.status == "alive" and it.standing for it in bootstrappers)
 
     def _stay_alone(self) -> None:
         """Stop waiting for a former cluster."""
-        self._alone, self._lacks_records = None, False
+        self._alone_timer, self._lacks_records = None, False
         self.changed()
 
     def _skip_stragglers(self) -> None:
@@ -369,6 +376,6 @@ class StreamGate:
             self._lacks_records = False
             self.changed()
 
-    def _doubts(self) -> bool:
+    def _may_miss_streams(self) -> bool:
         """Return whether a member may know a stream that this node does not."""
         return self._lacks_records or (self._has_streams if self.sink is None else self.sink.is_behind)

@@ -1,6 +1,6 @@
 """The iterator form of a subscription.
 
-`fdn.events.handlers` has the other form, a handler that is run for each event.
+`fdn.events.handler_subscriptions` has the other form, a handler that is run for each event.
 """
 
 import asyncio
@@ -16,16 +16,16 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
-from fdn.handlers.handler_tasks import loop_pass
-from fdn.messages.drops import EXPIRED
+from fdn.handlers.worker_tasks import yield_to_loop
+from fdn.messages.conflation import LATEST, Series, series_of
+from fdn.messages.delivery_receipt import Receipt, attempt_of
+from fdn.messages.drop_log import EXPIRED
+from fdn.messages.failure_log import FailureLog
 from fdn.messages.holdups import Holdup
-from fdn.messages.latest import LATEST, Series, series_of
-from fdn.messages.loop_check import report_new_loop
+from fdn.messages.loop_ack_warning import report_new_loop
 from fdn.messages.meters import Recorder
-from fdn.messages.observers import Observer, instant
-from fdn.messages.payloads import MISFITS, decode, open_parcel
-from fdn.messages.receipt import Receipt, attempt_of
-from fdn.messages.reporting import FailureLog
+from fdn.messages.observers import Observer, observe_instant
+from fdn.messages.payloads import DECODE_ERRORS, decode, open_parcel
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import clusters_of
@@ -161,7 +161,7 @@ class Subscription(Generic[I_co]):
         self._recorder = recorder
         self._series: Series | None = None  # the series of the event that was read last, until `_take_series`
         self._queue = EventQueue(policy, events_max, bytes_max)
-        self._queue.on_room = self._on_room
+        self._queue.on_space = self._on_space
         self._queue.on_superseded = self._count_superseded
         self._queue.on_overrun = functools.partial(self._drops.report, "event", self.pattern, _OVERRUN)
         self._decode = decoder.decode
@@ -182,7 +182,7 @@ class Subscription(Generic[I_co]):
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
         self._takes = self._queue.takes
         # Set by a forwarding reader. It may send a client's run of events past the queue, and returns whether it did.
-        self._pass_on: Callable[[str, Sequence[msgspec.Raw], dict[int, Any] | None], bool] | None = None
+        self._forward_run: Callable[[str, Sequence[msgspec.Raw], dict[int, Any] | None], bool] | None = None
         self._observer = observer
         if observer is not None:
             self.deliver = self._put_observed
@@ -214,10 +214,10 @@ class Subscription(Generic[I_co]):
         self._reads += 1
         if self._reads >= _EVENTS_PER_PASS_MAX:
             self._reads = 0
-            await loop_pass()
+            await yield_to_loop()
         queue = self._queue
         while True:
-            if queue.count and not queue.full and not queue.places:
+            if queue.count and not queue.full and not queue.by_series:
                 # `EventQueue.take`, inlined, because this loop is the reader's hot path.
                 item: Delivery | Dropped | Gap | None = queue.items.popleft()
                 if type(item) is Delivery:
@@ -228,8 +228,8 @@ class Subscription(Generic[I_co]):
                         (self._meters.known.get(envelope.to) or self._meters[envelope.to]).untimed += 1
                         try:
                             return Event(envelope.to, self._decode(envelope.body), item.origin)  # type: ignore[return-value]
-                        except MISFITS:
-                            self._report_misfit(item)
+                        except DECODE_ERRORS:
+                            self._report_invalid(item)
                             continue
                 elif type(item) is Dropped:
                     return Gap(item.count)  # type: ignore[return-value]
@@ -303,10 +303,10 @@ class Subscription(Generic[I_co]):
 
     def _locate(self) -> str:
         """Return the source line at which the reader waits, or an empty string."""
-        from fdn.runner.waiting_line import waiting_line
+        from fdn.runner.wait_location import wait_location
 
         reader = self._reader and self._reader()
-        return "" if reader is None else waiting_line(reader)
+        return "" if reader is None else wait_location(reader)
 
     def _count_superseded(self) -> None:
         self.superseded += 1
@@ -390,8 +390,8 @@ class Subscription(Generic[I_co]):
         body = envelope.body
         try:
             payload = open_parcel(body, self._decoder) if type(body) is Parcel else self._decode(body)
-        except MISFITS:
-            self._report_misfit(delivery)
+        except DECODE_ERRORS:
+            self._report_invalid(delivery)
             delivery.handled()
             return None
         if receipt is not None:
@@ -424,27 +424,27 @@ class Subscription(Generic[I_co]):
 
     def _put_observed(self, delivery: Delivery, ticket: Ticket) -> None:
         assert self._observer is not None
-        instant(self._observer, "event.in", delivery.envelope.to, delivery.envelope, delivery.origin)
+        observe_instant(self._observer, "event.in", delivery.envelope.to, delivery.envelope, delivery.origin)
         self._queue.put(delivery, ticket)
 
     def _report_expired(self) -> None:
         self.expired += 1
         self._drops.report("event", self.pattern, EXPIRED)
 
-    def _report_misfit(self, delivery: Delivery) -> None:
+    def _report_invalid(self, delivery: Delivery) -> None:
         """Count and log an invalid payload. It is decoded again to obtain the full error."""
         self.failed += 1
         self._meters[delivery.envelope.to].count_error("BadRequest")
         try:
             decode(delivery.envelope.body, self._decoder)
-        except BadRequest as misfit:
-            self._log.report(delivery.envelope.to, misfit)
+        except BadRequest as invalid:
+            self._log.report(delivery.envelope.to, invalid)
 
     def _on_more(self) -> None:
         self._queue.on_more = None  # until a reader waits again
         wake(self._readers)
 
-    def _on_room(self) -> None:
+    def _on_space(self) -> None:
         if self._senders:
             wake(self._senders)
 

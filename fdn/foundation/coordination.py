@@ -73,8 +73,8 @@ def barrier_sync(name: str, count: int, timeout: float = 10_000) -> Ok[None] | t
     try:
         barrier.wait(timeout=timeout / 1000)
     except DeadlineExceeded:
-        line = barrier.look()
-        return "timeout", min(count - 1, 1 + (line.waits if line else 0))
+        wait_queue = barrier.look()
+        return "timeout", min(count - 1, 1 + (wait_queue.waits if wait_queue else 0))
     return OK
 
 

@@ -256,7 +256,7 @@ def subscribe_cluster_wide(event_types: str | Sequence[str] = (), pid: Pid | Non
         elif not types or event.event_type in types:
             receiver.send(("distributed_event", event))
 
-    subscription = _follow(_subject("events", *types) if len(types) == 1 else "foundation.events.>", deliver)
+    subscription = _subscribe(_subject("events", *types) if len(types) == 1 else "foundation.events.>", deliver)
     return Ok(subscription)
 
 
@@ -273,13 +273,14 @@ def enable_distributed_correlation() -> Result[None]:
     session = current()
     table = session.state(_EventTable)
     if not table.follows_cluster:
-        _follow("foundation.stored.>", lambda event: None if event.event_id in table.events else table.add([event]))
+        _subscribe("foundation.stored.>", lambda event: None if event.event_id in table.events else table.add([event]))
         table.follows_cluster = True
     return OK
 
 
-def _follow(pattern: str, deliver: Callable[[EventStruct], object]) -> Any:
+def _subscribe(pattern: str, deliver: Callable[[EventStruct], object]) -> Any:
     """Subscribe to `pattern` until the session ends, and pass each valid event to `deliver`."""
+
     def handle(published: Any) -> None:
         if isinstance(published, Gap):
             _log.warning("events on %s were lost: %s", pattern, published)

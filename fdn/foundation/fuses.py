@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
-from fdn.calls.recent import Recent
+from fdn.calls.sliding_counter import SlidingWindowCounter
 from fdn.foundation import telemetry
 from fdn.foundation.results import OK, Err, Ok, Result, failure
 from fdn.foundation.session import FoundationSession, current, served
@@ -25,15 +25,15 @@ _lock: Final = threading.Lock()
 
 class _Fuse:
     def __init__(self, tolerance: int, refresh_s: float) -> None:
-        self.failures = Recent(_WINDOW_S)
+        self.failures = SlidingWindowCounter(_WINDOW_S)
         self.open_until = 0.0
         self._tolerance = tolerance
         self._refresh_s = refresh_s
 
-    def is_blown(self) -> bool:
+    def is_open(self) -> bool:
         return time.monotonic() < self.open_until
 
-    def melt(self) -> bool:
+    def record_failure(self) -> bool:
         """Count a failure, and return whether it has opened the breaker."""
         with _lock:
             now = time.monotonic()
@@ -75,7 +75,7 @@ def execute(name: str, operation: Callable[[], T], metadata: Mapping[str, Any] |
     if (fuse := _fuses().get(name)) is None:
         _emit("call_rejected", **labels | {"reason": "not_found"})
         return _not_found(name, 5005)
-    if fuse.is_blown():
+    if fuse.is_open():
         _emit("call_rejected", **labels | {"reason": "circuit_blown"})
         return failure("circuit_breaker_blown", 5004, f"the circuit breaker {name} is open", name=name)
     began = time.monotonic_ns()
@@ -85,7 +85,7 @@ def execute(name: str, operation: Callable[[], T], metadata: Mapping[str, Any] |
     except (Exception, SystemExit) as error:
         code, message = 5003 if isinstance(error, Exception) else 5012, f"the protected operation failed: {error!r}"
         result = failure("protected_operation_failed", code, message, name=name, exception=error)
-        if fuse.melt():
+        if fuse.record_failure():
             _emit("state_change", name=name, new_state="blown")
     outcome = {"duration": (time.monotonic_ns() - began) // 1000, "status": "success" if result else "failed"}
     _emit("call_executed", **labels | outcome)
@@ -98,7 +98,7 @@ def get_status(name: str) -> str | Err:
     if not isinstance(name, str):
         return failure("invalid_input", 5011, f"the name is {name!r}; expected a string")
     fuse = _fuses().get(name)
-    return _not_found(name, 5007) if fuse is None else "blown" if fuse.is_blown() else "ok"
+    return _not_found(name, 5007) if fuse is None else "blown" if fuse.is_open() else "ok"
 
 
 @served()

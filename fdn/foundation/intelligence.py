@@ -54,14 +54,14 @@ def coordinate_ai_inference(
         return Err(catalogued("invalid_input", f"strategy={strategy!r}; expected parallel_consensus"))
 
     @served()
-    def ask(model: str) -> Result[Any]:
+    def call_model(model: str) -> Result[Any]:
         return Ok(current().node.call(model, request, timeout=timeout / 1000))
 
     with concurrent.futures.ThreadPoolExecutor(_CALLS_MAX) as threads:
-        answers = list(threads.map(carry(ask), models))
-    if agreed := next((answer for answer in answers if answer and 2 * answers.count(answer) > len(models)), None):
+        replies = list(threads.map(carry(call_model), models))
+    if agreed := next((reply for reply in replies if reply and 2 * replies.count(reply) > len(models)), None):
         return agreed
     if fallback:
-        return ask(fallback)
-    context = {"answers": dict(zip(models, answers, strict=True))}
+        return call_model(fallback)
+    context = {"answers": dict(zip(models, replies, strict=True))}
     return Err(catalogued("external_service_error", "no answer has a majority of the models", context=context))

@@ -36,7 +36,7 @@ def register(namespace: Hashable, service: Hashable, pid: Any) -> Result[None]:
         raise TypeError(f"got {pid!r}; expected a Pid, a thread, a process or a task")
     with _changed:
         if len(_entries).bit_count() == 1:  # sweep at each power of two, so that dead pids cannot pile up
-            _living()
+            _sweep()
         holder = lookup(namespace, service)
         if isinstance(holder, Ok):
             return OK if holder.value is pid else Err(("already_registered", holder.value))
@@ -66,13 +66,13 @@ def unregister(namespace: Hashable, service: Hashable) -> Ok[None]:
 
 def get_all_services(namespace: Hashable) -> dict[Any, Any]:
     """Return the living pids of a namespace by name."""
-    return {name: pid for (space, name), (pid, _) in _living().items() if space == namespace}
+    return {name: pid for (space, name), (pid, _) in _sweep().items() if space == namespace}
 
 
 def uptimes(namespace: Hashable) -> dict[Any, tuple[Any, int]]:
     """Return each living pid of a namespace by name, with the milliseconds since its registration."""
     now = monotonic_timestamp()
-    return {name: (pid, now - since) for (space, name), (pid, since) in _living().items() if space == namespace}
+    return {name: (pid, now - since) for (space, name), (pid, since) in _sweep().items() if space == namespace}
 
 
 def list_services(namespace: Hashable) -> list[Any]:
@@ -107,7 +107,9 @@ def cleanup_test_namespace(reference: Hashable) -> Ok[None]:
         unregister(("test", reference), name)
         if hasattr(pid, "get_loop"):
             pid.get_loop().call_soon_threadsafe(pid.cancel)
-        elif end := next((getattr(pid, verb) for verb in ("exit", "terminate", "cancel") if hasattr(pid, verb)), None):
+        elif end := next(
+            (getattr(pid, method) for method in ("exit", "terminate", "cancel") if hasattr(pid, method)), None
+        ):
             end()
     for pid in pids.values():
         if isinstance(pid, Pid):
@@ -117,7 +119,7 @@ def cleanup_test_namespace(reference: Hashable) -> Ok[None]:
 
 def stats() -> dict[str, Any]:
     """Return the numbers of names and of test namespaces."""
-    spaces, memory = [space for space, _ in _living()], sys.getsizeof(_entries)
+    spaces, memory = [space for space, _ in _sweep()], sys.getsizeof(_entries)
     return {
         "total_services": len(spaces),
         "production_services": spaces.count("production"),
@@ -129,7 +131,7 @@ def stats() -> dict[str, Any]:
     }
 
 
-def _living() -> dict[tuple[Hashable, Hashable], tuple[Any, int]]:
+def _sweep() -> dict[tuple[Hashable, Hashable], tuple[Any, int]]:
     """Remove the entries of dead pids, and return a copy of the remaining entries."""
     with _changed:
         for key in [key for key, (pid, _) in _entries.items() if not is_alive(pid)]:

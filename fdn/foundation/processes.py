@@ -23,7 +23,7 @@ __all__ = (
 
 _log = logging.getLogger(__name__)
 _GRACE_MS: Final = 500
-_RESPAWN_PAUSE_MS: Final = 50
+_RESPAWN_INTERVAL_MS: Final = 50
 _respawning: Final = threading.Lock()
 _CHOICES: Final = {
     "memory_strategy": ("isolated_heaps", "shared_heap", "shared_binaries", "frequent_gc", "low_latency"),
@@ -121,10 +121,10 @@ def _start(module: Any) -> Pid:
     if hasattr(module, "start_link"):
         pid: Pid = module.start_link().unwrap()
         return pid
-    return spawn(module if callable(module) and not isinstance(module, type) else _answer_pings)
+    return spawn(module if callable(module) and not isinstance(module, type) else _reply_to_pings)
 
 
-def _answer_pings() -> None:
+def _reply_to_pings() -> None:
     while (message := receive()) != "shutdown":
         match message:
             case ("ping", Pid() as sender):
@@ -134,7 +134,7 @@ def _answer_pings() -> None:
 def _supervise(ecosystem: dict[str, Any]) -> None:
     while True:
         try:
-            receive(_RESPAWN_PAUSE_MS)
+            receive(_RESPAWN_INTERVAL_MS)
         except TimeoutError:
             with _respawning:
                 if current_pid().is_alive() and not ecosystem["coordinator"].is_alive():

@@ -81,9 +81,9 @@ def health_check(
 
     def check(pid: Any) -> None:
         try:
-            answer = health_check(pid)
+            result = health_check(pid)
             outcomes.put(
-                found if isinstance(answer, Ok) or answer in (True, "ok") else Err(("health_check_failed", answer))
+                found if isinstance(result, Ok) or result in (True, "ok") else Err(("health_check_failed", result))
             )
         except Exception as error:
             outcomes.put(Err(("health_check_error", error)))

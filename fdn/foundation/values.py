@@ -147,7 +147,7 @@ def retry(
     """Call `function` until it returns no `Err`. The backoff starts at `base_delay` ms, and doubles."""
     for attempt in range(max_attempts):
         if attempt:
-            time.sleep(Backoff(base_delay / 1000, max_delay / 1000).pause_s(attempt))
+            time.sleep(Backoff(base_delay / 1000, max_delay / 1000).delay_s(attempt))
         if not isinstance(result := function(), Err):
             return result if isinstance(result, Ok) else Ok(result)
     return Err("max_attempts_exceeded")

@@ -18,7 +18,6 @@ from typing import Any, Protocol
 from msgspec import Raw
 from msgspec.structs import force_setattr
 
-from fdn.background import start_task
 from fdn.errors import (
     BadRequest,
     ConfigError,
@@ -26,30 +25,31 @@ from fdn.errors import (
     NotFound,
     Unreachable,
 )
-from fdn.exits import from_signal
-from fdn.handlers.handler_tasks import Run, Workers
 from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.handlers.inline_runs import run_inline, run_observed
+from fdn.handlers.job_runner import JobRunner
 from fdn.handlers.jobs import Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
-from fdn.handlers.request_items import announces_items, take_item
-from fdn.handlers.results import Results
-from fdn.handlers.runner import JobRunner
+from fdn.handlers.request_stream import deliver_item, has_request_stream
+from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method, Service
 from fdn.handlers.stats import DispatchStats
-from fdn.handlers.stream_flow import Window, read_window
+from fdn.handlers.stream_flow_control import Window, read_window
+from fdn.handlers.worker_tasks import CastRun, WorkerTasks
+from fdn.messages.conflation import LATEST
+from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.dispatch_outcome import DispatchOutcome
 from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Interceptor
-from fdn.messages.latest import LATEST
 from fdn.messages.meters import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
-from fdn.messages.observers import Observer, instant
+from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.offers import Offers
-from fdn.messages.outcome import Outcome
-from fdn.messages.payloads import MISFITS, does_not_fit
-from fdn.messages.receipt import Receipt
+from fdn.messages.payloads import DECODE_ERRORS, validation_error
 from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
-from fdn.scopes.context import Scope, end_deadline, get_callees, lifted_with, new_span, new_trace, set_scope
+from fdn.scopes.background import start_task
+from fdn.scopes.context import Scope, end_deadline, get_callees, lift_callbacks, new_span, new_trace, set_scope
+from fdn.scopes.process_exits import from_signal
 from fdn.settings import CallSettings
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import split_run
@@ -62,7 +62,7 @@ _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
 _NO_TICKET = NoTicket()
 # MessagePack `true`: the payload of a ping whose reply must wait until the client's queued messages are sent
-_AFTER_WAITING = Raw(b"\xc3")
+_FLUSH_PING_BODY = Raw(b"\xc3")
 _WITHDRAWN_S = 30.0  # for this long after a withdrawal, callers may not know of it
 _DEFAULT_MAILBOX_MAX = CallSettings().mailbox_max
 PING = "fdn.node.ping"  # the dispatcher itself replies to this target, on every channel
@@ -80,9 +80,9 @@ class ClientForwarder(Protocol):
 
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
-    def pass_run(self, origin: Origin, run: Envelope) -> int: ...
+    def forward_run(self, origin: Origin, run: Envelope) -> int: ...
 
-    def answer_when_sent(self, origin: Origin, call_id: int) -> None: ...
+    def reply_when_sent(self, origin: Origin, call_id: int) -> None: ...
 
     def cancel(self, origin: Origin, call_id: int) -> None: ...
 
@@ -126,10 +126,11 @@ class Dispatcher(QueuedJobs):
         self._methods: dict[str, Method] = {}
         self._withdrawn_at: dict[str, float] = {}  # the time of each recent withdrawal of a relayed target
         self._hints = NameHints()
-        self._workers: dict[str, Workers] = {}
+        self._workers: dict[str, WorkerTasks] = {}
         self.workers_of = self._workers.get
-        self._yielding: set[asyncio.Task[None]] = set()  # the removals of services that another service has replaced
-        results = Results(node, body_bytes_max, loop, self._methods)
+        # the removals of services that another service has replaced
+        self._replaced_closings: set[asyncio.Task[None]] = set()
+        results = ResultEncoder(node, body_bytes_max, loop, self._methods)
         runner = JobRunner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
         self._run_inline = runner.run_inline
@@ -137,8 +138,8 @@ class Dispatcher(QueuedJobs):
         self._intercepts = bool(interceptors)
         self._accepting = True
         # returns the error if this node may not serve a name
-        self.object_to: Callable[[str], Error | None] | None = None
-        self.for_clients: ClientForwarder | None = None
+        self.check_access: Callable[[str], Error | None] | None = None
+        self.client_forwarder: ClientForwarder | None = None
         self.hold_local: Callable[[Envelope], Ticket] | None = None  # see `Loopback.hold`
         self._node = node
         self.on_numbered: Handler | None = None  # handles the CASTs that require an ACK
@@ -147,7 +148,7 @@ class Dispatcher(QueuedJobs):
 
     # -- services
 
-    def add(self, service: Service, switch: Workers | None = None) -> None:
+    def add(self, service: Service, switch: WorkerTasks | None = None) -> None:
         """Start serving a service.
 
         Args:
@@ -157,13 +158,13 @@ class Dispatcher(QueuedJobs):
             ConfigError: A service of this name, or one of its targets, is served already.
             Denied: This node may not serve the name.
         """
-        if self.object_to is not None and (denied := self.object_to(service.name)):
+        if self.check_access is not None and (denied := self.check_access(service.name)):
             raise denied
-        held = self._services.get(service.name)
-        if held is not None and held.yields and not service.yields:
+        existing = self._services.get(service.name)
+        if existing is not None and existing.is_replaceable and not service.is_replaceable:
             ending = start_task(self.remove(service.name), self._loop, name=f"fdn-yield-{service.name}")
-            self._yielding.add(ending)
-            ending.add_done_callback(self._yielding.discard)
+            self._replaced_closings.add(ending)
+            ending.add_done_callback(self._replaced_closings.discard)
         taken = [target for target in service.methods if target in self._methods]
         if service.name in self._services or taken:
             raise ConfigError(
@@ -175,7 +176,7 @@ class Dispatcher(QueuedJobs):
         begin, end = (self.begin_job, self.end_job) if switch is None else (self.begin_relayed, self.end_relayed)
         if self._intercepts or self.observer is not None:
             switch = None
-        workers = switch or Workers(
+        workers = switch or WorkerTasks(
             begin,
             end,
             service.concurrency,
@@ -248,7 +249,7 @@ class Dispatcher(QueuedJobs):
         """Yield each application service whose queued messages are blocked by a running handler."""
         for name, service in self._services.items():
             is_relayed = any(method.relay is not None for method in service.methods.values())
-            if not service.system and not is_relayed and (holdup := self._workers[name].holdup(service.place)):
+            if not service.system and not is_relayed and (holdup := self._workers[name].holdup(service.executor)):
                 yield WatchedReceiver(service, name, is_service=True), holdup
 
     def set_default_concurrency(self, concurrency: int) -> None:
@@ -275,15 +276,15 @@ class Dispatcher(QueuedJobs):
                 self._call_inline(method, origin, envelope)
                 return
         if method is None and envelope.to == PING:
-            if origin.is_client and self.for_clients is not None and envelope.body == _AFTER_WAITING:
-                self.for_clients.answer_when_sent(origin, envelope.id)
+            if origin.is_client and self.client_forwarder is not None and envelope.body == _FLUSH_PING_BODY:
+                self.client_forwarder.reply_when_sent(origin, envelope.id)
                 return
-            origin.answer(Envelope(_REPLY, "", envelope.id))
-        elif origin.is_client and self.for_clients is not None:
-            self.for_clients.forward(origin, envelope, ticket)
+            origin.reply(Envelope(_REPLY, "", envelope.id))
+        elif origin.is_client and self.client_forwarder is not None:
+            self.client_forwarder.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:
-            self._answer_error(origin, envelope.id, self._no_method(envelope.to))
-        elif method.inline and not announces_items(envelope):
+            self._reply_error(origin, envelope.id, self._not_served_error(envelope.to))
+        elif method.inline and not has_request_stream(envelope):
             self._call_inline(method, origin, envelope)
         else:
             self._enqueue(method, origin, envelope, ticket)
@@ -298,8 +299,8 @@ class Dispatcher(QueuedJobs):
             self._n_casts += 1
         else:
             method.counts.casts += 1
-        if origin.is_client and self.for_clients is not None:
-            self.for_clients.forward(origin, envelope, ticket)
+        if origin.is_client and self.client_forwarder is not None:
+            self.client_forwarder.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:
             self._drop_unserved(envelope.to, 1)
         elif method.inline:
@@ -323,8 +324,8 @@ class Dispatcher(QueuedJobs):
                 else:
                     try:
                         argument = method.fast_decode(envelope.body)
-                    except MISFITS as misfit:
-                        raise does_not_fit(misfit) from misfit
+                    except DECODE_ERRORS as invalid:
+                        raise validation_error(invalid) from invalid
                     method.fresh_context().run(method.function, argument)
                 if began is None:
                     meter.untimed += 1
@@ -346,10 +347,10 @@ class Dispatcher(QueuedJobs):
                 return
             ticket.held += 1
             self._unfinished += 1
-            if not method.workers.put(job) and not self._keep_beyond(job, method.workers):
+            if not method.workers.put(job) and not self._queue_overflow(job, method.workers):
                 self._refuse(job)
 
-    def _keep_beyond(self, job: Job, workers: Workers) -> bool:
+    def _queue_overflow(self, job: Job, workers: WorkerTasks) -> bool:
         """Queue a cast although the mailbox is full, and return whether it was queued.
 
         The cast must hold credit, so that back-pressure bounds the excess. A service whose `mailbox_max` is below the
@@ -361,15 +362,15 @@ class Dispatcher(QueuedJobs):
             if self.hold_local is None or job.origin.peer != self._node:
                 return False  # it was sent without credit
             job.ticket = self.hold_local(job.envelope)
-        workers.put_beyond(job)
+        workers.put_overflow(job)
         return True
 
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received RUN: consecutive casts to one method, in one frame."""
         if (
             origin.is_client
-            and self.for_clients is not None
-            and (passed := self.for_clients.pass_run(origin, envelope))
+            and self.client_forwarder is not None
+            and (passed := self.client_forwarder.forward_run(origin, envelope))
         ):
             self._n_casts += passed
             return
@@ -381,12 +382,12 @@ class Dispatcher(QueuedJobs):
                 if from_signal(error):
                     raise
                 arguments = []  # perhaps only one cast is invalid, so handle them singly
-            if arguments and not origin.is_client and self._take_run(method, arguments, origin, ticket):
+            if arguments and not origin.is_client and self._accept_run(method, arguments, origin, ticket):
                 return
         for cast in split_run(envelope):
             self.on_cast(origin, cast, ticket)
 
-    def _take_run(self, method: Method, arguments: list[Any], origin: Origin, ticket: Ticket) -> bool:
+    def _accept_run(self, method: Method, arguments: list[Any], origin: Origin, ticket: Ticket) -> bool:
         """Run or queue all casts of a RUN. Return False, without any effect, if the mailbox cannot take them all."""
         meter = self._cast_meters[method.target]
         if method.inline:
@@ -425,7 +426,7 @@ class Dispatcher(QueuedJobs):
         timer = RunTimer(meter, messages, self._now)
         assert method.workers is not None
         if not method.workers.put_run(
-            Run(messages, map(function, messages), job, spent, timer, method.target, origin.peer)
+            CastRun(messages, map(function, messages), job, spent, timer, method.target, origin.peer)
         ):
             return False
         method.counts.casts += len(arguments)
@@ -433,15 +434,17 @@ class Dispatcher(QueuedJobs):
         self._unfinished += 1
         return True
 
-    def take(self, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None) -> Outcome:
+    def accept_acked_cast(
+        self, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None
+    ) -> DispatchOutcome:
         """Run or queue a cast that requires an ACK, and return whether it was accepted."""
         method = self._methods.get(envelope.to)
         if method is None or not self._accepting:
             self._n_not_found += 1
-            return Outcome.REFUSED
+            return DispatchOutcome.REFUSED
         inline = method.inline
         if not inline and method.workers is not None and method.workers.full:
-            return Outcome.FULL
+            return DispatchOutcome.FULL
         method.counts.casts += 1
         if method.relay is not None:
             detail = "a cast with delivery= counts as handled when it leaves for the client or the other cluster"
@@ -452,15 +455,16 @@ class Dispatcher(QueuedJobs):
             self.results.report_failed_cast(envelope.to, BadRequest("it has streams, and so needs a call"))
         else:
             self._enqueue(method, origin, envelope, ticket, receipt)
-            return Outcome.ACCEPTED
+            return DispatchOutcome.ACCEPTED
         if receipt is not None:
             receipt.handled()
-        return Outcome.ACCEPTED
+        return DispatchOutcome.ACCEPTED
 
     def on_cancel(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received CANCEL: the caller has abandoned its call."""
-        if origin.is_client and self.for_clients is not None:  # a client chooses its own id, which may equal a node's
-            self.for_clients.cancel(origin, envelope.id)
+        # a client chooses its own id, which may equal a node's
+        if origin.is_client and self.client_forwarder is not None:
+            self.client_forwarder.cancel(origin, envelope.id)
             return
         job = self._calls.get((origin.peer, envelope.id))
         if job is not None:
@@ -469,24 +473,24 @@ class Dispatcher(QueuedJobs):
 
     def on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received ITEM or END of a request stream."""
-        if origin.is_client and self.for_clients is not None:
-            self.for_clients.on_item(origin, envelope)
+        if origin.is_client and self.client_forwarder is not None:
+            self.client_forwarder.on_item(origin, envelope)
             return
         job = self._calls.get((origin.peer, envelope.id))
         if job is None or job.incoming is None:
             return  # the call has ended already
         if self._all_observers is not None and envelope.kind == Kind.ITEM:
-            instant(self._all_observers, "item.in", job.envelope.to, envelope, origin.peer)
-        if not take_item(job.incoming, envelope):
+            observe_instant(self._all_observers, "item.in", job.envelope.to, envelope, origin.peer)
+        if not deliver_item(job.incoming, envelope):
             self._n_overruns += 1
             overrun = BadRequest(f"{envelope.to} was sent more than it granted", hint="keep to CREDIT")
-            self._answer_error(origin, envelope.id, overrun)
+            self._reply_error(origin, envelope.id, overrun)
             self._cancel(job)
 
     def on_credit(self, origin: Origin, envelope: Envelope) -> None:
         """Handle a received CREDIT for a streamed reply."""
-        if origin.is_client and self.for_clients is not None:
-            self.for_clients.on_credit(origin, envelope)
+        if origin.is_client and self.client_forwarder is not None:
+            self.client_forwarder.on_credit(origin, envelope)
             return
         job = self._calls.get((origin.peer, envelope.id))
         window = read_window(envelope.body)
@@ -526,7 +530,7 @@ class Dispatcher(QueuedJobs):
             superseded=self.recorder.superseded + sum(service.counts.superseded for service in services),
         )
 
-    async def _close_service(self, service: Service, workers: Workers) -> None:
+    async def _close_service(self, service: Service, workers: WorkerTasks) -> None:
         await self._close_workers(workers, f"does not serve {service.name!r} any more")
         service.close()
 
@@ -534,7 +538,7 @@ class Dispatcher(QueuedJobs):
 
     def _call_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
         """Run a plain `def` handler in a fresh context, and send its reply or error."""
-        now, fresh_context, answer = self._now, method.fresh_context, origin.answer
+        now, fresh_context, reply = self._now, method.fresh_context, origin.reply
         meters, began, peer = self._call_meters, now(), origin.peer
         deadline_at = began + (envelope.deadline_ms / 1000 or self._default_timeout_s)
         if envelope.meta is None:
@@ -550,23 +554,23 @@ class Dispatcher(QueuedJobs):
                 run(set_scope, scope)
                 try:
                     argument = run(decode, envelope.body)
-                except MISFITS as misfit:
-                    raise does_not_fit(misfit) from misfit
+                except DECODE_ERRORS as invalid:
+                    raise validation_error(invalid) from invalid
                 body = run(method.function, argument)
                 if type(body) is not bytes or len(body) >= self._plain_bytes:
                     body = run(self.results.body_of, body)
         except BaseException as error:
             if meters is not None:
                 meters[method.target].failed(began, scope, peer, error)
-            self._answer_error(origin, envelope.id, method.failure(error), envelope.to)
+            self._reply_error(origin, envelope.id, method.failure(error), envelope.to)
             end_deadline(scope)
             if from_signal(error):
                 raise
             return
         if meters is not None:
             (meters.known.get(method.target) or meters[method.target]).done(began, scope, peer)
-        answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
-        if lifted_with:
+        reply(Envelope(_REPLY, "", envelope.id, 0, None, body))
+        if lift_callbacks:
             end_deadline(scope)
         else:  # `end_deadline`, inlined for the common case
             force_setattr(scope, "deadline_at", 0.0)
@@ -590,16 +594,16 @@ class Dispatcher(QueuedJobs):
         reason = "the node does not serve it" if self._accepting else "the node has stopped"
         self.recorder.drops.report("cast", target, reason, casts)
 
-    def _no_method(self, target: str) -> Error:
+    def _not_served_error(self, target: str) -> Error:
         """Count a call to a target that this node does not serve, and return its error."""
         self._n_not_found += 1
         if not self._accepting:
             return Unreachable(f"node {self._node_name!r} is stopping", hint="call another node", not_begun=True)
         if target in self._withdrawn_at and self._now() < self._withdrawn_at[target] + _WITHDRAWN_S:
             return no_longer_served(f"node {self._node_name!r} does not serve {target!r} any more")
-        close = self._hints.closest(target)
+        closest = self._hints.closest(target)
         return NotFound(
             f"node {self._node_name!r} does not serve {target[:200]!r}",
-            hint=f"did you mean {close!r}?" if close else "`fdn service ls` shows what is offered",
+            hint=f"did you mean {closest!r}?" if closest else "`fdn service ls` shows what is offered",
             unserved=True,
         )

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import as_future
+from fdn.scopes.background import as_future
 
 __all__ = ("DrainReport", "DrainStage", "Stage", "drain")
 
@@ -70,14 +70,14 @@ async def drain(
     stages: tuple[Stage, ...],
     timeout_s: float,
     loop: asyncio.AbstractEventLoop,
-    ended: Callable[[DrainStage], None],
+    on_stage_end: Callable[[DrainStage], None],
 ) -> DrainReport:
     """Wait for each stage in turn, and report its unfinished work. The node's shutdown disposes of that work.
 
     Args:
         stages: The stages in execution order.
         timeout_s: The timeout of all stages together.
-        ended: Called with the result of each stage when it ends.
+        on_stage_end: Called with the result of each stage when it ends.
     """
     ends_at = loop.time() + timeout_s
     done: list[DrainStage] = []
@@ -94,5 +94,5 @@ async def drain(
                 _log.error("draining: stage %s failed", stage.name, exc_info=waiting.exception())
         result = DrainStage(stage.name, before, stage.left(), loop.time() - began)
         done.append(result)
-        ended(result)
+        on_stage_end(result)
     return DrainReport(tuple(done))

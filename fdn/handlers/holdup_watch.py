@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from fdn.messages.holdups import LASTING_S, Holdup, HoldupClock, describe
-from fdn.problems import Problem
+from fdn.warnings.problems import Problem
 
 __all__ = ("HoldupWatch", "WatchedReceiver", "holdup_problem")
 
 _log = logging.getLogger("fdn.messaging.holdups")
-_LOOK_S: Final = 5.0
+_POLL_S: Final = 5.0
 
 
 class WatchedReceiver(NamedTuple):
@@ -46,7 +46,7 @@ class HoldupWatch:
         self._loop = loop
         self._clocks: dict[WatchedReceiver, HoldupClock] = {}
         self._problems: dict[str, Problem] = {}
-        self._timer = loop.call_later(_LOOK_S, self._look)
+        self._timer = loop.call_later(_POLL_S, self._poll)
 
     def problems(self) -> Iterator[Problem]:
         """Return the lasting holdups that the last poll has found."""
@@ -56,8 +56,8 @@ class HoldupWatch:
         """Stop polling."""
         self._timer.cancel()
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(_LOOK_S, self._look)
+    def _poll(self) -> None:
+        self._timer = self._loop.call_later(_POLL_S, self._poll)
         now = self._loop.time()
         clocks, self._clocks = self._clocks, {}
         earlier, self._problems = self._problems, {}
@@ -66,7 +66,7 @@ class HoldupWatch:
             if (held_s := clock.measure(holdup, now)) >= LASTING_S:
                 problem = holdup_problem(receiver, holdup, held_s, self._node)
                 self._problems[problem.subject] = problem
-                if clock.is_news(held_s):
+                if clock.should_log(held_s):
                     _log.warning("%s", problem.sentence)
         for subject in sorted(earlier.keys() - self._problems.keys()):
             _log.info("the handler of %s holds up no messages any more", subject)

@@ -7,25 +7,25 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from fdn.errors import ConfigError
-from fdn.runner.surroundings import node_classes
+from fdn.runner.run_hooks import node_classes
 from fdn.values import annotations
 
-__all__ = ("NodeGivens", "given", "wants")
+__all__ = ("NodeInjectables", "inject", "injectable_parameters")
 
 
-class NodeGivens(Mapping[type, object]):
+class NodeInjectables(Mapping[type, object]):
     """The injectable values of a node, by annotation: itself as `fdn.Node`, its blocking form as `fdn.sync.Node`."""
 
     def __init__(self, node: object) -> None:
         self._node = node
-        self._made: dict[type, object] = {}
+        self._cache: dict[type, object] = {}
 
     def __getitem__(self, kind: Any) -> object:
-        if kind not in self._made:
+        if kind not in self._cache:
             if kind not in node_classes():
                 raise KeyError(kind)
-            self._made[kind] = self._node if isinstance(self._node, kind) else kind._around(self._node)
-        return self._made[kind]
+            self._cache[kind] = self._node if isinstance(self._node, kind) else kind._wrap(self._node)
+        return self._cache[kind]
 
     def __iter__(self) -> Iterator[type]:
         return iter(node_classes())
@@ -34,7 +34,7 @@ class NodeGivens(Mapping[type, object]):
         return len(node_classes())
 
 
-def given(target: Any, givens: Mapping[type, object]) -> Any:
+def inject(target: Any, injectables: Mapping[type, object]) -> Any:
     """Return `target` with its annotated dependencies injected.
 
     A class whose `__init__` has injectable parameters is instantiated. A function with such parameters is bound, and
@@ -43,17 +43,17 @@ def given(target: Any, givens: Mapping[type, object]) -> Any:
 
     Args:
         target: A class, a function or an instance.
-        givens: The injectable values by type.
+        injectables: The injectable values by type.
 
     Raises:
         ConfigError: The `__init__` of a class needs an argument that cannot be injected.
     """
     if inspect.isclass(target):
-        return _made(target, givens)
-    return _bound(target, givens) if inspect.isroutine(target) else target
+        return _instantiate(target, injectables)
+    return _bind(target, injectables) if inspect.isroutine(target) else target
 
 
-def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]) -> dict[str, type]:
+def injectable_parameters(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]) -> dict[str, type]:
     """Return the parameters of a handler that are annotated with one of `kinds`, each with its type.
 
     Args:
@@ -78,7 +78,7 @@ def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]
     return wanted
 
 
-def _made(target: type, givens: Mapping[type, object]) -> Any:
+def _instantiate(target: type, injectables: Mapping[type, object]) -> Any:
     """Return an instance of a class with injected arguments, or the class itself if it needs none."""
     init = target.__init__  # type: ignore[misc]  # any class will do: its parameters are checked next
     if not inspect.isfunction(init):
@@ -91,7 +91,9 @@ def _made(target: type, givens: Mapping[type, object]) -> Any:
         ) from error
     _, *parameters = annotations.signature(init).parameters.values()
     wanted = {
-        parameter.name: givens[hints[parameter.name]] for parameter in parameters if hints.get(parameter.name) in givens
+        parameter.name: injectables[hints[parameter.name]]
+        for parameter in parameters
+        if hints.get(parameter.name) in injectables
     }
     missing = [
         str(parameter)
@@ -108,14 +110,14 @@ def _made(target: type, givens: Mapping[type, object]) -> Any:
     return target(**wanted) if wanted else target
 
 
-def _bound(function: Callable[..., Any], givens: Mapping[type, object]) -> Callable[..., Any]:
+def _bind(function: Callable[..., Any], injectables: Mapping[type, object]) -> Callable[..., Any]:
     """Return a function with its injectable parameters bound, or the function itself if it has none."""
     try:
         hints = annotations.hints_of(function)
         signature = annotations.signature(function)
     except (TypeError, NameError, ValueError):
         return function  # the code that serves the function reports a more specific error
-    wanted = {name: givens[hints[name]] for name in signature.parameters if hints.get(name) in givens}
+    wanted = {name: injectables[hints[name]] for name in signature.parameters if hints.get(name) in injectables}
     if not wanted:
         return function
     bound = functools.partial(function, **wanted)

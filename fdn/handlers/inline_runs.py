@@ -9,9 +9,9 @@ import itertools
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 
-from fdn.exits import from_signal
 from fdn.messages.observers import Activity, Observer, end, report_fault
-from fdn.messages.payloads import MISFITS, does_not_fit
+from fdn.messages.payloads import DECODE_ERRORS, validation_error
+from fdn.scopes.process_exits import from_signal
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("run_inline", "run_observed")
@@ -22,7 +22,7 @@ def run_inline(
     arguments: Sequence[Any],
     target: str,
     served: Container[str],
-    failed: Callable[[str, BaseException], None],
+    on_failure: Callable[[str, BaseException], None],
     fresh_context: Callable[[], contextvars.Context] = contextvars.copy_context,
     observer: Observer | None = None,
     peer: str = "",
@@ -32,7 +32,7 @@ def run_inline(
     A handler may remove its own service, so `served` is checked after each cast.
 
     Args:
-        failed: Called with the target and a handler's exception. An exception from a signal is also re-raised.
+        on_failure: Called with the target and a handler's exception. An exception from a signal is also re-raised.
         fresh_context: Makes a context for the handlers.
         observer: Sees each cast, as sent by `peer`.
 
@@ -61,7 +61,7 @@ def run_inline(
             except BaseException as error:
                 if observer is not None:
                     end(observer, token, peer, error)
-                failed(target, error)
+                on_failure(target, error)
                 if from_signal(error):
                     raise
             try:
@@ -94,8 +94,8 @@ def run_observed(
     try:
         try:
             argument = decode(envelope.body)
-        except MISFITS as misfit:
-            raise does_not_fit(misfit) from misfit
+        except DECODE_ERRORS as invalid:
+            raise validation_error(invalid) from invalid
         function(argument)
     except BaseException as error:
         end(observer, token, peer, error)

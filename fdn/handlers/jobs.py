@@ -5,17 +5,17 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from fdn.handlers.services import Method
-from fdn.handlers.stream_flow import StreamReceiver, StreamSender
-from fdn.messages.latest import Series
-from fdn.messages.observers import Activity, Observer, instant
-from fdn.messages.receipt import Receipt
+from fdn.handlers.stream_flow_control import StreamReceiver, StreamSender
+from fdn.messages.conflation import Series
+from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("KEPT_BYTES_MAX", "STREAMED", "CallJob", "Job", "scope_of")
+__all__ = ("SMALL_JOB_BYTES_MAX", "STREAMED", "CallJob", "Job", "scope_of")
 
-KEPT_BYTES_MAX: Final = 4096  # the largest job that may wait for a client without holding its sender's credit
+SMALL_JOB_BYTES_MAX: Final = 4096  # the largest job that may wait for a client without holding its sender's credit
 STREAMED: Final[Any] = object()  # the result of a job that has sent its reply itself, as a stream
 _CALL: Final = int(Kind.CALL)  # looking up an enum member costs as much as making an envelope
 _WINDOW: Final = int(MetaKey.WINDOW)
@@ -58,11 +58,11 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
             self.is_ticket_kept = False
             self.ticket.release()
 
-    def report_unbegun(self, observer: Observer, error: Exception) -> None:
+    def report_not_started(self, observer: Observer, error: Exception) -> None:
         """Report to `observer`, in this job's span, the error because of which the handler will not run."""
         context = self.method.fresh_context()
         context.run(scope_var.set, scope_of(self.envelope, self.deadline_at))
-        context.run(instant, observer, self.activity, self.envelope.to, self.envelope, self.origin.peer, error)
+        context.run(observe_instant, observer, self.activity, self.envelope.to, self.envelope, self.origin.peer, error)
 
 
 class CallJob(Job, eq=False):
@@ -90,11 +90,17 @@ class CallJob(Job, eq=False):
             False if the call must be shed: other calls queue, and it cannot finish in time.
         """
         method, left_s, budget_s = self.method, self.deadline_at - now, self.envelope.deadline_ms / 1000
-        if not method.admission.judges(left_s, budget_s, now) or self.sender is not None or self.incoming is not None:
+        if (
+            not method.admission.should_check(left_s, budget_s, now)
+            or self.sender is not None
+            or self.incoming is not None
+        ):
             return True  # a stream always begins
         assert method.workers is not None
-        has_queue = method.workers.queued or (method.place and method.place.slots and method.place.slots.waiting)
-        if has_queue and method.admission.refuses(left_s, budget_s, now):
+        has_queue = method.workers.queued or (
+            method.executor and method.executor.slots and method.executor.slots.waiting
+        )
+        if has_queue and method.admission.should_refuse(left_s, budget_s, now):
             self.admitted_at = 0.0
             method.counts.expired += 1
             return False

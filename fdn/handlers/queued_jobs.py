@@ -26,20 +26,20 @@ from fdn.errors import (
     Unreachable,
     may_have_run,
 )
-from fdn.handlers.handler_tasks import Workers
-from fdn.handlers.jobs import KEPT_BYTES_MAX, STREAMED, CallJob, Job, scope_of
-from fdn.handlers.request_items import announces_items, receive_items
-from fdn.handlers.results import Results
-from fdn.handlers.runner import JobRunner
+from fdn.handlers.job_runner import JobRunner
+from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, STREAMED, CallJob, Job, scope_of
+from fdn.handlers.request_stream import has_request_stream, receive_items
+from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method
-from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
-from fdn.messages.drops import EXPIRED
-from fdn.messages.latest import series_of
+from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamSender, Window, read_window
+from fdn.handlers.worker_tasks import WorkerTasks
+from fdn.messages.conflation import series_of
+from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.drop_log import EXPIRED
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, observed_items
-from fdn.messages.payloads import MISFITS, does_not_fit
-from fdn.messages.receipt import Receipt
-from fdn.runner.admission import WAITED_SHARE, refusal
+from fdn.messages.payloads import DECODE_ERRORS, validation_error
+from fdn.runner.call_admission import WAITED_SHARE, admission_refusal
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import key_of, reply_ms_of
 from fdn.scopes.context import end_deadline, get_scope, set_scope
@@ -48,14 +48,15 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("QueuedJobs",)
 
-_PASSED_ON = "fdn.forwarded.call"  # the metrics target of calls that were forwarded to another node and run there
+# the metrics target of calls that were forwarded to another node and run there
+_FORWARDED_TARGET = "fdn.forwarded.call"
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL = int(Kind.CALL)
 _REPLY = int(Kind.REPLY)
 _ERROR = int(Kind.ERROR)
 _OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
-_LONG = 32  # with more queued jobs than this, a job with less than `_BEGIN_S` left is dropped
-_BEGIN_S = 0.02
+_LONG_QUEUE_JOBS = 32  # with more queued jobs than this, a job with less than `_TIME_LEFT_S_MIN` left is dropped
+_TIME_LEFT_S_MIN = 0.02
 _BURST_S = 0.05  # for this long, the refusals of one method share one encoded error
 _UNWAITED_MS_PER_S = 1000 / (1 - WAITED_SHARE)
 
@@ -76,7 +77,7 @@ class QueuedJobs:
         stream_window: Window,
         loop: asyncio.AbstractEventLoop,
         recorder: Recorder,
-        results: Results,
+        results: ResultEncoder,
         runner: JobRunner,
         observer: Observer | None,
     ) -> None:
@@ -91,10 +92,10 @@ class QueuedJobs:
         self._call_meters = recorder.tables["call.in"] if recorder.is_on else None
         self._cast_meters = recorder.tables["cast.in"]
         self.observer = observer
-        self._all_observers = recorder.beside(observer)
+        self._all_observers = recorder.combined_with(observer)
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
         self._unfinished = 0  # queued or running jobs, plus one for each run that is not fully taken
-        self._quiet_waiters: list[asyncio.Future[None]] = []
+        self._drain_waiters: list[asyncio.Future[None]] = []
         self._refusals: dict[tuple[str, str], Any] = {}  # the encoded error of each target and kind, during one burst
         self._refusals_end_at = 0.0
         self._n_expired = self._n_cancelled = self._n_overloaded = 0
@@ -109,15 +110,15 @@ class QueuedJobs:
         for job in self._calls_of(caller):
             if not job.cancelled and (job.sender is not None or job.incoming is not None):
                 lost = Unreachable(f"the way back to node {caller} was lost: {reason}", hint="begin the stream again")
-                self._answer_error(job.origin, job.envelope.id, may_have_run(lost))
+                self._reply_error(job.origin, job.envelope.id, may_have_run(lost))
                 self._cancel(job)
 
     async def drain(self) -> None:
         """Return when no job is queued or running. New work is still accepted, so use a timeout."""
         while self._unfinished:
-            quiet = self._loop.create_future()
-            self._quiet_waiters.append(quiet)
-            await quiet
+            drained = self._loop.create_future()
+            self._drain_waiters.append(drained)
+            await drained
 
     @property
     def unfinished(self) -> int:
@@ -130,7 +131,7 @@ class QueuedJobs:
         keys = ((job.method.service.name, key_of(job.envelope.meta) or "") for job in jobs)
         return [(service, key if isinstance(key, str) else key.hex()) for service, key in keys]
 
-    def pass_on(self, caller: str) -> None:
+    def mark_forwarded(self, caller: str) -> None:
         """Mark the current handler's call as forwarded: another node has run it, and only that node counts it."""
         if (scope := get_scope()) is not None and (job := self._calls.get((caller, scope.call_id))) is not None:
             job.is_passed_on = True
@@ -138,11 +139,11 @@ class QueuedJobs:
     def _calls_of(self, caller: str) -> list[CallJob]:
         return [job for (peer, _), job in self._calls.items() if peer == caller]
 
-    async def _close_workers(self, workers: Workers, why: str) -> None:
+    async def _close_workers(self, workers: WorkerTasks, why: str) -> None:
         """Refuse or drop the queued jobs of a service, and cancel its workers. `why` completes "the node ..."."""
         for run in workers.runs():
             self.recorder.drops.report("cast", run.target, f"the node {why}", run.left)
-        for job in workers.refuse():
+        for job in workers.stop_accepting():
             if job.receipt is not None:
                 job.receipt.give_back()
             elif not job.is_call:
@@ -150,8 +151,8 @@ class QueuedJobs:
             job.ticket.release()
             self._finish(job)
             if job.is_call and not job.cancelled:
-                unbegun = Unreachable(f"node {self._node_name!r} {why}", hint="call another node", not_begun=True)
-                self._answer_error(job.origin, job.envelope.id, unbegun)
+                not_started = Unreachable(f"node {self._node_name!r} {why}", hint="call another node", not_begun=True)
+                self._reply_error(job.origin, job.envelope.id, not_started)
         await workers.close()
 
     def _enqueue(
@@ -164,16 +165,16 @@ class QueuedJobs:
             now = self._now
             deadline_at = now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
             job = CallJob(method, origin, envelope, ticket, deadline_at)
-            if method.has_streams or method.relay is not None or (envelope.meta and announces_items(envelope)):
-                misuse = None if method.is_switched and not announces_items(envelope) else self.give_streams(job)
+            if method.has_streams or method.relay is not None or (envelope.meta and has_request_stream(envelope)):
+                misuse = None if method.is_switched and not has_request_stream(envelope) else self.attach_streams(job)
                 if misuse is not None:
-                    self._answer_error(origin, envelope.id, misuse)
+                    self._reply_error(origin, envelope.id, misuse)
                     return
             elif envelope.deadline_ms > _OPEN_ENDED_MS and (reply_ms := reply_ms_of(envelope.meta)):
                 job.deadline_at = min(deadline_at, now() + reply_ms / 1000)
             if self._calls.setdefault((origin.peer, envelope.id), job) is not job:
-                under_way = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
-                self._answer_error(origin, envelope.id, under_way)
+                duplicate = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
+                self._reply_error(origin, envelope.id, duplicate)
                 return
         else:
             # A cast without a deadline has no time limit, because no caller waits for it.
@@ -186,7 +187,7 @@ class QueuedJobs:
 
     def _conflate(self, job: Job) -> bool:
         """Replace the queued cast of the same `latest=` series by this cast. Return False if none is queued."""
-        places = job.method.service.places
+        places = job.method.service.latest_jobs
         job.series = series_of(job.origin.peer, job.envelope.to, job.envelope.meta)
         if job.series is None or (older := places.setdefault(job.series, job)) is job:
             return False
@@ -201,7 +202,7 @@ class QueuedJobs:
     def _refuse(self, job: Job) -> None:
         """Refuse a call, or drop a cast, because the mailbox is full."""
         if job.series is not None:
-            del job.method.service.places[job.series]
+            del job.method.service.latest_jobs[job.series]
         job.ticket.held -= 1
         self._unfinished -= 1
         self._n_overloaded += 1
@@ -212,20 +213,20 @@ class QueuedJobs:
             return
         error = self._overloaded(job.method)
         if self._all_observers is not None:
-            job.report_unbegun(self._all_observers, error)
+            job.report_not_started(self._all_observers, error)
         self._report_dropped(job, error)
 
     def _report_dropped(self, cast: Job, reason: object) -> None:
         self.recorder.drops.report("cast", cast.envelope.to, reason)
 
-    def give_streams(self, job: CallJob) -> Error | None:
+    def attach_streams(self, job: CallJob) -> Error | None:
         """Create the streams of a call.
 
         Returns:
             None, or an error if the caller is unreachable or disagrees with the handler about the request stream.
         """
         method, origin, envelope = job.method, job.origin, job.envelope
-        sends, takes = announces_items(envelope), method.signature.stream_name is not None
+        sends, takes = has_request_stream(envelope), method.signature.stream_name is not None
         if sends != takes and method.relay is None:
             return BadRequest(
                 f"{method.target} {'takes a' if takes else 'takes no'} request stream",
@@ -251,18 +252,22 @@ class QueuedJobs:
         job.ticket.release()
         job.began = self._now()
         if job.series is not None:
-            del job.method.service.places[job.series]
+            del job.method.service.latest_jobs[job.series]
         if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
             self._finish(job)
             return False
-        if job.deadline_at and (left_s := job.deadline_at - job.began) < _BEGIN_S and self._drops(job, left_s):
+        if (
+            job.deadline_at
+            and (left_s := job.deadline_at - job.began) < _TIME_LEFT_S_MIN
+            and self._drop_if_late(job, left_s)
+        ):
             return False
         job.scope = scope_of(job.envelope, job.deadline_at)
         return True
 
     def begin_relayed(self, job: Job) -> Coroutine[Any, Any, Any] | None:
         """Like `begin_job`, for a job that may wait for a client. A large job keeps its credit until it is sent."""
-        if len(job.envelope.body) > KEPT_BYTES_MAX:
+        if len(job.envelope.body) > SMALL_JOB_BYTES_MAX:
             job.keep_ticket()
         if (coroutine := self.begin_job(job)) is None:
             job.release_kept()
@@ -294,19 +299,19 @@ class QueuedJobs:
                 cast: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))
                 return cast
             except BaseException as error:
-                return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
+                return _raise(validation_error(error) if isinstance(error, DECODE_ERRORS) else error)
         if job.series is not None:
-            del method.service.places[job.series]
+            del method.service.latest_jobs[job.series]
         if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
             self._finish(job)
             return None
         if job.deadline_at:
             left_s = job.deadline_at - job.began
-            if (  # `CallAdmission.judges`, without the cost of a call
+            if (  # `CallAdmission.should_check`, without the cost of a call
                 left_s * _UNWAITED_MS_PER_S < envelope.deadline_ms
                 or job.began < method.admission.overloaded_until
-                or left_s < _BEGIN_S
-            ) and self._drops(job, left_s):
+                or left_s < _TIME_LEFT_S_MIN
+            ) and self._drop_if_late(job, left_s):
                 return None
         scope = job.scope = scope_of(envelope, job.deadline_at)
         set_scope(scope)
@@ -316,27 +321,27 @@ class QueuedJobs:
                 call: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))
                 return call
             except BaseException as error:
-                return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
+                return _raise(validation_error(error) if isinstance(error, DECODE_ERRORS) else error)
         try:
             return self._runner.run(job, scope)
         except BaseException as error:
             return _raise(error)
 
-    def _drops(self, job: Job, left_s: float) -> bool:
+    def _drop_if_late(self, job: Job, left_s: float) -> bool:
         """Drop a job that has expired, or shed a call that cannot finish in time. Return whether the job ended."""
         method, envelope = job.method, job.envelope
         assert method.workers is not None
-        method.workers.hurry(job.began)
+        method.workers.request_yield(job.began)
         # The head of a long queue is always close to its deadline. Without a margin, every reply would be late.
-        if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers.queued > _LONG):
+        if left_s <= 0.0 or (left_s < _TIME_LEFT_S_MIN and method.workers.queued > _LONG_QUEUE_JOBS):
             method.counts.expired += 1
             method.admission.on_missed(job.began)
             if not job.is_call:
                 self._report_dropped(job, EXPIRED)
             if self._all_observers is not None:  # the caller has its own timer
-                job.report_unbegun(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
+                job.report_not_started(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
         elif type(job) is CallJob and method.service.sheds and not job.admits(job.began):
-            self._refuse_call(job, "DeadlineExceeded", lambda method: refusal(method.target))
+            self._refuse_call(job, "DeadlineExceeded", lambda method: admission_refusal(method.target))
         else:
             return False
         self._n_expired += 1
@@ -358,10 +363,10 @@ class QueuedJobs:
             error = error_for(job.method)
             self._refusals[key] = self.results.error_body(error)
             if self._all_observers is not None:
-                job.report_unbegun(self._all_observers, error)
+                job.report_not_started(self._all_observers, error)
         elif self._call_meters is not None:
             self._call_meters[job.method.target].failed_again(kind)
-        job.origin.answer(Envelope(_ERROR, "", job.envelope.id, 0, None, self._refusals[key]))
+        job.origin.reply(Envelope(_ERROR, "", job.envelope.id, 0, None, self._refusals[key]))
 
     def end_job(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
         """Record the outcome of a job that has begun, and reply to its caller."""
@@ -370,7 +375,7 @@ class QueuedJobs:
         is_call = type(job) is CallJob
         meters = self._call_meters if is_call else self._cast_meters
         if meters is not None:
-            target = _PASSED_ON if type(job) is CallJob and job.is_passed_on else job.method.target
+            target = _FORWARDED_TARGET if type(job) is CallJob and job.is_passed_on else job.method.target
             meter = meters.known.get(target) or meters[target]
             if error is None:
                 meter.done(job.began, job.scope, job.origin.peer)
@@ -393,10 +398,10 @@ class QueuedJobs:
                     body = self.results.body_of(result)
                 except Exception as unsendable:
                     self.recorder.tables["call.in"][job.method.target].count_exception(unsendable)
-                    self._answer_error(job.origin, job.envelope.id, unsendable)
+                    self._reply_error(job.origin, job.envelope.id, unsendable)
                 else:
-                    answer = job.origin.answer
-                    answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
+                    reply = job.origin.reply
+                    reply(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
             if is_call:
                 end_deadline(job.scope)
         elif expired:
@@ -406,20 +411,20 @@ class QueuedJobs:
                 f"{job.envelope.to} did not end before the caller's deadline", hint="give it more time", expired=True
             )
             if is_call:
-                self._answer_error(job.origin, job.envelope.id, late)
+                self._reply_error(job.origin, job.envelope.id, late)
             else:
                 self._report_dropped(job, EXPIRED)
         elif isinstance(error, asyncio.CancelledError):
             self._n_cancelled += 1
             job.method.counts.cancelled += 1
             if is_call:
-                self._answer_error(
+                self._reply_error(
                     job.origin, job.envelope.id, Cancelled(f"{job.envelope.to} was cancelled on {self._node_name}")
                 )
             elif job.receipt is None:
                 self._report_dropped(job, "the handler was cancelled")
         elif is_call:
-            self._answer_error(job.origin, job.envelope.id, job.method.failure(error), job.envelope.to)
+            self._reply_error(job.origin, job.envelope.id, job.method.failure(error), job.envelope.to)
             end_deadline(job.scope)
         else:
             self.results.report_failed_cast(job.envelope.to, error)
@@ -429,7 +434,7 @@ class QueuedJobs:
         if type(job) is CallJob:
             self._calls.pop((job.origin.peer, job.envelope.id), None)
             if job.incoming is not None:  # a task that the handler has left behind must not wait for ever
-                job.incoming.end(Cancelled(f"{job.envelope.to} has been answered"), at_once=True)
+                job.incoming.end(Cancelled(f"{job.envelope.to} has been answered"), discard=True)
         if self._unfinished > 1:
             self._unfinished -= 1
         else:
@@ -438,8 +443,8 @@ class QueuedJobs:
     def _finish_one(self) -> None:
         """Count one job as finished, and wake `drain` if it was the last."""
         self._unfinished -= 1
-        if not self._unfinished and self._quiet_waiters:
-            waiters, self._quiet_waiters = self._quiet_waiters, []
+        if not self._unfinished and self._drain_waiters:
+            waiters, self._drain_waiters = self._drain_waiters, []
             for waiter in waiters:
                 if not waiter.done():
                     waiter.set_result(None)
@@ -448,19 +453,19 @@ class QueuedJobs:
         if job.cancelled:
             return  # a second cancellation would interrupt the handler's cleanup
         job.cancelled = True
-        if (now := self._now()) >= job.deadline_at - _BEGIN_S:  # the caller's timer has fired
+        if (now := self._now()) >= job.deadline_at - _TIME_LEFT_S_MIN:  # the caller's timer has fired
             job.method.admission.on_missed(now)
         self._n_cancelled += 1
         job.method.counts.cancelled += 1
         if job.sender is not None:  # this also stops a generator that never suspends
             job.sender.fail(Cancelled(f"{job.envelope.to} was given up by its caller"))
         if job.incoming is not None:
-            job.incoming.end(Cancelled(f"{job.envelope.to} was given up by its caller"), at_once=True)
+            job.incoming.end(Cancelled(f"{job.envelope.to} was given up by its caller"), discard=True)
         if job.method.workers is not None:
             job.method.workers.cancel(job)  # a job that is still queued is dropped when it is dequeued
 
-    def _answer_error(self, origin: Origin, call_id: int, error: BaseException, target: str = "") -> None:
-        origin.answer(Envelope(Kind.ERROR, "", call_id, 0, None, self.results.error_body(error, target)))
+    def _reply_error(self, origin: Origin, call_id: int, error: BaseException, target: str = "") -> None:
+        origin.reply(Envelope(Kind.ERROR, "", call_id, 0, None, self.results.error_body(error, target)))
 
     def _overloaded(self, method: Method) -> Overloaded:
         service = method.service

@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
-from fdn.handlers.handler_tasks import Workers
 from fdn.handlers.stats import ServiceCounts
-from fdn.messages.latest import Series
+from fdn.handlers.worker_tasks import WorkerTasks
+from fdn.messages.conflation import Series
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import Signature, is_async_handler, signature_of
-from fdn.messages.rerun_pauses import valid_retries
-from fdn.runner.admission import CallAdmission
-from fdn.runner.runner import Runner
+from fdn.messages.retries_argument import valid_retries
+from fdn.runner.call_admission import CallAdmission
+from fdn.runner.function_runner import Runner
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.warnings.log import WarningLog
 from fdn.warnings.messages import UNKNOWN_ARGUMENT
 
 if TYPE_CHECKING:
-    from fdn.runner.place import Place
+    from fdn.runner.function_executor import FunctionExecutor
 
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
 
@@ -35,7 +35,7 @@ Relay = Callable[[Any], Coroutine[Any, Any, Any]]  # forwards a job to a client 
 _log = logging.getLogger(__name__)
 _NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _NAME_CHARACTERS_MAX = 200
-_MARK = "fdn_idempotent"
+_IDEMPOTENT_ATTRIBUTE = "fdn_idempotent"
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -52,7 +52,7 @@ def idempotent(function: F) -> F:
         async def level(self, item: str) -> int: ...
     ```
     """
-    setattr(function, _MARK, True)
+    setattr(function, _IDEMPOTENT_ATTRIBUTE, True)
     return function
 
 
@@ -87,7 +87,7 @@ class Method:
         is_coroutine: Whether it is an `async def`.
         is_stream: Whether it is an async generator, whose reply is a stream.
         is_limited: Whether its runs have a time limit. Nothing can stop a plain `def` on the event loop.
-        place: The executor with the threads of a plain `def`, or None.
+        executor: The executor with the threads of a plain `def`, or None.
         admission: Refuses the calls that cannot finish in time under overload.
         plain: Whether it is an `async def` without a context or request stream, whose coroutine needs no wrapper.
         fast_decode: Decodes the argument of a method that takes one argument and nothing else. None for other methods,
@@ -106,6 +106,7 @@ class Method:
         "admission",
         "counts",
         "decode_run",
+        "executor",
         "fast_decode",
         "fresh_context",
         "function",
@@ -116,7 +117,6 @@ class Method:
         "is_limited",
         "is_stream",
         "is_switched",
-        "place",
         "plain",
         "relay",
         "service",
@@ -134,23 +134,23 @@ class Method:
                 hint="make it `async def`, or leave the method out of the service by beginning its name with _",
             )
         self.target = target
-        whole = function.func if isinstance(function, functools.partial) else function
-        self.idempotent = bool(getattr(whole, _MARK, False))
+        underlying = function.func if isinstance(function, functools.partial) else function
+        self.idempotent = bool(getattr(underlying, _IDEMPOTENT_ATTRIBUTE, False))
         warn = warn_in_process if service.warnings is None else service.warnings.warn_or_refuse
         self.signature: Signature = signature_of(target, function, strict=False, warn=warn)
         if service.warnings is not None:
             report = functools.partial(service.warnings.warn_or_refuse, UNKNOWN_ARGUMENT, f"service {target}")
             self.signature.report_unknown(report)
-        is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(whole)))
-        self.place = service.place if is_plain else None
+        is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(underlying)))
+        self.executor = service.executor if is_plain else None
         self.admission = CallAdmission()
-        if self.place is None:
-            function = service.runner.on_loop("service", target, function, has_node=service.has_node)
-        self.is_limited = service.timeout_s is not None and not (is_plain and self.place is None)
+        if self.executor is None:
+            function = service.runner.wrap_for_loop("service", target, function, has_node=service.has_node)
+        self.is_limited = service.timeout_s is not None and not (is_plain and self.executor is None)
         if service.timeout_s is not None and not is_plain:
-            from fdn.runner.time_limit import limited
+            from fdn.runner.time_limit import with_time_limit
 
-            function = limited(f"service {target}", function, service.timeout_s)
+            function = with_time_limit(f"service {target}", function, service.timeout_s)
         self.function = self.signature.adapt(function)
         self.is_coroutine = is_async_handler(function)
         self.is_stream = inspect.isasyncgenfunction(function)
@@ -162,9 +162,9 @@ class Method:
             )
         self.plain = self.is_coroutine and self.signature.context_name is None and not takes_stream
         single = self.signature.single
-        self.inline = not (self.is_coroutine or self.is_stream or self.place is not None or service.retries)
-        alone = (self.plain and not service.retries) or (self.inline and self.signature.context_name is None)
-        self.fast_decode = single.decode if single is not None and alone and relay is None else None
+        self.inline = not (self.is_coroutine or self.is_stream or self.executor is not None or service.retries)
+        has_fast_path = (self.plain and not service.retries) or (self.inline and self.signature.context_name is None)
+        self.fast_decode = single.decode if single is not None and has_fast_path and relay is None else None
         self.decode_run: Callable[[Any], list[Any]] | None = None
         if self.fast_decode is not None and single is not None:
             self.decode_run = self.signature.decoder_of(list[single.type]).decode  # type: ignore[name-defined]  # known at run time only
@@ -174,7 +174,7 @@ class Method:
         self.has_streams = self.is_stream or takes_stream
         self.relay = relay
         self.is_switched = False
-        self.workers: Workers | None = None
+        self.workers: WorkerTasks | None = None
 
     def failure(self, error: BaseException) -> BaseException:
         """Return `error` as the caller should see it. Relays and system services set `retryable` themselves."""
@@ -197,7 +197,7 @@ class Service:
         retries: The number of retries of a cast whose handler has raised.
         relay: Forwards the jobs to a client or another cluster. `target` is then only a placeholder function.
         system: Whether it is one of fdn's own services (`fdn.*`). Every node has those, so they are not announced.
-        yields: Whether another service of the same name may replace it.
+        is_replaceable: Whether another service of the same name may replace it.
         is_tunable: Whether `concurrency` is the node's default, which self-tuning may change.
         runner: Wraps the methods in the `on_run` hooks. None means no hooks.
         has_node: Whether the node was injected into `target`.
@@ -236,21 +236,21 @@ class Service:
         self.name = name if system else valid_name(name)
         self.system = system
         self.counts = ServiceCounts()
-        self.yields = yields
+        self.is_replaceable = yields
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
         self.version = version
-        self.trouble = ""  # if not empty, the reason why callers should prefer another instance
+        self.unhealthy_reason = ""  # if not empty, the reason why callers should prefer another instance
         self.capabilities = tuple(sorted(capabilities))
         self.concurrency = concurrency
         self.mailbox_max = mailbox_max
-        for field, value, least in (
+        for field, value, minimum in (
             ("concurrency", concurrency, 1),
             ("mailbox_max", mailbox_max, 1),
             ("threads", threads, 0),
         ):
-            if value < least:
-                raise ConfigError(f"service {name!r}: {field}={value}; expected at least {least}")
+            if value < minimum:
+                raise ConfigError(f"service {name!r}: {field}={value}; expected at least {minimum}")
         self.threads = threads
         self.timeout_s = timeout_s
         self.runner = runner or Runner()
@@ -259,8 +259,8 @@ class Service:
         self.warnings = warnings
         self.learns_run_times = learns_run_times
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
-        self.place = _threads(self.runner, name, min(threads, concurrency)) if threads else None
-        self.places: dict[Series, Any] = {}  # the queued job of each `latest=` series
+        self.executor = _thread_executor(self.runner, name, min(threads, concurrency)) if threads else None
+        self.latest_jobs: dict[Series, Any] = {}  # the queued job of each `latest=` series
         self.callees: set[str] = set()  # see `fdn.handlers.callees`
         context = contextvars.copy_context()
         context.run(callees_var.set, self.callees)
@@ -286,7 +286,7 @@ class Service:
             for attribute in found:
                 full = f"{name}.{attribute}"
                 self.methods[full] = Method(full, getattr(instance, attribute), self)
-        obstacles = [method.signature.obstacle for method in self.methods.values() if method.signature.obstacle]
+        obstacles = [method.signature.config_error for method in self.methods.values() if method.signature.config_error]
         if len(obstacles) == len(self.methods):
             raise obstacles[0]
         if timeout_s is not None and not any(method.is_limited for method in self.methods.values()):
@@ -305,15 +305,17 @@ class Service:
             for full, method in self.methods.items()
             if method.idempotent
         )
-        return Offer(self.name, self._names, self.version, self.capabilities, note=self.trouble, idempotent=marked)
+        return Offer(
+            self.name, self._names, self.version, self.capabilities, note=self.unhealthy_reason, idempotent=marked
+        )
 
     def close(self) -> None:
         """End the service's threads, without waiting for their running calls."""
-        if self.place is not None:
-            self.place.end_threads()
+        if self.executor is not None:
+            self.executor.end_threads()
 
 
-def _threads(runner: Runner, name: str, count: int) -> "Place":
-    from fdn.runner.place import Place
+def _thread_executor(runner: Runner, name: str, count: int) -> "FunctionExecutor":
+    from fdn.runner.function_executor import FunctionExecutor
 
-    return Place(runner, name, threads=count)
+    return FunctionExecutor(runner, name, threads=count)

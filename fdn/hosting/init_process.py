@@ -11,7 +11,14 @@ from typing import Final, NoReturn
 
 __all__ = ("leave_pid_1",)
 
-_PASSED_ON: Final = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
+_FORWARDED_SIGNALS: Final = {
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+}
 _SIGNALLED: Final = 128  # plus the signal's number: the shell's exit status for death by a signal
 
 
@@ -22,17 +29,17 @@ def leave_pid_1() -> None:
     because it would consume the exit statuses of the application's own children. A process that already has threads or
     children does not fork, because the child would lack them.
     """
-    if sys.platform != "linux" or os.getpid() != 1 or not _is_single():
+    if sys.platform != "linux" or os.getpid() != 1 or not _can_fork():
         return
     sys.stdout.flush()
     sys.stderr.flush()
-    former = signal.pthread_sigmask(signal.SIG_BLOCK, {*_PASSED_ON, signal.SIGCHLD})
+    former = signal.pthread_sigmask(signal.SIG_BLOCK, {*_FORWARDED_SIGNALS, signal.SIGCHLD})
     if child := os.fork():
-        _serve(child)
+        _run_init(child)
     signal.pthread_sigmask(signal.SIG_SETMASK, former)
 
 
-def _is_single() -> bool:
+def _can_fork() -> bool:
     """Return whether this process has no children and only one thread."""
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -42,10 +49,10 @@ def _is_single() -> bool:
     return False
 
 
-def _serve(child: int) -> NoReturn:
+def _run_init(child: int) -> NoReturn:
     """Forward signals to `child` and reap processes, until `child` exits."""
     while True:
-        taken = signal.sigwaitinfo({*_PASSED_ON, signal.SIGCHLD})
+        taken = signal.sigwaitinfo({*_FORWARDED_SIGNALS, signal.SIGCHLD})
         if taken.si_signo != signal.SIGCHLD and taken.si_code <= 0:  # a terminal signals the child directly
             os.kill(child, taken.si_signo)
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:

@@ -21,12 +21,12 @@ __all__ = (
     "SUPERVISED",
     "WATCHDOG",
     "ProcessRestarter",
-    "RestartWay",
-    "feed_systemd",
+    "RestartMethod",
     "is_supervised",
+    "start_systemd_keepalives",
 )
 
-RestartWay: TypeAlias = Literal["", "exec", "supervisor"]
+RestartMethod: TypeAlias = Literal["", "exec", "supervisor"]
 
 RESTART_STATUS: Final = 75  # EX_TEMPFAIL: a failure, so that systemd's `Restart=on-failure` applies
 SUPERVISED: Final = "FDN_SUPERVISED"
@@ -39,7 +39,7 @@ def is_supervised() -> bool:
     return os.environ.get(SUPERVISED, "").strip(" \"'").lower() not in ("", "0", "false", "no", "off")
 
 
-def feed_systemd() -> None:
+def start_systemd_keepalives() -> None:
     """If the unit has `WatchdogSec=`, send keep-alives from a thread. They end when the process is frozen."""
     address, every_us = os.environ.get("NOTIFY_SOCKET", ""), os.environ.get("WATCHDOG_USEC", "")
     if not (address and every_us.isdecimal() and int(every_us)):
@@ -66,7 +66,7 @@ class ProcessRestarter:
         may_exec: Whether the process may run its command line again if it has no supervisor.
 
     Attributes:
-        way: How the process restarts: `supervisor` or `exec`. Empty if it cannot restart.
+        method: How the process restarts: `supervisor` or `exec`. Empty if it cannot restart.
         is_wanted: Whether a restart has begun, and no stop signal has overruled it.
         arguments: Extra arguments for the command line of the next process.
         former_members: The addresses of the members that the previous process knew. A node without seeds joins them.
@@ -74,7 +74,7 @@ class ProcessRestarter:
     """
 
     def __init__(self, *, may_exec: bool) -> None:
-        self.way: RestartWay = "supervisor" if is_supervised() else "exec" if may_exec else ""
+        self.method: RestartMethod = "supervisor" if is_supervised() else "exec" if may_exec else ""
         self.is_wanted = False
         self.arguments: list[str] = []
         self.former_members = os.environ.pop(_REJOIN, "").split()
@@ -84,9 +84,9 @@ class ProcessRestarter:
         if self._pipe is not None:
             os.set_inheritable(self._pipe, False)
             os.set_blocking(self._pipe, False)
-        feed_systemd()
+        start_systemd_keepalives()
         self._environment, self._folder, self._pid = dict(os.environ), "", os.getpid()
-        if self.way == "exec":
+        if self.method == "exec":
             with contextlib.suppress(OSError):
                 self._folder = os.getcwd()
             atexit.register(self._at_exit)
@@ -121,7 +121,7 @@ class ProcessRestarter:
         """Run the command line again, or exit with `RESTART_STATUS`. It takes no lock: hung user code may hold any."""
         if not self.is_wanted:
             return
-        if self.way == "exec":
+        if self.method == "exec":
             try:
                 os.chdir(self._folder or ".")
                 os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:], *self.arguments], self._environment)

@@ -23,7 +23,7 @@ class StopSignals:
     def __init__(self) -> None:
         self.first_at: float | None = None
 
-    def take(self, number: int, now: float) -> Literal["drain", "duplicate", "abort"]:
+    def classify(self, number: int, now: float) -> Literal["drain", "duplicate", "abort"]:
         """Record a signal, and return its meaning. Within `DUPLICATE_S` of the first signal, only Ctrl-C aborts."""
         if self.first_at is None:
             self.first_at = now

@@ -21,12 +21,12 @@ import blake3
 from fdn.errors import ConfigError
 from fdn.keys.authorized import utc
 from fdn.keys.keyring import name_of
-from fdn.keys.repetitions import Repetitions
+from fdn.keys.log_suppression import PeerLogSuppressor
 
 __all__ = ("AuditLog", "check", "entries")
 
 _log = logging.getLogger(__name__)
-_BEGINNING: Final = b'{"at": "'
+_ENTRY_PREFIX: Final = b'{"at": "'
 _CHAIN: Final = ', "chain": "'
 _TAIL_BYTES: Final = 64 * 1024  # longer than any line
 _TEXT_MAX: Final = 1000
@@ -48,16 +48,19 @@ class AuditLog:
         self._path = path
         self._node = node
         self._wall = wall
-        self._written = Repetitions()
+        self._suppressor = PeerLogSuppressor()
         self._file, self._chain, unfinished = _open(path)
         self._writer = concurrent.futures.ThreadPoolExecutor(1, "fdn-audit")
         if unfinished:
             self.write("log mended", node, f"an entry was never finished, as in a crash: {unfinished}", always=True)
 
     def write(self, what: str, who: str, why: str, *, always: bool = False) -> None:
-        """Append one entry, from any thread. `Repetitions` drops duplicates and floods, unless `always` is set."""
+        """Append one entry, from any thread.
+
+        `PeerLogSuppressor` drops duplicates and floods, unless `always` is set.
+        """
         who, why = who[:_TEXT_MAX], why[:_TEXT_MAX]
-        if always or self._written.is_new(name_of(who) or who, what, why):
+        if always or self._suppressor.is_new(name_of(who) or who, what, why):
             self._writer.submit(self._append, what, who, why)
 
     def close(self) -> None:
@@ -67,23 +70,23 @@ class AuditLog:
 
     def _append(self, what: str, who: str, why: str) -> None:
         try:
-            if not _is_at(self._path, self._file):
-                self._begin_anew()
-            self._put(what, who, why)
+            if not _is_same_file(self._path, self._file):
+                self._reopen()
+            self._write_entry(what, who, why)
         except (OSError, ConfigError) as error:
             _log.error("an entry of the audit log is lost: %s", error)
 
-    def _begin_anew(self) -> None:
+    def _reopen(self) -> None:
         """Reopen the path after the file was moved or removed, and record the old file's last hash in the new one."""
         former, newest = self._file, self._chain
         self._file, self._chain, _ = _open(self._path)
         os.close(former)
-        self._put("log begun", self._node, f"the log before it ends with {newest or 'nothing'}")
+        self._write_entry("log begun", self._node, f"the log before it ends with {newest or 'nothing'}")
 
-    def _put(self, what: str, who: str, why: str) -> None:
+    def _write_entry(self, what: str, who: str, why: str) -> None:
         at = utc(self._wall())
         text = json.dumps({"at": at, "node": self._node, "what": what, "who": who, "why": why})[:-1]
-        chain = _next(self._chain, text)
+        chain = _next_hash(self._chain, text)
         line = f'{text}{_CHAIN}{chain}"}}\n'.encode()
         size = os.fstat(self._file).st_size
         try:
@@ -102,7 +105,7 @@ def _open(path: str) -> tuple[int, str, str]:
         file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return file, *_mend_end(file, path)
+            return file, *_repair_tail(file, path)
         except BaseException:
             os.close(file)
             raise
@@ -111,14 +114,14 @@ def _open(path: str) -> tuple[int, str, str]:
         raise ConfigError(f"audit_file = {path!r}: {why}", key="audit_file") from error
 
 
-def _mend_end(file: int, path: str) -> tuple[str, str]:
+def _repair_tail(file: int, path: str) -> tuple[str, str]:
     """Truncate a torn last entry. Return the newest hash, and the removed text."""
     size = os.fstat(file).st_size
     tail = os.pread(file, _TAIL_BYTES, max(0, size - _TAIL_BYTES))
     whole, _, rest = tail.rpartition(b"\n")
     chain = whole.rpartition(b"\n")[2].decode("ascii", "replace").rpartition(_CHAIN)[2].removesuffix('"}')
     begun = rest.rstrip(b"\0")  # some file systems leave zeros in place of unwritten data
-    if (whole and len(chain) != 64) or begun[: len(_BEGINNING)] != _BEGINNING[: len(begun)]:
+    if (whole and len(chain) != 64) or begun[: len(_ENTRY_PREFIX)] != _ENTRY_PREFIX[: len(begun)]:
         raise ConfigError(
             f"audit_file = {path!r} does not end with a whole entry",
             hint="`fdn audit verify` names the line; keep the file, and name another one",
@@ -129,7 +132,7 @@ def _mend_end(file: int, path: str) -> tuple[str, str]:
     return chain, begun.decode("ascii", "replace") or "zeros" * bool(rest)
 
 
-def _is_at(path: str, file: int) -> bool:
+def _is_same_file(path: str, file: int) -> bool:
     try:
         return os.path.samestat(os.stat(path), os.fstat(file))
     except FileNotFoundError:
@@ -160,15 +163,15 @@ def check(path: Path) -> tuple[int, int, str]:
     """
     chain, number = "", 0
     for number, line in enumerate(_lines(path), 1):
-        text, _, said = line.rpartition(_CHAIN)
-        wanted = _next(chain, text)
-        if said != f'{wanted}"}}\n':
+        text, _, stored = line.rpartition(_CHAIN)
+        wanted = _next_hash(chain, text)
+        if stored != f'{wanted}"}}\n':
             return number - 1, number, chain
         chain = wanted
     return number, 0, chain
 
 
-def _next(chain: str, text: str) -> str:
+def _next_hash(chain: str, text: str) -> str:
     return blake3.blake3((chain + text).encode()).hexdigest()
 
 

@@ -4,7 +4,7 @@
     client shop 03ab... until 2027-01-31T12:00:00Z
     allow shop call billing.>      see `fdn.keys.rules`
 
-A name has several keys during a key rotation. This module is pure: `fdn.keys.files` reads and writes the file.
+A name has several keys during a key rotation. This module is pure: `fdn.keys.key_files` reads and writes the file.
 """
 
 import re
@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from fdn.keys.patterns import corrections, fault
+from fdn.keys.rule_validation import corrections, rule_error
 from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
 from fdn.values.text import check_encoding, unquote
 
@@ -48,7 +48,7 @@ class AuthorizedKey(NamedTuple):
     def __str__(self) -> str:
         return f"{self.role} {self.name} {self.key.hex()}{self.until and f' until {self.until}'}"
 
-    def ended(self, now: float) -> bool:
+    def is_expired(self, now: float) -> bool:
         """Return whether the key has expired at `now`, in seconds since 1970."""
         return bool(self.until) and utc(now) >= self.until
 
@@ -76,7 +76,7 @@ class Authorized:
     Attributes:
         revision: The revision of the last cluster-agreed set from which this set derives; 0 if there was none.
         rules: The access rules.
-        limited: The entries that have an expiry.
+        expiring: The entries that have an expiry.
         refused: One message for each refused line of the parsed text.
 
     Raises:
@@ -91,7 +91,7 @@ class Authorized:
         # A malformed deny rule fails closed: its evident intent is enforced until the operator corrects it.
         meant = [each for rule in self.rules.all if rule.effect == "deny" for each in corrections(rule)]
         self._enforced = Rules((*self.rules.all, *meant))
-        self.limited = tuple(entry for entry in self.entries if entry.until)
+        self.expiring = tuple(entry for entry in self.entries if entry.until)
         if len(self.entries) > _ENTRIES_MAX or len(self.rules.all) > _RULES_MAX:
             raise ValueError(f"more than {_ENTRIES_MAX} keys or {_RULES_MAX} rules")
         self._by_key = {entry.key: entry for entry in self.entries}
@@ -125,12 +125,12 @@ class Authorized:
                 item = _read_line(line)
             except ValueError as error:
                 refused.append(unreadable := f"line {number}: {error}")
-                if strict or not _grants(line) or not line.endswith("\n"):
+                if strict or not _only_grants(line) or not line.endswith("\n"):
                     raise ValueError(unreadable) from None
                 continue
             if isinstance(item, Rule):
                 rules.append(item)
-                if cause := fault(item):
+                if cause := rule_error(item):
                     refused.append(f"line {number}: {cause}")
             elif item is not None and entries.setdefault(item.key, item) != item:
                 raise ValueError(f"line {number}: a key is there twice: {entries[item.key].name} has it already")
@@ -141,7 +141,7 @@ class Authorized:
         parsed.refused = tuple(refused)
         return parsed
 
-    def written_over(self, former: str) -> str:
+    def merged_into(self, former: str) -> str:
         """Return this set as an edit of the file text `former`.
 
         Comments, blank lines and unchanged lines stay in place.
@@ -152,7 +152,7 @@ class Authorized:
             try:
                 item = _read_line(line)
             except ValueError:
-                lines.append(line if _grants(line) else f"# unreadable: {line}")
+                lines.append(line if _only_grants(line) else f"# unreadable: {line}")
                 continue
             if item is None or item in missing:
                 missing.pop(item, None)
@@ -173,30 +173,30 @@ class Authorized:
         """The keys and rules as lines of text, for a comparison that ignores their order and the revision."""
         return frozenset(map(str, (*self.entries, *self.rules.all)))
 
-    def judge(self, name: str, act: str, what: str) -> Rule | None:
-        """Return the rule that allows or denies an action; see `Rules.judge`. None if that name has no key."""
+    def deciding_rule(self, name: str, act: str, what: str) -> Rule | None:
+        """Return the rule that allows or denies an action; see `Rules.deciding_rule`. None if that name has no key."""
         theirs = self._by_name.get(name)
-        return None if theirs is None else self._enforced.judge(theirs[0].role, name, act, what)
+        return None if theirs is None else self._enforced.deciding_rule(theirs[0].role, name, act, what)
 
     def owner(self, key: bytes) -> AuthorizedKey | None:
         """Return the entry of a public key, or None if the key is not in the set."""
         return self._by_key.get(key)
 
-    def of(self, name: str) -> tuple[AuthorizedKey, ...]:
+    def entries_of(self, name: str) -> tuple[AuthorizedKey, ...]:
         """Return all entries of one name."""
         return tuple(self._by_name.get(name, ()))
 
-    def nodes(self, now: float) -> tuple[bytes, ...]:
+    def node_keys(self, now: float) -> tuple[bytes, ...]:
         """Return the unexpired public keys of all nodes."""
-        return tuple(entry.key for entry in self.entries if entry.role == "node" and not entry.ended(now))
+        return tuple(entry.key for entry in self.entries if entry.role == "node" and not entry.is_expired(now))
 
-    def may_some(self, name: str, acts: Collection[str]) -> bool:
+    def has_any_permission(self, name: str, acts: Collection[str]) -> bool:
         """Return whether a name may perform one of these acts on at least one subject. Deny rules are ignored."""
         theirs = self._by_name.get(name)
         if theirs is None:
             return False
         role = theirs[0].role
-        rules = self.rules.about(role, name)
+        rules = self.rules.applying_to(role, name)
         return role == "node" or any(rule.effect == "allow" and rule.act in (*acts, EVERYTHING) for rule in rules)
 
 
@@ -213,7 +213,7 @@ def _read_line(line: str) -> AuthorizedKey | Rule | None:
     return Rule.parse(content) if content.lower().startswith(("allow", "deny")) else AuthorizedKey.parse(content)
 
 
-def _grants(line: str) -> bool:
+def _only_grants(line: str) -> bool:
     """Return whether a line can only add access, so that skipping it grants nothing."""
     return line.lower().split()[0] in (*ROLES, "allow") and "deny " not in line.lower()
 

@@ -1,8 +1,8 @@
 """A running node's credentials: its own key pair, and the authorised set that is in force.
 
 The set is immutable and is replaced by reference, so both planes may read it at any time without a lock. It changes in
-two ways: `KeyWatch` polls its file, and `fdn.keys.spreading` delivers a set that the cluster has agreed on. A set with
-an older revision never replaces a newer one, so a stale file cannot undo an agreed revocation.
+two ways: `KeyWatch` polls its file, and `fdn.keys.authorized_replication` delivers a set that the cluster has agreed
+on. A set with an older revision never replaces a newer one, so a stale file cannot undo an agreed revocation.
 """
 
 import asyncio
@@ -19,8 +19,8 @@ from typing import Final
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.failed_handshakes import FailedHandshakes
-from fdn.keys.files import AUTHORIZED, read_authorized, read_key, write_authorized
-from fdn.keys.repetitions import Repetitions
+from fdn.keys.key_files import AUTHORIZED, read_authorized, read_key, write_authorized
+from fdn.keys.log_suppression import PeerLogSuppressor
 from fdn.transports.keys import OTHER_KEY
 from fdn.transports.offload import offload
 from fdn.transports.wire.handshake import Role
@@ -28,7 +28,7 @@ from fdn.transports.wire.handshake import Role
 __all__ = ("KeyWatch", "Keyring", "name_of")
 
 _log = logging.getLogger(__name__)
-_LOOK_S: Final = 0.5  # the interval between two checks of the file
+_POLL_S: Final = 0.5  # the interval between two checks of the file
 _KEY: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # matches the digits of a key after the 16 that logs show
 
 
@@ -37,7 +37,7 @@ class Keyring:
 
     Args:
         path: The node's key file. The authorised set is in the same folder.
-        tell: Called with (who, reason) for each refused peer, except for recent duplicates.
+        on_refusal: Called with (who, reason) for each refused peer, except for recent duplicates.
         wall: Returns the seconds since 1970.
         data_dir: Holds a second copy of the agreed set, because the key folder may be read-only or reset at each start.
 
@@ -50,29 +50,33 @@ class Keyring:
     """
 
     def __init__(
-        self, path: str, tell: Callable[[str, str], None], wall: Callable[[], float] = time.time, data_dir: str = ""
+        self,
+        path: str,
+        on_refusal: Callable[[str, str], None],
+        wall: Callable[[], float] = time.time,
+        data_dir: str = "",
     ) -> None:
         own = read_key(path)
         self.public, self.secret, self.name = own.entry.key, own.secret, own.entry.name
         self._folder = own.folder
-        self._tell = tell
+        self._on_refusal = on_refusal
         self._wall = wall
-        self._told = Repetitions()
+        self._suppressor = PeerLogSuppressor()
         self.on_changed: Callable[[str], None] = lambda difference: None
-        self._mark = self._look()
+        self._file_stamp = self._read_file_stamp()
         self._data_dir = Path(data_dir) if data_dir and Path(data_dir).resolve() != own.folder.resolve() else None
         self._failed = FailedHandshakes()
-        self._kept = self._read()
-        self._authorized = self._agreed = self._newest(self._kept)
+        self._persisted = self._read()
+        self._authorized = self._agreed = self._newest(self._persisted)
         self._stored: Authorized | None = None  # the set last written to `data_dir`
-        self._keeping = threading.Lock()
-        self._ended = self._count_ended()
+        self._persist_lock = threading.Lock()
+        self._expired_count = self._count_expired()
         held = self._authorized.owner(self.public)
-        if held is None or (held.role, held.name) != ("node", self.name) or held.ended(wall()):
+        if held is None or (held.role, held.name) != ("node", self.name) or held.is_expired(wall()):
             raise ConfigError(
                 f"{path} is not the key of an authorised node",
                 hint=f"`fdn keys ls` lists the keys that {own.folder / AUTHORIZED} authorises"
-                if self._authorized is self._kept
+                if self._authorized is self._persisted
                 else f"the newer set in {Path(data_dir, AUTHORIZED)} lacks it; issue a new key and push it",
                 key="key",
             )
@@ -86,48 +90,48 @@ class Keyring:
             return f"key {key.hex()[:16]}... is not authorised"
         if self.is_member(entry):
             self._failed.admitted()
-        return f"key {key.hex()[:16]}... was authorised until {entry.until}" if entry.ended(self._wall()) else ""
+        return f"key {key.hex()[:16]}... was authorised until {entry.until}" if entry.is_expired(self._wall()) else ""
 
     def listeners(self, peer: str) -> Sequence[bytes]:
         """Return the public keys to try when dialling `peer`; all node keys if it is unknown. See `Keys.listeners`."""
         if peer:
-            return [entry.key for entry in self._authorized.of(name_of(peer)) if self.is_member(entry)]
-        return [key for key in self._authorized.nodes(self._wall()) if key != self.public] + [self.public]
+            return [entry.key for entry in self._authorized.entries_of(name_of(peer)) if self.is_member(entry)]
+        return [key for key in self._authorized.node_keys(self._wall()) if key != self.public] + [self.public]
 
     def on_refused(self, endpoint: str, who: str, reason: str) -> None:
         """Report a refused handshake. See `Keys.on_refused`.
 
         A repeated refusal is reported only once a minute, so that a peer cannot fill the log.
         """
-        if not who and len(self._authorized.nodes(self._wall())) > 1:
+        if not who and len(self._authorized.node_keys(self._wall())) > 1:
             self._failed.failed(endpoint, reason)
         else:
             self._report(endpoint, who, reason)
 
-    def report_strangers(self, *, is_last: bool = False) -> None:
+    def report_failed_handshakes(self, *, is_last: bool = False) -> None:
         """Report the anonymous failures that no node of the cluster explains. With `is_last`, hold none back."""
-        node_keys = len(self._authorized.nodes(self._wall())) if self._failed else 0
+        node_keys = len(self._authorized.node_keys(self._wall())) if self._failed else 0
         for endpoint, reason in self._failed.tick(node_keys, is_last=is_last):
             self._report(endpoint, "", reason)
 
     def _report(self, endpoint: str, who: str, reason: str) -> None:
-        said = (who or endpoint, reason)
-        if not self._told.is_new(*said):
+        refusal = (who or endpoint, reason)
+        if not self._suppressor.is_new(*refusal):
             return
         level = logging.INFO if reason == OTHER_KEY else logging.WARNING
         _log.log(level, "refused a connection%s: %s", f" from {who}" if who else f" to {endpoint}", reason)
-        self._tell(*said)
+        self._on_refusal(*refusal)
 
     # -- for the planes
 
-    def objection(self, key: bytes | None, node: str, role: Role, called: str = "") -> str:
+    def identity_refusal(self, key: bytes | None, node: str, role: Role, member_name: str = "") -> str:
         """Return why a peer may not use the identity that it claims; empty if it may.
 
         Args:
             key: The peer's public key. It is None through a relay, which is trusted to name the peer behind it.
             node: The claimed id: the name that the key was issued to, `-`, and any suffix.
             role: The claimed role.
-            called: The claimed member name, by which others find the member. An empty name is not checked.
+            member_name: The claimed member name, by which others find the member. An empty name is not checked.
         """
         name = name_of(node)
         entry: AuthorizedKey | None = self._authorized.owner(key) if key else self._best_of(name)
@@ -135,12 +139,12 @@ class Keyring:
             return f"no authorised key is that of {node[:100]!r}"
         if entry.name != name:
             return f"its key is that of {entry.name!r}: it may not speak for {node[:100]!r}"
-        if entry.ended(self._wall()):
+        if entry.is_expired(self._wall()):
             return f"its key was authorised until {entry.until}"
         if role is Role.NODE and entry.role != "node":
             return f"its key is that of a client: {entry.name!r} cannot be a member"
-        if role is Role.NODE and called not in ("", name):
-            return f"its key is that of {name!r}: it may not be called {called[:100]!r}"
+        if role is Role.NODE and member_name not in ("", name):
+            return f"its key is that of {name!r}: it may not be called {member_name[:100]!r}"
         return ""
 
     @property
@@ -155,47 +159,47 @@ class Keyring:
 
     def is_member(self, entry: AuthorizedKey) -> bool:
         """Return whether an entry is an unexpired node key."""
-        return entry.role == "node" and not entry.ended(self._wall())
+        return entry.role == "node" and not entry.is_expired(self._wall())
 
     # -- changes
 
-    def agree(self, after: Authorized) -> bool:
+    def adopt_agreed(self, after: Authorized) -> bool:
         """Adopt a set that the cluster has agreed on, if its revision is newer. Return whether the content has changed.
 
-        The set is in force at once, and on disk after `keep`.
+        The set is in force at once, and on disk after `persist`.
         """
         if after.revision <= self._authorized.revision:
             return False
         self._agreed = after
         return self._replace(after)
 
-    def keep(self) -> None:
+    def persist(self) -> None:
         """Write the latest agreed set to disk. It blocks. Any thread may call it, and the newest set always wins."""
-        with self._keeping:
+        with self._persist_lock:
             is_stored = self._store()
             after = self._agreed
-            if after is self._kept:
+            if after is self._persisted:
                 return
             try:
                 write_authorized(self._folder, after)
             except OSError as error:
                 level = logging.INFO if is_stored else logging.ERROR
                 _log.log(level, "%s keeps an old set: %s", self._folder / AUTHORIZED, error.strerror or error)
-            self._kept = after
-            self._mark = self._look()
+            self._persisted = after
+            self._file_stamp = self._read_file_stamp()
 
     @property
-    def is_kept(self) -> bool:
-        """Whether `keep` has nothing to write."""
-        return self._agreed is self._kept and (self._data_dir is None or self._stored is self._authorized)
+    def is_persisted(self) -> bool:
+        """Whether `persist` has nothing to write."""
+        return self._agreed is self._persisted and (self._data_dir is None or self._stored is self._authorized)
 
-    def take_over(self) -> bool:
+    def reload(self) -> bool:
         """Reload the file if it has changed. Return whether the set has changed, or one of its keys has expired."""
-        mark = self._look()
-        if mark == self._mark:
-            former, self._ended = self._ended, self._count_ended()
-            return former != self._ended
-        self._mark = mark
+        stamp = self._read_file_stamp()
+        if stamp == self._file_stamp:
+            former, self._expired_count = self._expired_count, self._count_expired()
+            return former != self._expired_count
+        self._file_stamp = stamp
         try:
             after = self._read()
         except ConfigError as error:
@@ -209,7 +213,7 @@ class Keyring:
                 old,
                 now,
             )
-            self._agreed, self._kept = self._authorized, after
+            self._agreed, self._persisted = self._authorized, after
             return False
         return self._replace(after)
 
@@ -258,7 +262,7 @@ class Keyring:
 
     def _replace(self, after: Authorized) -> bool:
         before, self._authorized = self._authorized, after
-        self._ended = self._count_ended()
+        self._expired_count = self._count_expired()
         if before.lines == after.lines:
             return False
         difference = _difference(before, after)
@@ -271,13 +275,13 @@ class Keyring:
     def _best_of(self, name: str) -> AuthorizedKey | None:
         """Return an entry of the name, preferably an unexpired one, or None."""
         now = self._wall()
-        return min(self._authorized.of(name), key=lambda entry: entry.ended(now), default=None)
+        return min(self._authorized.entries_of(name), key=lambda entry: entry.is_expired(now), default=None)
 
-    def _count_ended(self) -> int:
+    def _count_expired(self) -> int:
         now = self._wall()
-        return sum(entry.ended(now) for entry in self._authorized.limited)
+        return sum(entry.is_expired(now) for entry in self._authorized.expiring)
 
-    def _look(self) -> tuple[int, int, int]:
+    def _read_file_stamp(self) -> tuple[int, int, int]:
         """Return the file's modification time, inode and size, by which a change is detected."""
         try:
             found = os.stat(self._folder / AUTHORIZED)
@@ -296,20 +300,20 @@ class KeyWatch:
         self._keyring = keyring
         self._loop = loop
         self._on_changed = on_changed
-        self._timer = loop.call_later(_LOOK_S, self._look)
+        self._timer = loop.call_later(_POLL_S, self._poll)
 
     def close(self) -> None:
         """Stop polling, and report the remaining handshake failures."""
         self._timer.cancel()
-        self._keyring.report_strangers(is_last=True)
+        self._keyring.report_failed_handshakes(is_last=True)
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(_LOOK_S, self._look)
-        self._keyring.report_strangers()
-        if self._keyring.take_over():
+    def _poll(self) -> None:
+        self._timer = self._loop.call_later(_POLL_S, self._poll)
+        self._keyring.report_failed_handshakes()
+        if self._keyring.reload():
             self._on_changed()
-        if not self._keyring.is_kept:
-            offload(self._keyring.keep)
+        if not self._keyring.is_persisted:
+            offload(self._keyring.persist)
 
 
 def name_of(node: str) -> str:

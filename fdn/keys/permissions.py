@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from fdn.errors import Denied
-from fdn.keys.acts import acts_of, permission_of
 from fdn.keys.keyring import Keyring, name_of
-from fdn.keys.repetitions import Repetitions
+from fdn.keys.log_suppression import PeerLogSuppressor
+from fdn.keys.request_permissions import acts_of, permission_of
 from fdn.keys.rules import DEFAULTS
 
 __all__ = ("Permissions",)
@@ -22,24 +22,24 @@ class Permissions:
 
     Args:
         keyring: Has the rules, and the role of each name.
-        note: Writes (what, who, why) to the audit log.
+        audit: Writes (what, who, why) to the audit log.
     """
 
-    def __init__(self, keyring: Keyring, note: Callable[[str, str, str], None]) -> None:
+    def __init__(self, keyring: Keyring, audit: Callable[[str, str, str], None]) -> None:
         self._keyring = keyring
-        self._note = note
-        self._told = Repetitions()
+        self._audit = audit
+        self._suppressor = PeerLogSuppressor()
 
     def allows(self, peer: str, act: str, what: str) -> bool:
-        """Return whether a peer may perform `act` on `what`. Unlike `objection`, it logs nothing."""
-        rule = self._keyring.authorized.judge(name_of(peer), act, what)
+        """Return whether a peer may perform `act` on `what`. Unlike `denial`, it logs nothing."""
+        rule = self._keyring.authorized.deciding_rule(name_of(peer), act, what)
         return rule is not None and rule.effect == "allow"
 
-    def may_some(self, peer: str, acts: Collection[str]) -> bool:
+    def has_any_permission(self, peer: str, acts: Collection[str]) -> bool:
         """Return whether a peer may perform one of these acts on at least one subject. Deny rules are ignored."""
-        return self._keyring.authorized.may_some(name_of(peer), acts)
+        return self._keyring.authorized.has_any_permission(name_of(peer), acts)
 
-    def objection(self, peer: str, act: str, what: str) -> Denied | None:
+    def denial(self, peer: str, act: str, what: str) -> Denied | None:
         """Return the `Denied` error if a peer may not perform an act, or None. A denial is logged and audited.
 
         Args:
@@ -48,10 +48,10 @@ class Permissions:
             what: The subject of the act.
         """
         name = name_of(peer)
-        rule = self._keyring.authorized.judge(name, act, what)
+        rule = self._keyring.authorized.deciding_rule(name, act, what)
         if rule is not None and rule.effect == "allow":
             return None
-        shown, said = what[:_WHAT_MAX], "this name has no key" if rule is None else f"the rule is `{rule}`"
+        shown, cause = what[:_WHAT_MAX], "this name has no key" if rule is None else f"the rule is `{rule}`"
         if (
             rule in DEFAULTS.values() and shown.isprintable()
         ):  # the caller has chosen `what`, and an operator may paste it
@@ -59,25 +59,25 @@ class Permissions:
             hint = f"`fdn acl set allow {name} {act} '{quoted}'`, and then `fdn keys push`, would allow it"
         else:
             hint = f"`fdn acl ls {name}` lists its permissions"
-        why = f"{name!r} may not {act} {shown!r}: {said}"
+        why = f"{name!r} may not {act} {shown!r}: {cause}"
         denied = Denied(why, hint=hint, rule=str(rule or ""), act=act, what=shown)
-        if self._told.is_new(name, act, shown):
+        if self._suppressor.is_new(name, act, shown):
             _log.warning("denied: %s", denied.message, extra={"peer": peer, "rule": str(rule or "")})
-            self._note("act denied", peer, denied.message)
+            self._audit("act denied", peer, denied.message)
         return denied
 
-    def of_member(self, peer: str) -> Callable[[str, str], Denied | None] | None:
-        """Return `objection` bound to one member, or None if no deny rule applies to it, as for most members."""
+    def checker_for_member(self, peer: str) -> Callable[[str, str], Denied | None] | None:
+        """Return `denial` bound to one member, or None if no deny rule applies to it, as for most members."""
         if not self._keyring.authorized.rules.denied & {name_of(peer), "@node"}:
             return None
-        return functools.partial(self.objection, peer)
+        return functools.partial(self.denial, peer)
 
-    def objection_to(self, peer: str, request: str, payload: Any) -> Denied | None:
+    def request_denial(self, peer: str, request: str, payload: Any) -> Denied | None:
         """Return the `Denied` error if a peer may not send a system request, or None."""
         is_session = permission_of(request).subject == "<session>"
-        if is_session and self.may_some(peer, ("hold", "write")):
+        if is_session and self.has_any_permission(peer, ("hold", "write")):
             return None
         for act, what in acts_of(request, payload):
-            if denied := self.objection(peer, act, what):
+            if denied := self.denial(peer, act, what):
                 return denied
         return None

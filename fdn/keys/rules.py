@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from fdn.values.text import trim, unquote
 
-__all__ = ("ACTS", "DEFAULTS", "EVERYTHING", "Rule", "Rules", "beginning", "split_comment")
+__all__ = ("ACTS", "DEFAULTS", "EVERYTHING", "Rule", "Rules", "prefix_pattern", "split_comment")
 
 ACTS: Final[Mapping[str, str]] = {  # each act, with the separator of its subjects' parts
     "call": ".",  # a method; casts and streams, too
@@ -55,7 +55,7 @@ class Rule(NamedTuple):
 
     @classmethod
     def parse(cls, line: str) -> "Rule":
-        """Parse one line. `fdn.keys.patterns` checks whether its pattern can match anything.
+        """Parse one line. `fdn.keys.rule_validation` checks whether its pattern can match anything.
 
         Raises:
             ValueError: The line is not a rule. The message says what is expected.
@@ -79,25 +79,25 @@ class Rule(NamedTuple):
         """Return whether this rule matches every subject of `what`, which may itself be a pattern."""
         if self.act != act:
             return self.act == EVERYTHING
-        asked, mine = what.split(ACTS[act]), self._parts()
-        for place, part in enumerate(mine):
+        requested, mine = what.split(ACTS[act]), self._parts()
+        for index, part in enumerate(mine):
             if part == ">":
-                return len(asked) > place
-            if place == len(asked) or asked[place] == ">" or part not in ("*", asked[place]):
+                return len(requested) > index
+            if index == len(requested) or requested[index] == ">" or part not in ("*", requested[index]):
                 return False
-        return len(asked) == len(mine)
+        return len(requested) == len(mine)
 
-    def touches(self, act: str, what: str) -> bool:
+    def overlaps(self, act: str, what: str) -> bool:
         """Return whether this rule matches at least one subject of `what`, which may itself be a pattern."""
         if self.act != act:
             return self.act == EVERYTHING
-        asked, mine = what.split(ACTS[act]), self._parts()
-        for one, other in zip(asked, mine, strict=False):
+        requested, mine = what.split(ACTS[act]), self._parts()
+        for one, other in zip(requested, mine, strict=False):
             if ">" in (one, other):
                 return True
             if one != other and "*" not in (one, other):
                 return False
-        return len(asked) == len(mine)
+        return len(requested) == len(mine)
 
     def _parts(self) -> list[str]:
         return self.what.split(ACTS.get(self.act, "."))
@@ -121,11 +121,11 @@ class Rules:
         self.all = tuple(rules)
         self.denied = frozenset(rule.who for rule in self.all if rule.effect == "deny")
 
-    def about(self, role: str, name: str) -> Sequence[Rule]:
+    def applying_to(self, role: str, name: str) -> Sequence[Rule]:
         """Return the rules that apply to a name, or to the role of its key."""
         return [rule for rule in self.all if rule.who in (name, f"@{role}")]
 
-    def judge(self, role: str, name: str, act: str, what: str) -> Rule:
+    def deciding_rule(self, role: str, name: str, act: str, what: str) -> Rule:
         """Return the rule that allows or denies an action. Its `effect` says which.
 
         Args:
@@ -134,9 +134,9 @@ class Rules:
             act: One of `ACTS`.
             what: The subject of the act. A pattern is allowed only if all its subjects are.
         """
-        rules = self.about(role, name)
+        rules = self.applying_to(role, name)
         for rule in rules:
-            if rule.effect == "deny" and rule.touches(act, what):
+            if rule.effect == "deny" and rule.overlaps(act, what):
                 return rule
         for rule in rules:
             if rule.effect == "allow" and rule.covers(act, what):
@@ -144,7 +144,7 @@ class Rules:
         return DEFAULTS[role]
 
 
-def beginning(prefix: str) -> str:
+def prefix_pattern(prefix: str) -> str:
     """Return a pattern for all keys with this prefix. It is wider if the prefix ends in the middle of a part."""
     return f"{prefix.rpartition('/')[0]}/>" if "/" in prefix else ">"
 

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.messages.subjects import Patterns, is_pattern
+from fdn.messages.subjects import PatternTrie, is_pattern
 
 __all__ = ("Allowances",)
 
@@ -27,16 +27,16 @@ class Allowances:
 
     Attributes:
         left: The messages that may still be sent, by full receiver. Empty while no receiver is full.
-        void_at: The time at which the last notice expires.
+        expires_at: The time at which the last notice expires.
     """
 
     def __init__(self, *, are_patterns: bool) -> None:
         self._are_patterns = are_patterns
-        self._patterns: Patterns[str] = Patterns()
+        self._patterns: PatternTrie[str] = PatternTrie()
         self._receivers: dict[str, tuple[str, ...]] = {}  # the full receivers, by target
         self._waiting: dict[str, dict[Wake, None]] = {}  # by receiver, oldest first
         self.left: dict[str, int] = {}
-        self.void_at = 0.0
+        self.expires_at = 0.0
 
     def on_notice(self, notice: Any, now: float) -> None:
         """Replace all allowances, and wake as many senders as they admit. An unreadable notice lifts all limits."""
@@ -44,11 +44,11 @@ class Allowances:
         left = {name: count for name, count in items if type(name) is str and type(count) is int}
         if left.keys() != self.left.keys():
             self._receivers = {}
-            self._patterns = Patterns()
+            self._patterns = PatternTrie()
             for name in filter(is_pattern, left) if self._are_patterns else ():
                 self._patterns.add(name, name)
         self.left = left
-        self.void_at = now + _VALID_S
+        self.expires_at = now + _VALID_S
         for receiver, waiting in list(self._waiting.items()):
             for wake in list(itertools.islice(waiting, max(0, left.get(receiver, len(waiting))))):
                 self.stop_waiting(receiver, wake)
@@ -72,7 +72,7 @@ class Allowances:
         """Return a receiver that takes no message for `target` now, or an empty string."""
         for receiver in self.full_receivers(target):
             if self.left[receiver] <= 0:
-                if now < self.void_at:
+                if now < self.expires_at:
                     return receiver
                 self.clear()
                 break

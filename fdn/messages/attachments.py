@@ -18,34 +18,35 @@ import msgspec
 
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
-from fdn.messages.descriptions import describe, types_in
 from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.model_decoder import BUILTINS
-from fdn.messages.models import load_marked
+from fdn.messages.pydantic_models import load_marked
+from fdn.messages.type_descriptions import describe, types_in
 from fdn.messages.unset_fields import is_model_instance
-from fdn.transports.borrowed import can_change
-from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
+from fdn.transports.buffer_ownership import can_change
+from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, attachment_taker, index_of
 from fdn.values.arrays import is_array, rebuild
 
-__all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
+__all__ = ("TooLarge", "contiguous", "encode_hook", "on_ext", "on_ext_writable", "pack", "unpack", "with_own_buffers")
 
 _ATTACHMENTS_MAX: Final = 60  # for one payload; further parts stay in the MessagePack. The wire allows 64.
 # values of one payload that are searched for parts, so that a million numbers cost no time
-_LOOKED_AT_MAX: Final = 4096
-_SEARCHED_MAX: Final = 128  # the same limit for `with_own_buffers`; it is lower because that also runs on small results
+_SCANNED_MAX: Final = 4096
+# the same limit for `with_own_buffers`; it is lower because that also runs on small results
+_COPY_SCANNED_MAX: Final = 128
 _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
-_NOTHING: Final = claim(())
+_NOTHING: Final = attachment_taker(())
 _BUFFERS: Final = (bytes, bytearray, memoryview, array.array)
 
 T = TypeVar("T")
 
 
 class TooLarge(Exception):
-    """Raised by `encode_rest` for a value with a large part, which the caller must encode with `pack` instead."""
+    """Raised by `encode_hook` for a value with a large part, which the caller must encode with `pack` instead."""
 
 
-def encode_rest(value: Any) -> Any:
+def encode_hook(value: Any) -> Any:
     """The `enc_hook` of the fast path: convert a value that msgspec does not know into one that it does.
 
     Raises:
@@ -65,12 +66,12 @@ def pack(value: Any) -> msgspec.Raw | Parcel:
     Raises:
         TypeError, ValueError, OverflowError, RecursionError: The value holds something that cannot be sent.
     """
-    packing = _Packing()
+    packing = _PartExtractor()
     if type(value) in _BUFFERS:
         view = _octets(value)
         if len(view) >= ATTACHED_BYTES_MIN:
             return Parcel.of_buffer(view)
-    body = msgspec.Raw(msgspec.msgpack.Encoder(enc_hook=packing.encode_rest).encode(packing.lighten(value)))
+    body = msgspec.Raw(msgspec.msgpack.Encoder(enc_hook=packing.encode_hook).encode(packing.replace_parts(value)))
     return Parcel(body, packing.attachments) if packing.attachments else body
 
 
@@ -84,7 +85,7 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
     only = parcel.only
     if only is not None and kind in _BUFFER_TYPES:
         return memoryview(only).toreadonly() if kind is memoryview else bytes(only)  # type: ignore[return-value]
-    take = claim(parcel.attachments)
+    take = attachment_taker(parcel.attachments)
     wants_views = _wants_views(kind)
 
     def on_part(code: int, data: memoryview) -> Any:
@@ -131,23 +132,23 @@ def on_ext_writable(code: int, data: memoryview) -> Any:
 
 def contiguous(value: Any) -> Any:
     """Return `value` with a copy of each memoryview that is not contiguous."""
-    return _Packing(attachments_max=0).lighten(value)
+    return _PartExtractor(attachments_max=0).replace_parts(value)
 
 
 def with_own_buffers(value: Any) -> Any:
     """Return `value` with a copy of each changeable array and buffer, for a result that is encoded later."""
-    return _Copying().lighten(value)
+    return _BufferCopier().replace_parts(value)
 
 
-class _Packing:
+class _PartExtractor:
     """The extraction of one value's large parts. `attachments` collects them."""
 
     def __init__(self, attachments_max: int = _ATTACHMENTS_MAX) -> None:
         self._attachments_max = attachments_max
         self.attachments: list[Buffer] = []
-        self._left = _LOOKED_AT_MAX
+        self._left = _SCANNED_MAX
 
-    def lighten(self, value: Any) -> Any:
+    def replace_parts(self, value: Any) -> Any:
         """Return `value` with an extension in place of each large buffer. Containers without one are not copied."""
         self._left -= 1
         kind = type(value)
@@ -159,63 +160,63 @@ class _Packing:
         if self._left <= 0 or kind in (int, str, float, bool, type(None)):
             return value
         if kind is dict:
-            return self._lighten_items(value, value.items())
+            return self._replace_in_items(value, value.items())
         if kind is list or kind is tuple:
-            return self._lighten_items(value, enumerate(value))
+            return self._replace_in_items(value, enumerate(value))
         if isinstance(value, msgspec.Struct):
             names = value.__struct_fields__
-            return self._lighten_fields(value, names, msgspec.structs.force_setattr)
+            return self._replace_in_fields(value, names, msgspec.structs.force_setattr)
         if getattr(kind, "_PLAIN", None) is dict:  # a typed listing of the key-value store
-            return self.lighten(dict(value))
+            return self.replace_parts(dict(value))
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             names = tuple(field.name for field in dataclasses.fields(value))
-            return self._lighten_fields(value, names, object.__setattr__)
+            return self._replace_in_fields(value, names, object.__setattr__)
         return value
 
-    def encode_rest(self, value: Any) -> Any:
-        """Act as the module's `encode_rest`, but turn large arrays into attachments."""
+    def encode_hook(self, value: Any) -> Any:
+        """Act as the module's `encode_hook`, but turn large arrays into attachments."""
         if is_array(value) and value.nbytes >= ATTACHED_BYTES_MIN and len(self.attachments) < self._attachments_max:
             return array_ext(value, self._attach)
         if is_array(value) or type(value) is array.array:
             return to_encodable(value)  # a large one was extracted earlier, unless there are too many attachments
-        return encode_rest(value)
+        return encode_hook(value)
 
-    def _lighten_items(self, value: Any, items: Iterable[tuple[Any, Any]]) -> Any:
+    def _replace_in_items(self, value: Any, items: Iterable[tuple[Any, Any]]) -> Any:
         changed: dict[Any, Any] = {}
         for key, item in items:
             if self._left <= 0:
                 break
-            lighter = self.lighten(item)
-            if lighter is not item:
-                changed[key] = lighter
+            replaced = self.replace_parts(item)
+            if replaced is not item:
+                changed[key] = replaced
         if not changed:
             return value
         if type(value) is dict:
             return {**value, **changed}  # the order of keys stays
         return [changed.get(at, item) for at, item in enumerate(value)]
 
-    def _lighten_fields(self, value: Any, names: tuple[str, ...], put: Callable[[Any, str, Any], None]) -> Any:
-        lightened: Any = None
+    def _replace_in_fields(self, value: Any, names: tuple[str, ...], put: Callable[[Any, str, Any], None]) -> Any:
+        copied: Any = None
         for name in names:
             item = getattr(value, name, None)
-            lighter = self.lighten(item)
-            if lighter is not item:
-                lightened = lightened if lightened is not None else copy.copy(value)
-                put(lightened, name, lighter)
-        return value if lightened is None else lightened
+            replaced = self.replace_parts(item)
+            if replaced is not item:
+                copied = copied if copied is not None else copy.copy(value)
+                put(copied, name, replaced)
+        return value if copied is None else copied
 
     def _attach(self, part: Buffer) -> int:
         self.attachments.append(part)
         return len(self.attachments) - 1
 
 
-class _Copying(_Packing):
-    """The traversal of `_Packing`, which replaces each changeable buffer or array with a copy."""
+class _BufferCopier(_PartExtractor):
+    """The traversal of `_PartExtractor`, which replaces each changeable buffer or array with a copy."""
 
     def __init__(self) -> None:
-        self._left = _SEARCHED_MAX
+        self._left = _COPY_SCANNED_MAX
 
-    def lighten(self, value: Any) -> Any:
+    def replace_parts(self, value: Any) -> Any:
         if is_array(value):
             return value.copy("K") if can_change(value) else value
         if type(value) is memoryview:
@@ -223,8 +224,8 @@ class _Copying(_Packing):
         if type(value) in _BUFFERS:
             return copy.copy(value)
         if is_model_instance(value):
-            return self._lighten_fields(value, tuple(vars(value)), object.__setattr__)
-        copied = super().lighten(value)
+            return self._replace_in_fields(value, tuple(vars(value)), object.__setattr__)
+        copied = super().replace_parts(value)
         return tuple(copied) if type(value) is tuple else copied
 
 

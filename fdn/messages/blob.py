@@ -10,18 +10,18 @@ from fdn.errors import Error
 from fdn.messages.blob_outline import Buffer
 from fdn.messages.blob_reference import HOLDERS_MAX, Reference
 
-__all__ = ("Blob", "BlobHome", "Progress", "homes_of")
+__all__ = ("Blob", "BlobBackend", "Progress", "backends_of")
 
 Progress = Callable[[int, int], object]
 
 
-class BlobHome(Protocol):
+class BlobBackend(Protocol):
     """The interface through which a `Blob` fetches and releases its content. Each node has one implementation."""
 
-    def knows(self, reference: Reference) -> bool:
+    def knows_holder(self, reference: Reference) -> bool:
         """Return whether one of the blob's holders is a known member."""
 
-    def pieces(self, reference: Reference) -> AsyncIterator[Buffer]: ...
+    def chunks(self, reference: Reference) -> AsyncIterator[Buffer]: ...
 
     async def read(self, reference: Reference, progress: Progress | None) -> memoryview: ...
 
@@ -32,12 +32,12 @@ class BlobHome(Protocol):
     def release(self, reference: Reference) -> None: ...
 
 
-_homes: "weakref.WeakKeyDictionary[AbstractEventLoop, list[BlobHome]]" = weakref.WeakKeyDictionary()
+_backends: "weakref.WeakKeyDictionary[AbstractEventLoop, list[BlobBackend]]" = weakref.WeakKeyDictionary()
 
 
-def homes_of(loop: AbstractEventLoop) -> list[BlobHome]:
+def backends_of(loop: AbstractEventLoop) -> list[BlobBackend]:
     """Return the blob backends of the nodes on this loop. Each backend adds itself to the list, and removes itself."""
-    return _homes.setdefault(loop, [])
+    return _backends.setdefault(loop, [])
 
 
 class Blob:
@@ -58,12 +58,12 @@ class Blob:
         reference: The part of the blob that messages carry.
     """
 
-    __slots__ = ("_home", "_times", "reference")
+    __slots__ = ("_backend", "_holds", "reference")
 
-    def __init__(self, reference: Reference, home: BlobHome | None = None, times: int = 0) -> None:
+    def __init__(self, reference: Reference, home: BlobBackend | None = None, times: int = 0) -> None:
         self.reference = reference
-        self._home = home
-        self._times = times  # the holds on the content that `release` must drop
+        self._backend = home
+        self._holds = times  # the holds on the content that `release` must drop
 
     @property
     def id(self) -> str:
@@ -100,9 +100,9 @@ class Blob:
 
         After the last release, running transfers switch to another holder or fail.
         """
-        while self._times and self._home is not None:
-            self._times -= 1
-            self._home.release(self.reference)
+        while self._holds and self._backend is not None:
+            self._holds -= 1
+            self._backend.release(self.reference)
 
     async def aclose(self) -> None:
         """Alias of `release`, for `contextlib.aclosing`."""
@@ -117,7 +117,7 @@ class Blob:
             DeadlineExceeded: The current `fdn.deadline` passed.
             Corrupt: Every holder sent wrong content.
         """
-        return self._node().pieces(self.reference)
+        return self._find_backend().chunks(self.reference)
 
     async def read(self, progress: Progress | None = None) -> memoryview:
         """Fetch and verify the content, and return a read-only buffer. Also raises the errors of `pieces`.
@@ -128,7 +128,7 @@ class Blob:
         Raises:
             BadRequest: The blob exceeds `blobs.read_bytes_max`.
         """
-        return await self._node().read(self.reference, progress)
+        return await self._find_backend().read(self.reference, progress)
 
     async def save(self, path: str | os.PathLike[str], progress: Progress | None = None, hold: bool = False) -> None:
         """Fetch and verify the content, then replace `path` atomically. Also raises the errors of `pieces`.
@@ -144,11 +144,11 @@ class Blob:
             Conflict: Another transfer is saving this blob to `path`.
             OSError: The file cannot be written.
         """
-        home = self._node()
-        await home.save(self.reference, path, progress, hold)
+        backend = self._find_backend()
+        await backend.save(self.reference, path, progress, hold)
         if hold:
-            self._home = home
-            self._times += 1
+            self._backend = backend
+            self._holds += 1
 
     def held_by(self, *nodes: str) -> "Blob":
         """Return a copy of this blob that also lists `nodes` as holders."""
@@ -156,15 +156,15 @@ class Blob:
         reference = Reference(
             self.reference.id, self.reference.size, self.reference.piece, self.reference.outline, holders
         )
-        return Blob(reference, self._home)
+        return Blob(reference, self._backend)
 
-    def _node(self) -> BlobHome:
-        if self._home is not None:
-            return self._home
-        homes = homes_of(get_running_loop())
-        if not homes:
+    def _find_backend(self) -> BlobBackend:
+        if self._backend is not None:
+            return self._backend
+        backends = backends_of(get_running_loop())
+        if not backends:
             raise Error(
                 "no node runs on this event loop, so nothing can fetch a blob",
                 hint="use the blob on the node's event loop",
             )
-        return next((home for home in homes if home.knows(self.reference)), homes[0])
+        return next((backend for backend in backends if backend.knows_holder(self.reference)), backends[0])

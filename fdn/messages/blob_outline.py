@@ -15,12 +15,12 @@ import blake3
 
 from fdn._dataclass import dataclass
 
-__all__ = ("DIGEST_BYTES", "PIECES_MAX", "PIECE_BYTES_MAX", "PIECE_BYTES_MIN", "Outline", "OutlineHasher", "digest")
+__all__ = ("CHUNKS_MAX", "CHUNK_BYTES_MAX", "CHUNK_BYTES_MIN", "DIGEST_BYTES", "BlobOutline", "OutlineHasher", "digest")
 
 DIGEST_BYTES: Final = 32
-PIECE_BYTES_MIN: Final = 64 * 1024
-PIECE_BYTES_MAX: Final = 8 * 1024 * 1024
-PIECES_MAX: Final = 1 << 20  # an outline of 32 MiB; with chunks of 1 MiB, a blob of 1 TiB
+CHUNK_BYTES_MIN: Final = 64 * 1024
+CHUNK_BYTES_MAX: Final = 8 * 1024 * 1024
+CHUNKS_MAX: Final = 1 << 20  # an outline of 32 MiB; with chunks of 1 MiB, a blob of 1 TiB
 
 Buffer = bytes | bytearray | memoryview
 
@@ -32,85 +32,85 @@ def digest(data: Buffer) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Outline:
+class BlobOutline:
     """The digests of one blob.
 
     Attributes:
         id: BLAKE3-256 of the whole content.
         size: The bytes of the whole content.
-        piece_bytes: The bytes of each chunk but the last, which may be shorter.
-        pieces: The concatenated digests of the chunks.
+        chunk_bytes: The bytes of each chunk but the last, which may be shorter.
+        chunk_digests: The concatenated digests of the chunks.
     """
 
     id: bytes
     size: int
-    piece_bytes: int
-    pieces: bytes
+    chunk_bytes: int
+    chunk_digests: bytes
 
     @property
     def digest(self) -> bytes:
         """BLAKE3-256 of the concatenated chunk digests."""
-        return digest(self.pieces)
+        return digest(self.chunk_digests)
 
     @property
     def count(self) -> int:
         """The number of chunks; an empty blob has none."""
-        return len(self.pieces) // DIGEST_BYTES
+        return len(self.chunk_digests) // DIGEST_BYTES
 
     def span(self, index: int) -> tuple[int, int]:
         """Return the offset and the length of a chunk."""
-        offset = index * self.piece_bytes
-        return offset, min(self.piece_bytes, self.size - offset)
+        offset = index * self.chunk_bytes
+        return offset, min(self.chunk_bytes, self.size - offset)
 
     def matches(self, index: int, data: Buffer) -> bool:
         """Return whether `data` has the length and the digest of the chunk at `index`."""
         at = index * DIGEST_BYTES
-        return len(data) == self.span(index)[1] and digest(data) == self.pieces[at : at + DIGEST_BYTES]
+        return len(data) == self.span(index)[1] and digest(data) == self.chunk_digests[at : at + DIGEST_BYTES]
 
 
 class OutlineHasher:
     """Computes an outline incrementally, from buffers of any size.
 
     Args:
-        piece_bytes: See `Outline`.
+        chunk_bytes: See `BlobOutline`.
         on_bytes: Called with the hashed bytes, in order, so that one pass can also write them.
     """
 
-    def __init__(self, piece_bytes: int, on_bytes: Callable[[memoryview], object] = lambda part: None) -> None:
-        self._piece_bytes = piece_bytes
+    def __init__(self, chunk_bytes: int, on_bytes: Callable[[memoryview], object] = lambda part: None) -> None:
+        self._chunk_bytes = chunk_bytes
         self._on_bytes = on_bytes
         self._whole = blake3.blake3()
-        self._piece = blake3.blake3()
-        self._in_piece = 0
-        self._pieces = bytearray()
+        self._chunk = blake3.blake3()
+        self._in_chunk = 0
+        self._chunk_digests = bytearray()
         self.size = 0
 
     def update(self, data: Buffer) -> None:
         """Hash the next bytes.
 
         Raises:
-            ValueError: The blob would have more than `PIECES_MAX` chunks.
+            ValueError: The blob would have more than `CHUNKS_MAX` chunks.
         """
         rest = memoryview(data).cast("B")
         while rest:
-            part, rest = rest[: self._piece_bytes - self._in_piece], rest[self._piece_bytes - self._in_piece :]
+            part, rest = rest[: self._chunk_bytes - self._in_chunk], rest[self._chunk_bytes - self._in_chunk :]
             self._whole.update(part)
-            self._piece.update(part)
+            self._chunk.update(part)
             self._on_bytes(part)
             self.size += len(part)
-            self._in_piece += len(part)
-            if self._in_piece == self._piece_bytes:
-                self._end_piece()
+            self._in_chunk += len(part)
+            if self._in_chunk == self._chunk_bytes:
+                self._end_chunk()
 
-    def finish(self) -> Outline:
+    def finish(self) -> BlobOutline:
         """Return the outline of all hashed bytes."""
-        if self._in_piece:
-            self._end_piece()
-        return Outline(self._whole.digest(), self.size, self._piece_bytes, bytes(self._pieces))
+        if self._in_chunk:
+            self._end_chunk()
+        return BlobOutline(self._whole.digest(), self.size, self._chunk_bytes, bytes(self._chunk_digests))
 
-    def _end_piece(self) -> None:
-        if len(self._pieces) >= PIECES_MAX * DIGEST_BYTES:
-            raise ValueError(f"it has more than {PIECES_MAX} pieces of {self._piece_bytes} bytes")
-        self._pieces += self._piece.digest()
-        self._piece = blake3.blake3()
-        self._in_piece = 0
+    def _end_chunk(self) -> None:
+        if len(self._chunk_digests) >= CHUNKS_MAX * DIGEST_BYTES:
+            raise ValueError(f"it has more than {CHUNKS_MAX} pieces of {self._chunk_bytes} bytes")
+        self._chunk_digests += self._chunk.digest()
+        self._chunk = blake3.blake3()
+        self._in_chunk = 0

@@ -4,7 +4,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from fdn.messages.blob_outline import DIGEST_BYTES, PIECE_BYTES_MAX, PIECE_BYTES_MIN, PIECES_MAX
+from fdn.messages.blob_outline import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNKS_MAX, DIGEST_BYTES
 
 __all__ = ("EXT_BLOB", "HOLDERS_MAX", "Reference", "pack_reference", "unpack_reference")
 
@@ -27,7 +27,7 @@ class Reference(msgspec.Struct, frozen=True):
 
     id: _Digest
     size: Annotated[int, msgspec.Meta(ge=0)]
-    piece: Annotated[int, msgspec.Meta(ge=PIECE_BYTES_MIN, le=PIECE_BYTES_MAX)]
+    piece: Annotated[int, msgspec.Meta(ge=CHUNK_BYTES_MIN, le=CHUNK_BYTES_MAX)]
     outline: _Digest
     holders: Annotated[tuple[_Holder, ...], msgspec.Meta(max_length=HOLDERS_MAX)] = ()
 
@@ -53,6 +53,6 @@ def unpack_reference(data: bytes | memoryview) -> Reference:
         ValueError, RecursionError: The data is no valid reference.
     """
     reference = _decoder.decode(data)
-    if reference.count > PIECES_MAX:
-        raise ValueError(f"a blob of {reference.count} pieces; expected at most {PIECES_MAX}")
+    if reference.count > CHUNKS_MAX:
+        raise ValueError(f"a blob of {reference.count} pieces; expected at most {CHUNKS_MAX}")
     return reference

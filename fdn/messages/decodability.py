@@ -6,8 +6,8 @@ from typing import Any, Final
 from msgspec.inspect import CustomType
 
 from fdn.messages.blob import Blob
-from fdn.messages.descriptions import describe, types_in
-from fdn.messages.models import is_model, is_path
+from fdn.messages.pydantic_models import is_model, is_path
+from fdn.messages.type_descriptions import describe, types_in
 from fdn.values.arrays import is_array_type
 
 __all__ = ("HINT", "undecodable_class")

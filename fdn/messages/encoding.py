@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.messages.models import dump_model, is_model
+from fdn.messages.pydantic_models import dump_model, is_model
 from fdn.transports.parcel import EXT_ARRAY
-from fdn.values.arrays import describe, is_array, own_octets, plain_scalar
+from fdn.values.arrays import copy_array_bytes, describe, is_array, plain_scalar
 from fdn.values.unset_marks import UnsetKey
 
 __all__ = ("are_equal", "array_ext", "encode_fields", "encode_inline", "is_lazy_text", "to_encodable")
@@ -65,7 +65,7 @@ def is_lazy_text(value: Any) -> bool:
 def array_ext(value: Any, attach: Callable[[memoryview], int] | None = None) -> msgspec.msgpack.Ext:
     """Return a numpy array as an extension with its bytes, or with the index that `attach` gives them."""
     dtype, shape, order, octets = describe(value)
-    data = own_octets(octets, value.dtype) if attach is None else attach(octets)
+    data = copy_array_bytes(octets, value.dtype) if attach is None else attach(octets)
     return msgspec.msgpack.Ext(EXT_ARRAY, encode_inline((dtype, shape, order, data)))
 
 

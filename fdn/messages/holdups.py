@@ -51,11 +51,11 @@ class HoldupClock:
             self._is_logged = False
         return 0.0 if holdup is None else max(now - self._since, holdup.known_s)
 
-    def is_news(self, held_s: float) -> bool:
+    def should_log(self, held_s: float) -> bool:
         """Return True once for each holdup, when it has lasted `LASTING_S`."""
-        is_news = held_s >= LASTING_S and not self._is_logged
-        self._is_logged |= is_news
-        return is_news
+        is_due = held_s >= LASTING_S and not self._is_logged
+        self._is_logged |= is_due
+        return is_due
 
 
 def describe(receiver: str, waiting: int, held_s: float, line: str) -> str:

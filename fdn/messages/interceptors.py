@@ -122,7 +122,7 @@ class FunctionRun(msgspec.Struct, frozen=True, dict=True):
         if (rule := vars(self).get("rule")) is None:
             return True
         raised = vars(self).get("raised")
-        return not (rule.has_retries if raised is None else rule.repeats(raised))
+        return not (rule.has_retries if raised is None else rule.should_retry(raised))
 
     def __reduce__(self) -> tuple[Any, ...]:
         notes = vars(self) and {**vars(self), "bound": self.arguments, "call": None}  # a worker has its own function

@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, TypeVar, cast, get_args
 
 from fdn.errors import Cancelled, Error
-from fdn.messages.drops import DropLog
+from fdn.messages.drop_log import DropLog
 from fdn.messages.observers import Activity, Observer, combined
 from fdn.messages.spans import SpanRing, group_key
 from fdn.messages.subject_shapes import SubjectShapes, has_digit
-from fdn.metrics.error_share import is_callers_fault, judge_fault
+from fdn.metrics.error_share import is_callers_fault, is_handler_fault
 from fdn.metrics.histogram import HistogramMetric
 from fdn.scopes.context import Scope, scope_var
 from fdn.transports.wire.envelope import Envelope
@@ -134,7 +134,7 @@ class Meter(HistogramMetric):
         kind = type(error).__name__
         self.count_error(kind)
         if self.activity in ("call.in", "cast.in"):
-            is_fault = judge_fault(error)
+            is_fault = is_handler_fault(error)
         else:  # a caller uses the verdict that arrived with the reply
             is_fault = self.activity == "call.out" and isinstance(error, Error) and bool(error._is_handlers_fault)
         if is_fault and kind in self.errors:  # errors under `OTHER` count in any case
@@ -247,10 +247,10 @@ class MeterTable:
                 name = "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
             meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
             # subjects with ids may fill only half the cache, which leaves space for later names
-            room = (4 if meter.target == name else 2) * self._targets_max + 64
+            cache_max = (4 if meter.target == name else 2) * self._targets_max + 64
             if meter.target != name and self._activity == "event.in" and name.isprintable():
                 meter = cast(Meter, FoldedSubject(meter, name))
-            if len(self.known) < room and len(whole) <= _TARGET_CHARACTERS_MAX:
+            if len(self.known) < cache_max and len(whole) <= _TARGET_CHARACTERS_MAX:
                 self.known[target] = meter
         return meter
 
@@ -318,7 +318,7 @@ class Recorder(Observer):
     Attributes:
         now: The loop's clock, without the method call around it where that is possible.
         drops: Takes the casts and events that this node drops, also while the recorder is off.
-        superseded: The number of waiting casts and events that a newer one with `latest=` has replaced.
+        superseded: The number of waiting casts and events that a newer one with `conflation=` has replaced.
     """
 
     def __init__(
@@ -356,7 +356,7 @@ class Recorder(Observer):
             else:
                 meter.failed(began, scope, peer, error, call_id)
 
-    def beside(self, observer: Observer | None) -> Observer | None:
+    def combined_with(self, observer: Observer | None) -> Observer | None:
         """Return one observer for this recorder and `observer`, for paths that do not call a meter directly."""
         if not self.is_on:
             return observer

@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect as kinds
 
-from fdn.messages.descriptions import alias_paths, pydantic_fields, types_in
-from fdn.messages.models import is_model, load_marked, load_model
-from fdn.messages.validators import note
+from fdn.messages.pydantic_models import is_model, load_marked, load_model
+from fdn.messages.type_descriptions import alias_paths, pydantic_fields, types_in
+from fdn.messages.validators import note_finding
 from fdn.values.unset_marks import copy_marks, may_have_marks
 from fdn.warnings.values import CONSTRAINT_SKIPPED
 
@@ -71,7 +71,7 @@ class ModelDecoder:
             return 0
         count = 0
         if id(kind) in self._closed and type(value) is dict and not value.keys() <= self._closed[id(kind)]:
-            note(CONSTRAINT_SKIPPED, f'{kind.cls.__name__} ignores an unknown field, despite extra="forbid"')
+            note_finding(CONSTRAINT_SKIPPED, f'{kind.cls.__name__} ignores an unknown field, despite extra="forbid"')
         for name, path in self._aliases.get(id(kind), ()):
             if type(value) is dict and name not in value:
                 with contextlib.suppress(LookupError, TypeError):

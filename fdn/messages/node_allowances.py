@@ -11,12 +11,12 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import settle
 from fdn.errors import DeadlineExceeded, Overloaded
 from fdn.messages.allowances import Allowances
-from fdn.messages.directory import Route
+from fdn.messages.route_directory import Route
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved
+from fdn.scopes.background import settle
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope
 
@@ -111,7 +111,7 @@ class NodeAllowances:
                 raise DeadlineExceeded(late, hint=hint, node=node)
             woken: asyncio.Future[None] = self._loop.create_future()
             wake = functools.partial(settle, woken)
-            timer = self._loop.call_at(min(deadline_at, allowances.void_at), wake)
+            timer = self._loop.call_at(min(deadline_at, allowances.expires_at), wake)
             allowances.wait(receiver, wake)
             try:
                 await woken

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Literal, TypeVar, cast
 
 from fdn.errors import ConfigError
-from fdn.failures import log_failure
-from fdn.messages.settled import Settled
+from fdn.messages.completed_future import CompletedFuture
 from fdn.runtime.data.outlets import Outlet
 from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.values.exception_reports import log_failure
 
 __all__ = (
     "Activity",
@@ -22,7 +22,7 @@ __all__ = (
     "begin",
     "combined",
     "end",
-    "instant",
+    "observe_instant",
     "observed",
     "observed_eagerly",
     "observed_items",
@@ -67,7 +67,7 @@ class Observer:
         """
 
 
-class _Several(Observer):
+class _CompositeObserver(Observer):
     """A composite observer. Its token is the list of its observers' tokens."""
 
     def __init__(self, observers: Sequence[Observer]) -> None:
@@ -93,7 +93,7 @@ def combined(observers: Sequence[Any]) -> Observer | None:
                 f"observers= holds {each!r}", hint="pass an instance of fdn.Observer whose methods are plain `def`"
             )
     distinct = list({id(each): each for each in observers}.values())
-    return _Several(distinct) if len(distinct) > 1 else next(iter(distinct), None)
+    return _CompositeObserver(distinct) if len(distinct) > 1 else next(iter(distinct), None)
 
 
 def report_fault(observer: Observer) -> Any:
@@ -121,7 +121,7 @@ def end(observer: Observer, token: Any, peer: str, error: BaseException | None) 
         report_fault(observer)
 
 
-def instant(
+def observe_instant(
     observer: Observer,
     activity: Activity,
     target: str,
@@ -170,7 +170,7 @@ def observed_eagerly(
         except BaseException as error:
             end(observer, token, "", error)
             raise
-        if type(sending) is not Settled:
+        if type(sending) is not CompletedFuture:
             return _ending(observer, token, "", sending)
         try:
             observer.end(token, "", None)
@@ -207,8 +207,8 @@ class _ItemOutlet:
     def try_send(self, envelope: Envelope) -> bool:
         sent = self._outlet.try_send(envelope)
         if sent and envelope.kind == _ITEM:
-            instant(self._observer, "item.out", self._target, envelope, self._peer)
+            observe_instant(self._observer, "item.out", self._target, envelope, self._peer)
         return sent
 
-    async def wait_room(self) -> None:
-        await self._outlet.wait_room()
+    async def wait_capacity(self) -> None:
+        await self._outlet.wait_capacity()

@@ -22,7 +22,7 @@ __all__ = (
 )
 
 
-_CUT: Final = 1000  # added to the distance of a route whose link is down, so that it ranks last
+_CUT_PENALTY: Final = 1000  # added to the distance of a route whose link is down, so that it ranks last
 
 
 class Beyond(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -41,7 +41,7 @@ class Beyond(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def distance(self) -> int:
         """The rank of this route. Callers prefer the lowest rank."""
-        return len(self.clusters) + (_CUT if self.cut else 0)
+        return len(self.clusters) + (_CUT_PENALTY if self.cut else 0)
 
 
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -117,7 +117,7 @@ class _Sections(msgspec.Struct):
     aside: msgspec.Raw = msgspec.Raw()
 
 
-class _Apart(msgspec.Struct):
+class _EncodedServices(msgspec.Struct):
     """The record with each service still encoded."""
 
     services: tuple[msgspec.Raw, ...] = ()
@@ -128,7 +128,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Offers)
 _sections_decoder = msgspec.msgpack.Decoder(_Sections)
 _interests_decoder = msgspec.msgpack.Decoder(tuple[Interest, ...])
-_apart_decoder = msgspec.msgpack.Decoder(_Apart)
+_services_decoder = msgspec.msgpack.Decoder(_EncodedServices)
 _offer_decoder = msgspec.msgpack.Decoder(Offer)
 _NOTHING = Offers()
 _DECODED_MAX: Final = 16  # each new subject or load makes a new record, and nothing reads the former record again
@@ -172,7 +172,7 @@ def split_offers(encoded: bytes) -> list[bytes]:
     The services in `aside` are included.
     """
     try:
-        parts = _apart_decoder.decode(encoded)
+        parts = _services_decoder.decode(encoded)
     except (ValueError, RecursionError):
         return []
     return [bytes(part) for part in (*parts.services, *parts.aside)]

@@ -13,40 +13,40 @@ from typing import Any
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.attachments import TooLarge, encode_rest, on_ext, pack, unpack
-from fdn.messages.completion import completing, judging
+from fdn.messages.attachments import TooLarge, encode_hook, on_ext, pack, unpack
 from fdn.messages.decodability import HINT, undecodable_class
-from fdn.messages.models import decodable, load_model
+from fdn.messages.post_decode import completing, with_validators
+from fdn.messages.pydantic_models import decodable, load_model
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
-from fdn.transports.borrowed import owned_parcel
+from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
 from fdn.warnings.kinds import Warn
 
 __all__ = (
-    "MISFITS",
+    "DECODE_ERRORS",
     "PLAIN",
     "Signature",
-    "arrive",
     "decode",
     "decoder_for",
     "decoder_of",
-    "does_not_fit",
     "encode",
     "is_async_handler",
-    "obstacle_of",
     "open_parcel",
+    "prepare_local_delivery",
+    "received_form",
     "signature_of",
-    "wire",
+    "undecodable_error",
+    "validation_error",
     "wire_size",
 )
 
-_encoder = msgspec.msgpack.Encoder(enc_hook=encode_rest)
+_encoder = msgspec.msgpack.Encoder(enc_hook=encode_hook)
 PLAIN = msgspec.msgpack.Decoder(ext_hook=on_ext)  # decodes untyped payloads
 # splits a body into its arguments, still encoded
-_outline = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw])
+_arguments_decoder = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw])
 # The types whose last value had large parts. Their values are searched for parts first, because encoding would copy the
 # parts.
 _bulky: set[type] = set()
@@ -55,7 +55,7 @@ _UNENCODABLE = (TypeError, OverflowError, ValueError, RecursionError, NotImpleme
 _NIL = 0xC0  # MessagePack's nil
 _STREAMS = (AsyncIterator, AsyncIterable)
 # The errors of decoding bytes that do not match the type. `MsgspecError` is a ValueError, and so is bad UTF-8.
-MISFITS = (ValueError, RecursionError)
+DECODE_ERRORS = (ValueError, RecursionError)
 
 
 def encode(value: object) -> Any:
@@ -104,7 +104,7 @@ def _unsendable(value: object, error: Exception) -> BadRequest:
     )
 
 
-def wire(body: Any) -> Body:
+def received_form(body: Any) -> Body:
     """Convert a body from `encode` into the form in which a receiver gets it."""
     if type(body) is msgspec.Raw or type(body) is Parcel:
         return body
@@ -113,13 +113,13 @@ def wire(body: Any) -> Body:
     return msgspec.Raw(_encoder.encode(body))
 
 
-def arrive(envelope: Envelope) -> None:
+def prepare_local_delivery(envelope: Envelope) -> None:
     """Convert an envelope for a receiver on this node, in place, into the form that a remote receiver would get.
 
     An envelope with attachments gets a `meta`, as it would there, so code for messages without `meta` never meets
     attachments. It gets its own buffers, because its handler may keep them while the sender refills its memory.
     """
-    body = envelope.body = NIL if envelope.body is None else wire(envelope.body)
+    body = envelope.body = NIL if envelope.body is None else received_form(envelope.body)
     if type(body) is Parcel:
         envelope.meta = envelope.meta or {}
         envelope.body = owned_parcel(body)
@@ -143,8 +143,8 @@ def decode(body: Body, decoder: "msgspec.msgpack.Decoder[Any]" = PLAIN) -> Any:
     """
     try:
         return decoder.decode(body) if type(body) is not Parcel else open_parcel(body, decoder)
-    except MISFITS as error:
-        raise does_not_fit(error) from error
+    except DECODE_ERRORS as error:
+        raise validation_error(error) from error
 
 
 def open_parcel(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[Any]") -> Any:
@@ -187,7 +187,7 @@ def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decod
         raise BadRequest(f"returns={returns!r}: {error}", hint=HINT) from error
 
 
-def does_not_fit(error: Exception) -> BadRequest:
+def validation_error(error: Exception) -> BadRequest:
     """Convert a payload's decoding error into the error for its sender."""
     # a warning that `strict` has turned into a refusal
     if isinstance(refusal := error.__cause__, BadRequest) and "warning" in refusal.facts:
@@ -210,7 +210,7 @@ class Signature:
         stream_decoder: The decoder for the items of the request stream.
         names: The names of the parameters that the body provides.
         single: The decoder if the body is the one required argument, else None. The hot path calls it directly.
-        obstacle: The error to raise if no payload can ever match the parameters, or None.
+        config_error: The error to raise if no payload can ever match the parameters, or None.
     """
 
     def __init__(
@@ -222,7 +222,7 @@ class Signature:
         warn: Warn = warn_in_process,
     ) -> None:
         def decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
-            return judging(decoder_of(kind, checks=checks), warn, f"handler {name}")
+            return with_validators(decoder_of(kind, checks=checks), warn, f"handler {name}")
 
         self.decoder_of = decoder
         wanted = (p for p in parameters if hints.get(p) is Context or Context in typing.get_args(hints.get(p)))
@@ -235,14 +235,14 @@ class Signature:
         self.stream_name = next(iter(streams), None)
         item = next(iter(typing.get_args(streams[self.stream_name])), Any) if self.stream_name else Any
         self.stream_decoder: msgspec.msgpack.Decoder[Any] = decoder(item)
-        asides = {self.context_name, self.stream_name} - {None}
-        taken = [p for p in parameters.values() if p.name not in asides]
+        injected = {self.context_name, self.stream_name} - {None}
+        taken = [p for p in parameters.values() if p.name not in injected]
         for parameter in taken:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 raise TypeError(f"it takes {parameter}; expected named parameters only")
         self._name = name
         self.names = tuple(parameter.name for parameter in taken)
-        self._by_keyword = _needs_keywords(parameters, asides)
+        self._by_keyword = _needs_keywords(parameters, injected)
         self._optional = len(taken) == 1 and taken[0].default is not inspect.Parameter.empty
         self._by_name: msgspec.msgpack.Decoder[Any] | None = None
         self._by_position: msgspec.msgpack.Decoder[Any] | None = None
@@ -255,7 +255,7 @@ class Signature:
             self._by_position = decoder(_struct(name, taken, hints, array_like=True))
         self.single = None if self._optional else self._value
         required = {each.name: hints.get(each.name, Any) for each in taken if each.default is each.empty}
-        self.obstacle = obstacle_of(name, required | {self.stream_name or "": item})
+        self.config_error = undecodable_error(name, required | {self.stream_name or "": item})
 
     def arguments(self, body: Body) -> tuple[Any, ...]:
         """Decode a body into the positional arguments for one call.
@@ -294,8 +294,8 @@ class Signature:
     def _unknown_in(self, encoded: memoryview) -> str:
         """Name the arguments that have no parameter, without their values. Return an empty text if there is none."""
         try:
-            given = _outline.decode(encoded)
-        except MISFITS:
+            given = _arguments_decoder.decode(encoded)
+        except DECODE_ERRORS:
             return ""
         if isinstance(given, list):
             return f"{len(given) - len(self.names)} further argument(s)" if len(given) > len(self.names) else ""
@@ -314,7 +314,7 @@ def signature_of(
 ) -> Signature:
     """Read a handler's parameters and annotations (a bound method's `self` is not among them).
 
-    Without `strict`, the caller decides what follows from `Signature.obstacle`.
+    Without `strict`, the caller decides what follows from `Signature.config_error`.
 
     Raises:
         ConfigError: It takes `*args` or `**kwargs`, or an annotation names a type that cannot be decoded.
@@ -329,12 +329,12 @@ def signature_of(
         raise ConfigError(
             f"handler {name} cannot be served: {error}", hint="pass a function with types that MessagePack can hold"
         ) from error
-    if strict and signature.obstacle is not None:
-        raise signature.obstacle
+    if strict and signature.config_error is not None:
+        raise signature.config_error
     return signature
 
 
-def obstacle_of(name: str, required: Mapping[str, Any]) -> ConfigError | None:
+def undecodable_error(name: str, required: Mapping[str, Any]) -> ConfigError | None:
     """Return the error for a handler with a required parameter that cannot be decoded, or None.
 
     `required` maps the names of the required parameters to their types.
@@ -357,14 +357,14 @@ def is_async_handler(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or type(getattr(function, "_is_coroutine", None)) is object
 
 
-def _needs_keywords(parameters: Mapping[str, inspect.Parameter], asides: Collection[str | None]) -> bool:
+def _needs_keywords(parameters: Mapping[str, inspect.Parameter], injected: Collection[str | None]) -> bool:
     """Return whether a payload parameter is keyword-only, or follows the context or the stream, which go by keyword."""
-    kinds = [parameter.kind for parameter in parameters.values() if parameter.name not in asides]
-    for name in asides:
+    kinds = [parameter.kind for parameter in parameters.values() if parameter.name not in injected]
+    for name in injected:
         if name is not None and parameters[name].kind is inspect.Parameter.POSITIONAL_ONLY:
             raise TypeError(f"its parameter {name!r} cannot be given by keyword; remove the / after it")
-    behind = list(parameters)[len(parameters) - len(asides) :]
-    return inspect.Parameter.KEYWORD_ONLY in kinds or bool(set(behind) - set(asides))
+    behind = list(parameters)[len(parameters) - len(injected) :]
+    return inspect.Parameter.KEYWORD_ONLY in kinds or bool(set(behind) - set(injected))
 
 
 def _closed(struct: Any) -> Any:

@@ -14,10 +14,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import start_task
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable
 from fdn.parts import PARTS
 from fdn.runtime.membership.view import View
+from fdn.scopes.background import start_task
 from fdn.topologies.records import RecordsSettings
 
 if TYPE_CHECKING:
@@ -29,9 +29,9 @@ KNOWS: Final = "fdn.node.knows"
 # Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
 _PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 4 for each in PARTS if each.record_bytes_max)
 OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTES_MAX
-_PATIENCE_S: Final = 0.5  # the timeout of one request
+_REQUEST_TIMEOUT_S: Final = 0.5  # the timeout of one request
 _WAITING_MAX: Final = 128  # requesters that wait here at once
-_PATIENCE_MS_MAX: Final = 10_000
+_TIMEOUT_MS_MAX: Final = 10_000
 
 
 class RecordAcks:
@@ -53,7 +53,7 @@ class RecordAcks:
         self._caught_up = caught_up
         self._waiting = 0
 
-    async def wait_told(self, timeout_s: float, *, is_start: bool = False) -> tuple[str, ...]:
+    async def wait_confirmed(self, timeout_s: float, *, is_start: bool = False) -> tuple[str, ...]:
         """Wait until the chosen members have applied this node's current record, or the timeout passes.
 
         Args:
@@ -64,22 +64,27 @@ class RecordAcks:
             The names of the members that have not confirmed.
         """
         ends_at = self._loop.time() + timeout_s
-        told = {node: start_task(self._told(node, ends_at), self._loop) for node in sorted(self._asked(is_start))}
+        acks = {
+            node: start_task(self._request_ack(node, ends_at), self._loop)
+            for node in sorted(self._members_to_query(is_start))
+        }
         try:
             async with asyncio.timeout_at(ends_at):
-                await self._until_all(told)
+                await self._wait_for_all(acks)
         except TimeoutError:
             pass  # the result names the members that have not confirmed
         finally:
-            for task in told.values():
+            for task in acks.values():
                 task.cancel()
         members = self._control.view().members
-        return tuple(sorted(members[node].name for node, task in told.items() if node in members and not _yes(task)))
+        return tuple(
+            sorted(members[node].name for node, task in acks.items() if node in members and not _has_confirmed(task))
+        )
 
-    async def answer(self, payload: Any) -> bool:
+    async def on_request(self, payload: Any) -> bool:
         """Serve `fdn.node.knows`: return whether this node applies a record's version before the timeout."""
         match payload:
-            case [str(node), [int(generation), int(counter)], int(patience_ms)]:
+            case [str(node), [int(generation), int(counter)], int(timeout_ms)]:
                 wanted = (generation, counter)
             case _:
                 raise BadRequest(f"{KNOWS} takes a list", hint="[node id, [generation, counter], milliseconds]")
@@ -87,7 +92,7 @@ class RecordAcks:
             raise Overloaded(f"{_WAITING_MAX} other requests wait for an answer to {KNOWS}", hint="try again")
         self._waiting += 1
         try:
-            async with asyncio.timeout(min(max(patience_ms, 0), _PATIENCE_MS_MAX) / 1000):
+            async with asyncio.timeout(min(max(timeout_ms, 0), _TIMEOUT_MS_MAX) / 1000):
                 while (self._control.record_version(node) or (-1, -1)) < wanted:
                     await self._control.next_view()
                 await self._caught_up()
@@ -97,40 +102,40 @@ class RecordAcks:
             self._waiting -= 1
         return True
 
-    def _asked(self, is_start: bool) -> set[str]:
+    def _members_to_query(self, is_start: bool) -> set[str]:
         """Return the members that must confirm: all live ones, or the neighbours in a large cluster or join storm."""
         view = self._control.view()
         living = _living(view)
-        if len(living) <= view.direct_max and not (is_start and self._control.is_crowded()):
+        if len(living) <= view.direct_max and not (is_start and self._control.is_join_storm()):
             return living
         return {node for node in living if view.members[node].neighbour}
 
-    async def _until_all(self, told: "dict[str, asyncio.Task[bool]]") -> None:
+    async def _wait_for_all(self, acks: "dict[str, asyncio.Task[bool]]") -> None:
         """Wait until all tasks are done. Cancel and remove the task of each member that dies or leaves meanwhile."""
-        while waiting := [task for task in told.values() if not task.done()]:
+        while waiting := [task for task in acks.values() if not task.done()]:
             change = self._control.next_view()
             either: list[asyncio.Future[Any]] = [*waiting, change]
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             change.cancel()
-            for node in sorted(told.keys() - _living(self._control.view())):
-                told.pop(node).cancel()
+            for node in sorted(acks.keys() - _living(self._control.view())):
+                acks.pop(node).cancel()
 
-    async def _told(self, node: str, ends_at: float) -> bool:
+    async def _request_ack(self, node: str, ends_at: float) -> bool:
         """Return whether a member confirms before `ends_at`.
 
         Retry, because a request or reply may be lost with its link.
         """
         me = self._control.node
         while (left_s := ends_at - self._loop.time()) > 0:
-            patience_s = min(left_s, _PATIENCE_S)
-            question = [me, self._control.record_version(me), int(patience_s * 1000)]
+            timeout_s = min(left_s, _REQUEST_TIMEOUT_S)
+            request = [me, self._control.record_version(me), int(timeout_s * 1000)]
             try:
-                if await self._control.ask(node, KNOWS, question, patience_s) is True:
+                if await self._control.send_request(node, KNOWS, request, timeout_s) is True:
                     return True
             except DeadlineExceeded:
                 pass
             except Unreachable:
-                await asyncio.wait([self._control.next_view()], timeout=patience_s)  # there may be a link by then
+                await asyncio.wait([self._control.next_view()], timeout=timeout_s)  # there may be a link by then
             except Error:
                 return False  # the member's version lacks this request, or the member is overloaded
         return False
@@ -140,5 +145,5 @@ def _living(view: View) -> set[str]:
     return {node for node, member in view.members.items() if not member.me and member.status in ("alive", "suspect")}
 
 
-def _yes(task: "asyncio.Task[bool]") -> bool:
+def _has_confirmed(task: "asyncio.Task[bool]") -> bool:
     return task.done() and not task.cancelled() and task.exception() is None and task.result()

@@ -16,9 +16,9 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
-from fdn.failures import message_of
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope, new_span, new_trace, scope_var
+from fdn.values.exception_reports import message_of
 
 __all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "group_key", "keep_trace", "trace_id_of")
 

@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 from fdn.errors import BadRequest, ConfigError
 
-__all__ = ("Patterns", "is_pattern", "valid_event_id", "valid_pattern", "valid_queue", "valid_subject")
+__all__ = ("PatternTrie", "is_pattern", "valid_event_id", "valid_pattern", "valid_queue", "valid_subject")
 
 T = TypeVar("T")
 
@@ -114,7 +114,7 @@ class _Branch(Generic[T]):
         return [it for it in (*named, self.any) if it is not None]
 
 
-class Patterns(Generic[T]):
+class PatternTrie(Generic[T]):
     """A multimap from patterns to values, which is searched by subject.
 
     It is a trie of tokens, so a look-up visits only the patterns that share tokens with the subject.

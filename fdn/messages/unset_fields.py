@@ -161,12 +161,12 @@ def _may_take(kind: Any, value: Any) -> bool:
         return True
     return type(value) is dict and all(
         (not tags or value[key] in tags) if key in value else not is_required
-        for key, is_required, tags in _demands(kind)
+        for key, is_required, tags in _key_requirements(kind)
     )
 
 
 @functools.lru_cache(maxsize=1024)
-def _demands(model: Any) -> list[tuple[str, bool, list[Any]]]:
+def _key_requirements(model: Any) -> list[tuple[str, bool, list[Any]]]:
     """Return each key of a model, whether a sender must write that key, and the values of its `Literal`."""
     found = []
     for key, (_, info) in fields_by_key(model).items():

@@ -1,8 +1,9 @@
 """Runs pydantic's validators outside a model, on new input only.
 
 A validator gets a copy. It may refuse the input, but its result is never used, because released programs expect the
-sent value. Validators run only within `judged`, so stored work and replays never meet them. A pydantic dataclass may
-have run its validators at the sender, and its encoding does not say so. Its validators therefore only cause warnings.
+sent value. Validators run only within `decode_validated`, so stored work and replays never meet them. A pydantic
+dataclass may have run its validators at the sender, and its encoding does not say so. Its validators therefore only
+cause warnings.
 """
 
 import contextlib
@@ -17,20 +18,28 @@ from typing import Annotated, Any, Final, TypeVar
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.messages.bounds import BOUNDS
-from fdn.messages.descriptions import Constrained
 from fdn.messages.encoding import are_equal, encode_inline
-from fdn.messages.models import is_model, validator_of
+from fdn.messages.meta_bounds import BOUNDS
+from fdn.messages.pydantic_models import is_model, validator_of
+from fdn.messages.type_descriptions import Constrained
 from fdn.warnings.kinds import Warn, WarningKind
 from fdn.warnings.values import CONSTRAINT_SKIPPED, VALIDATOR_RESULT_UNUSED
 
-__all__ = ("dataclass_judge", "ignored_bounds", "judged", "note", "parameter_judge", "plain_form", "report_refusal")
+__all__ = (
+    "dataclass_check",
+    "decode_validated",
+    "ignored_bounds",
+    "note_finding",
+    "parameter_check",
+    "plain_form",
+    "report_refusal",
+)
 
 _T = TypeVar("_T")
 _findings: Final = contextvars.ContextVar[dict[WarningKind, str] | None]("fdn_findings", default=None)
 
 
-def judged(warn: Warn, place: str, decode: Callable[[], _T]) -> _T:
+def decode_validated(warn: Warn, place: str, decode: Callable[[], _T]) -> _T:
     """Decode new input with its validators, and then report their findings."""
     found: dict[WarningKind, str] = {}
     token = _findings.set(found)
@@ -46,13 +55,13 @@ def judged(warn: Warn, place: str, decode: Callable[[], _T]) -> _T:
 def report_refusal(warn: Warn, place: str, decode: Callable[[], Any]) -> None:
     """Warn if the checks of new input refuse a stored value. A replay must accept whatever an earlier run has."""
     try:
-        judged(warn, place, decode)
+        decode_validated(warn, place, decode)
     except (ValueError, BadRequest):
         warn(CONSTRAINT_SKIPPED, place, "a value passes, although a constraint or validator refuses it")
 
 
-def note(kind: WarningKind, detail: str, value: Any = None) -> Any:
-    """Add a finding for `judged`, and return `value`."""
+def note_finding(kind: WarningKind, detail: str, value: Any = None) -> Any:
+    """Add a finding for `decode_validated`, and return `value`."""
     if (found := _findings.get()) is not None:
         found.setdefault(kind, detail)
     return value
@@ -63,7 +72,7 @@ def plain_form(value: Any) -> Any:
     return msgspec.msgpack.decode(encode_inline(value))
 
 
-def parameter_judge(kind: Constrained, base: Any) -> Callable[[Any], None]:
+def parameter_check(kind: Constrained, base: Any) -> Callable[[Any], None]:
     """Return a function that raises `ValueError` if the validators or the later constraints refuse a value.
 
     Args:
@@ -87,15 +96,17 @@ def parameter_judge(kind: Constrained, base: Any) -> Callable[[Any], None]:
                 raise ValueError(f"{error} {advice}" if names else str(error)) from error
             # The validator may expect another form of the value, or the other fields of a model.
             cause = type(error.__cause__ or error).__name__
-            note(CONSTRAINT_SKIPPED, f"the validator {names} raises {cause}, and the value passes")
+            note_finding(CONSTRAINT_SKIPPED, f"the validator {names} raises {cause}, and the value passes")
         else:
             if not are_equal(result, value):
-                note(VALIDATOR_RESULT_UNUSED, f"the validator {names} would change a value, which passes unchanged")
+                note_finding(
+                    VALIDATOR_RESULT_UNUSED, f"the validator {names} would change a value, which passes unchanged"
+                )
 
     return judge
 
 
-def dataclass_judge(annotation: Any) -> Callable[[Any], Any]:
+def dataclass_check(annotation: Any) -> Callable[[Any], Any]:
     """Return a function that revalidates a pydantic dataclass instance, and returns the instance unchanged.
 
     The function only notes a finding, if the validators would refuse or change the instance. Either suggests that its
@@ -111,12 +122,12 @@ def dataclass_judge(annotation: Any) -> Callable[[Any], Any]:
             once = validator()(_input_of(value))
             # A validator that changes its own result too may have produced the received value.
             if plain_form(once) != plain_form(value) and are_equal(once, validator()(_input_of(once))):
-                note(VALIDATOR_RESULT_UNUSED, f"the validators of {cls.__name__} would change a value")
+                note_finding(VALIDATOR_RESULT_UNUSED, f"the validators of {cls.__name__} would change a value")
         except (TypeError, ValueError, RuntimeError) as error:
             for name in (next(iter(it["loc"]), "") for it in _errors_of(error)):
                 if not _is_converted(value, name):
                     where = f"{cls.__name__}.{name}" if name in cls.__pydantic_fields__ else cls.__name__
-                    note(
+                    note_finding(
                         CONSTRAINT_SKIPPED, f"a value passes, although a validator or constraint of {where} refuses it"
                     )
         return value

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Overloaded
-from fdn.handle import Handle
-from fdn.metrics.forked import orphan_class
+from fdn.metrics.fork_warning import orphan_class
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsQuery, MetricsResult
 from fdn.metrics.readings import MetricKind, MetricValues, Readings
 from fdn.metrics.settings import MetricsSettings
+from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration, refuse_months, to_seconds
 
 if TYPE_CHECKING:
-    from fdn.values.moments import Moment
+    from fdn.values.time_parsing import Moment
 
 __all__ = ("CounterMetric", "GaugeMetric", "MetricFamily", "Metrics", "own_readings")
 
@@ -177,7 +177,7 @@ class MetricFamily(Generic[M]):
 
 
 def _after_fork() -> None:
-    """In a forked child, make every inherited metric warn at its first change: see `fdn.metrics.forked`."""
+    """In a forked child, make every inherited metric warn at its first change: see `fdn.metrics.fork_warning`."""
     for family in list(_families):
         family._class = orphan_class(_CLASSES[family._kind])
         for metric in family._series.values():
@@ -265,7 +265,7 @@ class Metrics(Handle):
             BadRequest: An argument is invalid.
         """
         if not isinstance(until, int | float | None):
-            from fdn.values.moments import read_moment
+            from fdn.values.time_parsing import read_moment
 
             until = read_moment("until", until, time.time())
         refuse_months("last", last)

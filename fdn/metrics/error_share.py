@@ -22,8 +22,8 @@ __all__ = (
     "blame_handler",
     "error_share",
     "is_callers_fault",
+    "is_handler_fault",
     "is_in_share",
-    "judge_fault",
 )
 
 E = TypeVar("E", bound=BaseException)
@@ -35,7 +35,7 @@ _CLASSES: Final[tuple[type[errors.Error], ...]] = tuple(getattr(errors, it) for 
 _VERDICT: Final = "_is_handlers_fault"  # set through `vars`, because a user's subclass may be frozen
 
 
-def judge_fault(error: BaseException) -> bool:
+def is_handler_fault(error: BaseException) -> bool:
     """Return whether an error of a `CALLERS_FAULT` class is the handler's fault. The first verdict is kept."""
     if not isinstance(error, _CLASSES):
         return False

@@ -18,7 +18,7 @@ import msgspec
 
 from fdn.metrics.query import MetricPoint
 
-__all__ = ("DAY_S", "Forecast", "Forecaster", "SortedWindow", "forecast", "history_needed_s", "regular")
+__all__ = ("DAY_S", "Forecast", "Forecaster", "SortedWindow", "forecast", "history_needed_s", "resample")
 
 DAY_S: Final = 86_400
 
@@ -26,8 +26,8 @@ _WEEK: Final = 7  # the seasons (days) in a week
 _RULES: Final = 9
 _SHARPNESS: Final = 8  # a rule with twice the error of the best has 2 ** -8 of its weight
 _SCALE_MAX: Final = 3.0  # the largest factor by which the current level may scale an earlier day
-_COVER: Final = 0.9
-_COVER_GAIN: Final = 0.01
+_COVERAGE: Final = 0.9
+_COVERAGE_GAIN: Final = 0.01
 _CHECKS_PER_HORIZON: Final = 3
 _CHECKS_MIN: Final = 5  # with fewer checked forecasts, the spread of the guesses widens the bound
 _CLOSE: Final = 0.2
@@ -98,11 +98,11 @@ class Forecaster:
         self._levels: list[float] = []  # the values, smoothed
         self._outcomes: list[float] = []  # for each step, the true value of the forecast target
         self._recent: collections.deque[float] = collections.deque(maxlen=self._width)
-        self._open: collections.deque[tuple[int, list[float], tuple[float, float]]] = collections.deque()
+        self._pending: collections.deque[tuple[int, list[float], tuple[float, float]]] = collections.deque()
         self._losses = [0.0] * _RULES
         self._typical, self._rises = SortedWindow(self._memory), SortedWindow(self._memory)
         self._errors = SortedWindow(3 * self._memory)
-        self._cover = _COVER
+        self._coverage_level = _COVERAGE
         self._checked = self._close = self._covered = 0
 
     def add(self, value: float) -> None:
@@ -114,7 +114,7 @@ class Forecaster:
         levels.append((levels[-1] + value) / 2 if levels else value)
         outcomes.append(outcome := max(recent))
         self._count = count = self._count + 1
-        if (waiting := self._open) and waiting[0][0] == count:
+        if (waiting := self._pending) and waiting[0][0] == count:
             _, guesses, (median, high) = waiting.popleft()
             self._check(outcome, guesses, median, high)
         if count % self._every == 0 and count >= self._width:
@@ -142,8 +142,8 @@ class Forecaster:
             usual_day = sorted(then)[_WEEK // 2] * _scale(level, usual_level)
         elif days := self._days[: bisect.bisect_left(self._days, known)]:
             yesterday = outcomes[ahead - 1 - days[0]]
-            usual_level = _middle([levels[-1 - lag] for lag in days])
-            usual_day = _middle([outcomes[ahead - 1 - lag] for lag in days]) * _scale(level, usual_level)
+            usual_level = _median([levels[-1 - lag] for lag in days])
+            usual_day = _median([outcomes[ahead - 1 - lag] for lag in days]) * _scale(level, usual_level)
         if self._week < known:
             last_week = outcomes[ahead - 1 - self._week]
             last_week_scaled = last_week * _scale(level, levels[-1 - self._week])
@@ -163,7 +163,7 @@ class Forecaster:
         for rule in sorted(range(_RULES), key=guesses.__getitem__):
             if (left := left - weights[rule]) <= 0:
                 break
-        median, margin = guesses[rule], self._errors.quantile(self._cover)
+        median, margin = guesses[rule], self._errors.quantile(self._coverage_level)
         if self._checked < _CHECKS_MIN:
             margin = max(margin, max(guesses) - min(guesses))
         return median, median + margin if margin > 0 else median
@@ -179,8 +179,8 @@ class Forecaster:
         self._errors.add(outcome - median)
         self._close += abs(median - outcome) <= _CLOSE * size
         self._covered += (is_covered := outcome <= high + 1e-9 * size)
-        cover = self._cover + _COVER_GAIN * (_COVER - is_covered)
-        self._cover = 0.5 if cover < 0.5 else 1.0 if cover > 1.0 else cover
+        cover = self._coverage_level + _COVERAGE_GAIN * (_COVERAGE - is_covered)
+        self._coverage_level = 0.5 if cover < 0.5 else 1.0 if cover > 1.0 else cover
 
 
 def history_needed_s(ahead_s: float) -> float:
@@ -202,7 +202,7 @@ def forecast(values: Sequence[float], step_s: float, ahead_s: float, *, peak: bo
     return forecaster.predict()
 
 
-def regular(points: Iterable[MetricPoint], step_s: float) -> list[float]:
+def resample(points: Iterable[MetricPoint], step_s: float) -> list[float]:
     """Return one value for each step: a counter's rate, or a gauge's value. A gap repeats the value before it."""
     values: list[float] = []
     last_at = 0.0
@@ -213,7 +213,7 @@ def regular(points: Iterable[MetricPoint], step_s: float) -> list[float]:
     return values
 
 
-def _middle(values: list[float]) -> float:
+def _median(values: list[float]) -> float:
     values.sort()
     return (values[len(values) // 2] + values[(len(values) - 1) // 2]) / 2
 

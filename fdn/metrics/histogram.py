@@ -94,7 +94,7 @@ class _Stopwatch:
         self._histogram.observe(time.perf_counter() - self._began)
 
 
-class _Folder:
+class _BatchFolder:
     """Folds whole batches of samples into a `Distribution`, in Python or with numpy. The process has one instance."""
 
     def __init__(self) -> None:
@@ -148,4 +148,4 @@ class _Folder:
         return True
 
 
-_FOLDER: Final = _Folder()
+_FOLDER: Final = _BatchFolder()

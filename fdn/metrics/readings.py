@@ -7,7 +7,7 @@ import msgspec
 
 from fdn.metrics.distribution import Distribution
 
-__all__ = ("Labels", "MetricKind", "MetricValues", "Readings", "Value", "accumulate", "change", "fold_value")
+__all__ = ("Labels", "MetricKind", "MetricValues", "Readings", "Value", "accumulate", "fold_value", "readings_delta")
 
 MetricKind: TypeAlias = Literal["counter", "gauge", "histogram"]
 Labels: TypeAlias = tuple[tuple[str, str], ...]
@@ -43,7 +43,7 @@ def fold_value(total: Value | None, more: Value) -> Value:
     return total
 
 
-def change(now: Readings, earlier: Readings, *, keep_idle: bool) -> Readings:
+def readings_delta(now: Readings, earlier: Readings, *, keep_idle: bool) -> Readings:
     """Return the increase of counters and histograms, and the current value of gauges."""
     changed = {}
     for name, metric in now.items():

@@ -12,12 +12,12 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.errors import Overloaded
 from fdn.messages.offers import Interest, Offer, Offers, encode_offers
 from fdn.messages.record_acks import OFFERS_BYTES_MAX
+from fdn.scopes.background import cancel
 
-__all__ = ("Announcer",)
+__all__ = ("RecordAnnouncer",)
 
 _log = logging.getLogger("fdn.services.registry.announcer")
 _AT_ONCE_SERVICES_MAX: Final = 16
@@ -25,7 +25,7 @@ _BATCH_S: Final = 0.05
 _FRAMING_BYTES: Final = 32  # the names and lengths of the record's lists
 
 
-class Announcer:
+class RecordAnnouncer:
     """Keeps this node's published record up to date. All methods run on the user's loop.
 
     Args:
@@ -56,7 +56,7 @@ class Announcer:
         self._interests = interests
         self._of_clients = of_clients
         self._send = send
-        self._apply_here = apply_here
+        self._apply_locally = apply_here
         self._published = Offers()
         self._unpublished_bytes = 0
         self._batch: asyncio.TimerHandle | None = None
@@ -95,7 +95,7 @@ class Announcer:
         if len(self.encoded) + self._unpublished_bytes + _FRAMING_BYTES > OFFERS_BYTES_MAX:
             self.publish()  # the estimate is too large: check the exact size
             return
-        self._apply_here(service, offer)
+        self._apply_locally(service, offer)
         if self._batch is None:
             self._batch = asyncio.get_running_loop().call_later(_BATCH_S, self._publish_batch)
 

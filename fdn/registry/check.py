@@ -11,9 +11,9 @@ from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.values.durations import to_seconds
 
-__all__ = ("Check", "Looking", "checks_of")
+__all__ = ("Check", "CheckSpec", "checks_of")
 
-Looking: TypeAlias = "str | Callable[..., Any] | Check"
+CheckSpec: TypeAlias = "str | Callable[..., Any] | Check"
 _SCHEMES: Final = ("call", "http", "https", "script", "tcp")
 _INTERVAL_S_MIN: Final = 0.01
 _CHECKS_MAX: Final = 16  # per service
@@ -87,15 +87,15 @@ class Check:
         return self.what.partition(":")[0] if isinstance(self.what, str) else ""
 
 
-def checks_of(service: str, looking: Sequence[Looking]) -> tuple[Check, ...]:
+def checks_of(service: str, specs: Sequence[CheckSpec]) -> tuple[Check, ...]:
     """Validate a service's declared checks, and wrap each plain string or function in a `Check`.
 
     Raises:
         ConfigError: A check is invalid, there are too many, or two have the same name.
     """
-    if isinstance(looking, str | Check) or callable(looking):
-        raise ConfigError(f"service {service!r}: checks={looking!r}", hint="expected a list")
-    checks = tuple(one if isinstance(one, Check) else Check(one) for one in looking)
+    if isinstance(specs, str | Check) or callable(specs):
+        raise ConfigError(f"service {service!r}: checks={specs!r}", hint="expected a list")
+    checks = tuple(one if isinstance(one, Check) else Check(one) for one in specs)
     if len(checks) > _CHECKS_MAX:
         raise ConfigError(f"service {service!r} has {len(checks)} checks", hint=f"expected at most {_CHECKS_MAX}")
     names = [check.name for check in checks]

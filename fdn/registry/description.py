@@ -10,7 +10,7 @@ from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.values.text import unprintable
 
-__all__ = ("Description",)
+__all__ = ("ServiceDescription",)
 
 _LABEL: Final = re.compile(r"[\w./-]{1,64}")
 _LABELS_MAX: Final = 32
@@ -19,7 +19,7 @@ _WEIGHT_MAX: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Description:
+class ServiceDescription:
     """Labels, weight and endpoint of one service of this node.
 
     Raises:

@@ -14,12 +14,12 @@ from typing import Final
 import msgspec
 
 from fdn.errors import BadRequest, Error, NotFound, Unreachable
-from fdn.messages.directory import Balance, Route
 from fdn.messages.offers import Offer, decode_offer, decode_offers, sections, split_offers
-from fdn.registry.index import Change, Index
-from fdn.registry.instance import Instance, instance_of, targets_of, why_not
-from fdn.registry.matching import Match, match_of
-from fdn.registry.queries import Queries
+from fdn.messages.route_directory import BalancingPolicy, Route
+from fdn.registry.index import Change, InstanceIndex
+from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason
+from fdn.registry.matching import Match, parse_match
+from fdn.registry.query_cache import QueryCache
 from fdn.registry.watching import Watches
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
@@ -30,7 +30,7 @@ _MATCHES_MAX: Final = 1024  # most cached routes for match expressions
 
 
 class RegistryDirectory:
-    """Implements `fdn.messages.directory.Directory` on top of the registry's index.
+    """Implements `fdn.messages.route_directory.Directory` on top of the registry's index.
 
     Attributes:
         index: All known instances. Callers only read it.
@@ -41,14 +41,14 @@ class RegistryDirectory:
     """
 
     def __init__(self) -> None:
-        self.index = Index()
-        self.queries = Queries(self.index)
+        self.index = InstanceIndex()
+        self.queries = QueryCache(self.index)
         self.watches = Watches()
         self.routes: dict[str, Route] = {}
-        self.balance: Callable[[str, Sequence[str]], Balance | None] = lambda target, nodes: None
+        self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda target, nodes: None
         self._view = EMPTY_VIEW
         self._known: dict[str, dict[bytes, Instance]] = {}  # node id -> encoded offer -> decoded instance
-        self._to_one: dict[str, set[str]] = {}  # name or id after the @ -> the keys of its cached routes
+        self._node_routes: dict[str, set[str]] = {}  # name or id after the @ -> the keys of its cached routes
         self._matching: dict[str, dict[str, Route]] = {}  # cached routes, by target and match
         self._n_matching = 0
         self._changes = 0
@@ -67,21 +67,23 @@ class RegistryDirectory:
                     self._forget_routes_to(former.members[node])
                     changes += self.index.put(node, ())
                 continue
-            before, encoded, told = former.members.get(node), view.offers.get(node), former.offers.get(node)
+            before, encoded, former_encoded = former.members.get(node), view.offers.get(node), former.offers.get(node)
             if member.me and member.state is NodeState.DRAINING and encoded:
                 self._last_resorts = {(node, offer.name) for offer in decode_offers(encoded).services}
-            stands_the_same = before is not None and _standing(before) == _standing(member)
-            if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
+            is_same_status = before is not None and _member_status(before) == _member_status(member)
+            if not is_same_status or (encoded and sections(encoded)[0]) != (
+                former_encoded and sections(former_encoded)[0]
+            ):
                 self._forget_routes_to(member)
-                changes += self.index.put(node, self._instances(member, encoded, stands_the_same))
-        return self._spread(changes)
+                changes += self.index.put(node, self._instances(member, encoded, is_same_status))
+        return self._propagate(changes)
 
     def put_unpublished(self, node: str, service: str, offer: Offer | None) -> list[Change]:
         """Apply a change of this node's own that its record does not have yet. None removes the service."""
         member = self._view.members[node]
         self._unpublished.setdefault(node, {})[service] = offer
         self._forget_routes_to(member)
-        return self._spread(self.index.put_one(node, service, instance_of(member, offer) if offer else None))
+        return self._propagate(self.index.put_one(node, service, instance_of(member, offer) if offer else None))
 
     def forget_unpublished(self, node: str) -> None:
         """Make the next view replace all that `put_unpublished` applied, even if the record has not changed."""
@@ -89,19 +91,19 @@ class RegistryDirectory:
             others = {each: encoded for each, encoded in self._view.offers.items() if each != node}
             self._view = msgspec.structs.replace(self._view, offers=others)
 
-    def _spread(self, changes: list[Change]) -> list[Change]:
+    def _propagate(self, changes: list[Change]) -> list[Change]:
         """Apply changes of the index to the routes, the cached queries and the watches, and return them."""
         if changes:
             self._changes += 1
             touched: dict[str, bool] = {}  # targets, and whether the change affects routes without a match
             for change in changes:
-                matters = _matters(change)
-                for target in _touched(change):
-                    touched[target] = touched.get(target, False) or matters
-            for target, matters in touched.items():
-                self._renew(target, matters)
-            self.queries.take_in(changes)
-            self.watches.tell(changes)
+                affects_routes = _affects_routes(change)
+                for target in _targets_touched(change):
+                    touched[target] = touched.get(target, False) or affects_routes
+            for target, affects_routes in touched.items():
+                self._renew(target, affects_routes)
+            self.queries.on_changes(changes)
+            self.watches.notify(changes)
         return changes
 
     def route(self, target: str) -> Route:
@@ -132,7 +134,7 @@ class RegistryDirectory:
         route = None if routes is None else routes.get(match)
         if route is not None:
             return route
-        wanted = match_of(match)
+        wanted = parse_match(match)
         if "@" in target:
             raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
         offered = self.index.serving(target)
@@ -159,7 +161,7 @@ class RegistryDirectory:
     def forget_routes(self) -> None:
         """Drop all cached routes, so that they are rebuilt with the current load balancing."""
         self.routes.clear()
-        self._to_one.clear()
+        self._node_routes.clear()
         self._matching.clear()
         self._n_matching = 0
 
@@ -171,9 +173,9 @@ class RegistryDirectory:
             offers[node] = tuple(offer for _, offer in merged if offer and offer.ready and not offer.external)
         return offers
 
-    def _instances(self, member: Member, encoded: bytes | None, stands_the_same: bool) -> Collection[Instance]:
+    def _instances(self, member: Member, encoded: bytes | None, is_same_status: bool) -> Collection[Instance]:
         """Return a member's instances. If its status is unchanged, unchanged offers are not decoded again."""
-        known = self._known.get(member.node, {}) if stands_the_same else {}
+        known = self._known.get(member.node, {}) if is_same_status else {}
         self._known[member.node] = now = {}
         if encoded is not None and member.status in _LIVING:
             for part in split_offers(encoded):
@@ -189,10 +191,10 @@ class RegistryDirectory:
                 return kept + [instance_of(member, each) for each in newer.values() if each]
         return now.values()
 
-    def _renew(self, target: str, matters: bool) -> None:
+    def _renew(self, target: str, affects_routes: bool) -> None:
         """Rebuild a route whose nodes have changed, in place, so that the hot path finds the new one."""
         self._n_matching -= len(self._matching.pop(target, ()))
-        if matters and target in self.routes:
+        if affects_routes and target in self.routes:
             nodes = self._choose(self.index.serving(target))
             if nodes:
                 self.routes[target] = self._make(target, nodes)
@@ -210,7 +212,7 @@ class RegistryDirectory:
 
     def _forget_routes_to(self, member: Member) -> None:
         for known_as in (member.node, member.name):
-            for target in self._to_one.pop(known_as, ()):
+            for target in self._node_routes.pop(known_as, ()):
                 self.routes.pop(target, None)
 
     def _route_to(self, target: str, node: str) -> Route:
@@ -226,7 +228,7 @@ class RegistryDirectory:
             return Route(target, [member.node])
         kept = f"{target}@{node}"
         route = self.routes[kept] = self._make(target, [member.node])
-        self._to_one.setdefault(node, set()).add(kept)
+        self._node_routes.setdefault(node, set()).add(kept)
         return route
 
     def _no_match(self, target: str, match: str) -> NotFound:
@@ -257,23 +259,23 @@ class RegistryDirectory:
         offered = self.index.serving(target)
         if not offered:
             return self._not_found(target)
-        why = "; ".join(f"{instance.node_name}: {why_not(instance)}" for instance in offered[:3])
+        why = "; ".join(f"{instance.node_name}: {unavailable_reason(instance)}" for instance in offered[:3])
         return Unreachable(
             f"none of the {len(offered)} that offer {target!r} takes calls now ({why})",
             hint=f"try again; `fdn why {offered[0].service}` shows each",
         )
 
 
-def _standing(member: Member) -> tuple[object, ...]:
+def _member_status(member: Member) -> tuple[object, ...]:
     """Return the fields of a member that its instances depend on."""
     return member.status, member.state, member.name, member.incarnation[0]
 
 
-def _touched(change: Change) -> set[str]:
+def _targets_touched(change: Change) -> set[str]:
     return {target for instance in (change.before, change.after) if instance for target in targets_of(instance)}
 
 
-def _matters(change: Change) -> bool:
+def _affects_routes(change: Change) -> bool:
     """Return whether a change can affect the routes without a match. Load, which changes most often, cannot."""
     before, after = change.before, change.after
     if before is None or after is None:
@@ -304,7 +306,7 @@ def _best(instances: tuple[Instance, ...], match: Match | None = None) -> list[s
         nearest = min(map(_distance, ready))
         ready = [instance for instance in ready if _distance(instance) == nearest]
     found = [instance for instance in ready if instance.is_well] or ready
-    if match is not None and match.has_wishes and found:
+    if match is not None and match.has_preferences and found:
         most = max(map(match.score, found))
         found = [instance for instance in found if match.score(instance) == most]
     return [instance.node for instance in found]

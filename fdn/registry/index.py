@@ -14,7 +14,7 @@ from fdn.messages.name_hints import NameHints
 from fdn.registry.instance import Instance, targets_of
 from fdn.values.tables import TableTuple
 
-__all__ = ("Change", "Index")
+__all__ = ("Change", "InstanceIndex")
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -36,7 +36,7 @@ class Change(msgspec.Struct, frozen=True):
         return found
 
 
-class Index:
+class InstanceIndex:
     """The index of all known service instances.
 
     Attributes:
@@ -82,7 +82,7 @@ class Index:
 
     def _apply(self, changes: list[Change]) -> list[Change]:
         for change in changes:
-            self._take_in(change)
+            self._apply_one(change)
         if changes:
             self.revision += 1
             self._all = None
@@ -118,7 +118,7 @@ class Index:
         held = self._by_target.get(target)
         return next(iter(held.values())).service if held else target
 
-    def _take_in(self, change: Change) -> None:
+    def _apply_one(self, change: Change) -> None:
         service, node = change.instance.service, change.instance.node
         self._sorted.pop(service, None)
         if change.before is not None:

@@ -9,7 +9,7 @@ import msgspec
 from fdn.messages.offers import Beyond, Offer
 from fdn.runtime.membership.view import Member, NodeState
 
-__all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "why_not")
+__all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "unavailable_reason")
 
 
 class Health(enum.StrEnum):
@@ -85,7 +85,7 @@ class Instance(msgspec.Struct, frozen=True):
         return self.node
 
 
-def why_not(instance: Instance) -> str:
+def unavailable_reason(instance: Instance) -> str:
     """Return why an instance gets no calls, or only gets them as a fallback; empty if it is healthy and ready."""
     if instance.external:
         return f"it is an external service; it listens at {instance.endpoint}"
@@ -132,8 +132,8 @@ def targets_of(instance: Instance) -> tuple[str, ...]:
     return tuple([f"{instance.service}.{method}" for method in instance.methods]) or (instance.service,)
 
 
-def _health(said: str) -> Health:
+def _health(value: str) -> Health:
     try:
-        return Health(said)
+        return Health(value)
     except ValueError:
         return Health.WARNING  # a value from a later version

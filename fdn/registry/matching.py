@@ -15,16 +15,16 @@ from typing import Final
 
 from fdn.errors import BadRequest
 from fdn.registry.instance import HEALTH_RANK, Instance
-from fdn.registry.versions import version_of
+from fdn.registry.versions import version_key
 
-__all__ = ("Match", "match_of")
+__all__ = ("Match", "parse_match")
 
 _Test = Callable[[Instance], bool]
 _CHARACTERS_MAX: Final = 500
 _NESTED_MAX: Final = 16
 _KEPT_MAX: Final = 512
 _TOKENS: Final = re.compile(r"""\s*(?:([\w.:/*+-]+)|"([^"]*)"|(<=|>=|!=|==|[<>=&|!(),?]))""")
-_ORDERS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_ORDER_OPERATORS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _Read = Callable[[Instance], str | None]
 _FIELDS: Final[dict[str, _Read]] = {
     "version": lambda instance: instance.version,
@@ -45,21 +45,21 @@ class Match:
         test: Returns whether an instance matches.
     """
 
-    __slots__ = ("_wishes", "test", "text")
+    __slots__ = ("_preferences", "test", "text")
 
-    def __init__(self, text: str, test: _Test, wishes: tuple[_Test, ...]) -> None:
+    def __init__(self, text: str, test: _Test, preferences: tuple[_Test, ...]) -> None:
         self.text = text
         self.test = test
-        self._wishes = wishes
+        self._preferences = preferences
 
     @property
-    def has_wishes(self) -> bool:
+    def has_preferences(self) -> bool:
         """Whether the expression has preferences, which rank some matching instances above others."""
-        return bool(self._wishes)
+        return bool(self._preferences)
 
     def score(self, instance: Instance) -> int:
         """Return the number of preferences that an instance fulfils."""
-        return sum([wish(instance) for wish in self._wishes])
+        return sum([preference(instance) for preference in self._preferences])
 
     def rank(self, instance: Instance) -> tuple[int, int, int, float, str, str]:
         """The sort key of a matching instance, best first: availability, then preferences, health and load."""
@@ -74,16 +74,16 @@ class Match:
 
 
 @functools.lru_cache(_KEPT_MAX)
-def match_of(text: str) -> Match:
+def parse_match(text: str) -> Match:
     """Parse an expression, with a cache.
 
     Raises:
         BadRequest: The expression has a syntax error. A caret marks the position.
     """
-    return _Reader(text).read()
+    return _Parser(text).read()
 
 
-class _Reader:
+class _Parser:
     """A recursive-descent parser over tokens of (kind, text, position)."""
 
     def __init__(self, text: str) -> None:
@@ -93,14 +93,14 @@ class _Reader:
         self._tokens = self._split()
         self._at = 0
         self._nested = 0
-        self._wishes: list[_Test] = []
+        self._preferences: list[_Test] = []
 
     def read(self) -> Match:
         test = self._any_of()
         kind, found, position = self._tokens[self._at]
         if kind != "end":
             raise self._error(f"expected & or | before {found!r}", position)
-        return Match(self._text, test, tuple(self._wishes))
+        return Match(self._text, test, tuple(self._preferences))
 
     def _any_of(self) -> _Test:
         tests = [self._all_of()]
@@ -109,9 +109,9 @@ class _Reader:
         return tests[0] if len(tests) == 1 else lambda instance: any(test(instance) for test in tests)
 
     def _all_of(self) -> _Test:
-        tests = [self._wish()]
+        tests = [self._preference()]
         while self._take("&", ","):
-            tests.append(self._wish())
+            tests.append(self._preference())
         if len(tests) == 1:
             return tests[0]
 
@@ -123,16 +123,16 @@ class _Reader:
 
         return all_of
 
-    def _wish(self) -> _Test:
-        test = self._one()
+    def _preference(self) -> _Test:
+        test = self._term()
         if not self._take("?"):
             return test
-        self._wishes.append(test)
+        self._preferences.append(test)
         return lambda instance: True
 
-    def _one(self) -> _Test:
+    def _term(self) -> _Test:
         if self._take("!"):
-            test = self._one()
+            test = self._term()
             return lambda instance: not test(instance)
         kind, found, position = self._tokens[self._at]
         if self._take("("):
@@ -147,31 +147,31 @@ class _Reader:
         if kind != "word":
             raise self._error(f"expected a name, found {found!r}" if found else "expected a name", position)
         self._at += 1
-        for sign in ("=", "==", "!=", *_ORDERS):
+        for sign in ("=", "==", "!=", *_ORDER_OPERATORS):
             if self._take(sign):
-                return self._compared(found, sign)
+                return self._comparison(found, sign)
         return lambda instance: found in instance.capabilities or found in instance.labels
 
-    def _compared(self, name: str, sign: str) -> _Test:
+    def _comparison(self, name: str, sign: str) -> _Test:
         kind, wanted, position = self._tokens[self._at]
         if kind != "word":
             raise self._error(f"expected a value after {name}{sign}", position)
         self._at += 1
         read: _Read = _FIELDS.get(name) or (lambda instance: instance.labels.get(name))
-        if sign in _ORDERS:
-            compare, bound = _ORDERS[sign], version_of(wanted)
+        if sign in _ORDER_OPERATORS:
+            compare, bound = _ORDER_OPERATORS[sign], version_key(wanted)
 
             def in_order(instance: Instance) -> bool:
                 has = read(instance)
-                return has is not None and has != "" and compare(version_of(has), bound)
+                return has is not None and has != "" and compare(version_key(has), bound)
 
             return in_order
         if "*" in wanted:
             fits = re.compile(translate(wanted.replace("[", "[[]").replace("?", "[?]"))).match
             equal: _Test = lambda instance: fits(read(instance) or "") is not None  # noqa: E731
         elif name == "version":
-            exactly = version_of(wanted)
-            equal = lambda instance: version_of(instance.version) == exactly  # noqa: E731
+            exactly = version_key(wanted)
+            equal = lambda instance: version_key(instance.version) == exactly  # noqa: E731
         else:
             equal = lambda instance: read(instance) == wanted  # noqa: E731
         return equal if sign != "!=" else lambda instance: not equal(instance)

@@ -12,20 +12,20 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.background import cancel
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.offers import Offer, Offers
 from fdn.registry.check import Check
-from fdn.registry.checking import Checking
-from fdn.registry.description import Description
-from fdn.registry.own import OwnInstances
-from fdn.registry.standing import ServiceStanding
+from fdn.registry.check_status import ServiceCheckStatus
+from fdn.registry.description import ServiceDescription
+from fdn.registry.health_checker import HealthChecker
+from fdn.registry.own_instances import OwnInstances
+from fdn.scopes.background import cancel
 from fdn.settings import RegistrySettings
 
 __all__ = ("OwnServices",)
 
 _log = logging.getLogger("fdn.services.registry.upkeep")
-_AT_ONCE: Final = 4  # burst of changes that are announced without delay, after a quiet time
+_ANNOUNCE_BURST: Final = 4  # burst of changes that are announced without delay, after a quiet time
 
 
 class OwnServices:
@@ -43,7 +43,7 @@ class OwnServices:
         counts_cpu: Whether the time that this thread spends computing counts as load.
 
     Attributes:
-        checking: Runs the health checks.
+        checker: Runs the health checks.
     """
 
     def __init__(
@@ -62,14 +62,14 @@ class OwnServices:
         self._settings = settings
         self._loop = loop
         self._own = OwnInstances()
-        self.checking = Checking(loop, rng, call, self._on_standing, settings.scripts_max)
+        self.checker = HealthChecker(loop, rng, call, self._on_check_status, settings.scripts_max)
         self._loads = loads
         self._cpu = time.thread_time if counts_cpu else lambda: 0.0
         self._cpu_s = self._measured_at = 0.0
         self._announce = announce
         self._announce_one = announce_one
         self._declared = declared
-        self._paid_until = 0.0  # leaky bucket: each announcement adds `change_interval_s`
+        self._bucket_empty_at = 0.0  # leaky bucket: each announcement adds `change_interval_s`
         self._announcing: asyncio.TimerHandle | None = None
         self._measuring: asyncio.TimerHandle | None = None
         self._started = False
@@ -83,24 +83,24 @@ class OwnServices:
         """
         self._started = True
         self._measure_later()
-        await self.checking.start(timeout_s)
+        await self.checker.start(timeout_s)
 
-    def begin(self, description: Description, checks: Sequence[Check]) -> None:
+    def begin(self, description: ServiceDescription, checks: Sequence[Check]) -> None:
         """Add a local service. The caller announces it to the cluster."""
         self._own.describe(description)
-        standing = self.checking.watch_over(description.service, checks, description.endpoint)
-        self._set_standing(description.service, standing)
+        status = self.checker.set_checks(description.service, checks, description.endpoint)
+        self._set_check_status(description.service, status)
         if self._started and self._measuring is None:
             self._measure_later()
 
-    def redescribe(self, description: Description) -> None:
+    def redescribe(self, description: ServiceDescription) -> None:
         """Change a running service's labels, and announce the change soon."""
         if self._own.redescribe(description):
             self._announce_soon()
 
     def end(self, service: str) -> None:
         """Stop checking a local service that has ended."""
-        self.checking.forget(service)
+        self.checker.forget(service)
 
     def compose(self, declared: Iterable[Offer]) -> Offers:
         """Return the offers to publish for these declared services, and for the external ones."""
@@ -110,7 +110,7 @@ class OwnServices:
         """Return the current offer of one service; None if the service has ended."""
         return self._own.compose_one(service, self._declared(service))
 
-    def register(self, offer: Offer, description: Description, checks: Sequence[Check]) -> None:
+    def register(self, offer: Offer, description: ServiceDescription, checks: Sequence[Check]) -> None:
         """Register and announce an external service, and run its checks.
 
         Raises:
@@ -125,7 +125,7 @@ class OwnServices:
             if self._own.external_count >= self._settings.external_max:
                 raise BadRequest(f"{self._settings.external_max} services are registered here", hint="deregister some")
         self._own.register(offer, description)
-        self._set_standing(service, self.checking.watch_over(service, checks, description.endpoint))
+        self._set_check_status(service, self.checker.set_checks(service, checks, description.endpoint))
         self._cancel_announcing()  # the record that has this service has all other changes too
         try:
             self._announce_one(service)
@@ -140,7 +140,7 @@ class OwnServices:
             NotFound: The service is not registered on this node.
         """
         self._own.deregister(service)
-        self.checking.forget(service)
+        self.checker.forget(service)
         self._announce_soon()
 
     def set_held(self, service: str, held: bool) -> None:
@@ -165,27 +165,27 @@ class OwnServices:
         """Stop all checks."""
         cancel(self._announcing, self._measuring)
         self._started = False
-        await self.checking.close()
+        await self.checker.close()
 
     # -- announcing changes
 
-    def _on_standing(self, service: str, standing: ServiceStanding) -> None:
-        if self._set_standing(service, standing):
+    def _on_check_status(self, service: str, status: ServiceCheckStatus) -> None:
+        if self._set_check_status(service, status):
             self._announce_soon()
 
-    def _set_standing(self, service: str, standing: ServiceStanding) -> bool:
+    def _set_check_status(self, service: str, status: ServiceCheckStatus) -> bool:
         """Store a service's status, and return True. Do nothing if only the check's note differs."""
         condition = self._own.condition(service)
-        if dataclasses.replace(standing, said="") == dataclasses.replace(condition.standing, said=""):
+        if dataclasses.replace(status, said="") == dataclasses.replace(condition.check_status, said=""):
             return False
-        condition.standing = standing
+        condition.check_status = status
         return True
 
     def _announce_soon(self) -> None:
-        """Announce the changes, with a rate limit: a burst of `_AT_ONCE`, then one batch per `change_interval_s`."""
+        """Announce the changes: a burst of `_ANNOUNCE_BURST` batches, then one batch per `change_interval_s`."""
         if not self._started or self._announcing is not None:
             return
-        due_at = self._paid_until - _AT_ONCE * self._settings.change_interval_s
+        due_at = self._bucket_empty_at - _ANNOUNCE_BURST * self._settings.change_interval_s
         if due_at <= self._loop.time():
             self._announce_if_accepted()
         else:
@@ -193,7 +193,7 @@ class OwnServices:
 
     def _announce_if_accepted(self) -> None:
         self._cancel_announcing()
-        self._paid_until = max(self._paid_until, self._loop.time()) + self._settings.change_interval_s
+        self._bucket_empty_at = max(self._bucket_empty_at, self._loop.time()) + self._settings.change_interval_s
         try:
             self._announce()
         except Overloaded as error:  # only notes can have grown: each service fitted when it was added
@@ -217,7 +217,7 @@ class OwnServices:
             return
         for service, busy in loads.items():
             condition = self._own.condition(service)
-            if condition.load.take(max(busy, computing)):
+            if condition.load.update(max(busy, computing)):
                 changed = True
         if changed:
             self._announce_soon()

@@ -12,11 +12,11 @@ import ssl
 from typing import Final
 from urllib.parse import urlsplit
 
-from fdn.background import as_future
 from fdn.registry.instance import Health
+from fdn.scopes.background import as_future
 from fdn.transports.resolver import addresses_of
 
-__all__ = ("NOTE_CHARACTERS_MAX", "Result", "ask_http", "brief", "connect_tcp", "run_script")
+__all__ = ("NOTE_CHARACTERS_MAX", "Result", "brief", "connect_tcp", "probe_http", "run_script")
 
 Result = tuple[Health, str]
 NOTE_CHARACTERS_MAX: Final = 160
@@ -60,7 +60,7 @@ async def connect_tcp(host: str, port: int) -> Result:
     return Health.PASSING, f"{host}:{port} accepts connections"
 
 
-async def ask_http(url: str) -> Result:
+async def probe_http(url: str) -> Result:
     """Send a GET: a 2xx status passes, 429 warns, and all else is critical. Redirects are not followed."""
     address = urlsplit(url)
     host, secure = address.hostname or "", address.scheme == "https"
@@ -78,11 +78,13 @@ async def ask_http(url: str) -> Result:
         return Health.CRITICAL, brief(f"GET {url}: {error}")
     finally:
         writer.transport.abort()
-    version, _, said = status.partition(" ")
-    if not version.startswith("HTTP/") or not said[:3].isdigit():
+    version, _, status_text = status.partition(" ")
+    if not version.startswith("HTTP/") or not status_text[:3].isdigit():
         return Health.CRITICAL, brief(f"GET {url}: the answer is not HTTP: {status!r}")
-    health = Health.PASSING if said[0] == "2" else Health.WARNING if said[:3] == "429" else Health.CRITICAL
-    return health, brief(f"GET {url}: {said}")
+    health = (
+        Health.PASSING if status_text[0] == "2" else Health.WARNING if status_text[:3] == "429" else Health.CRITICAL
+    )
+    return health, brief(f"GET {url}: {status_text}")
 
 
 async def run_script(command: str) -> Result:
@@ -102,7 +104,7 @@ async def run_script(command: str) -> Result:
         return Health.CRITICAL, brief(f"{command}: {error.strerror or error}")
     except asyncio.CancelledError:
         with contextlib.suppress(OSError):
-            await _end(await starting)  # it may be running before asyncio has connected its pipes
+            await _kill_group(await starting)  # it may be running before asyncio has connected its pipes
         raise
     try:
         assert process.stdout is not None
@@ -112,12 +114,12 @@ async def run_script(command: str) -> Result:
         status = await process.wait()
     finally:
         if process.returncode is None:
-            await _end(process)
+            await _kill_group(process)
     health = {0: Health.PASSING, 1: Health.WARNING}.get(status, Health.CRITICAL)
     return health, brief(output.decode(errors="replace")) or f"exit status {status}"
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _kill_group(process: asyncio.subprocess.Process) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     await asyncio.shield(process.wait())

@@ -3,15 +3,15 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from fdn.errors import BadRequest
-from fdn.handle import Handle
 from fdn.handlers.services import valid_name
 from fdn.messages.offers import Offer
-from fdn.registry.check import Looking, checks_of
-from fdn.registry.description import Description
+from fdn.registry.check import CheckSpec, checks_of
+from fdn.registry.description import ServiceDescription
 from fdn.registry.directory import RegistryDirectory
 from fdn.registry.instance import Instance
 from fdn.registry.own_services import OwnServices
 from fdn.registry.watching import Watch
+from fdn.system_requests.handle import Handle
 
 __all__ = ("Registry",)
 
@@ -86,7 +86,7 @@ class Registry(Handle):
         capabilities: Collection[str] = (),
         labels: Mapping[str, str] | None = None,
         weight: int = 1,
-        checks: Sequence[Looking] = (),
+        checks: Sequence[CheckSpec] = (),
     ) -> None:
         """Register an external service, such as a database. This node runs its health checks.
 
@@ -107,14 +107,14 @@ class Registry(Handle):
             BadRequest: The node has too many external services, or a check needs an fdn service.
             Overloaded: The node's offers exceed the size that members accept.
         """
-        looking = checks_of(service, checks)
-        if any(check.scheme in ("call", "heartbeat") for check in looking):
+        parsed_checks = checks_of(service, checks)
+        if any(check.scheme in ("call", "heartbeat") for check in parsed_checks):
             raise BadRequest(
                 f"external service {service!r} cannot be called by fdn", hint="check tcp:, http: or script:"
             )
-        description = Description(service, labels or {}, weight, endpoint)
+        description = ServiceDescription(service, labels or {}, weight, endpoint)
         offer = Offer(valid_name(service), version=version, capabilities=tuple(sorted(capabilities)), external=True)
-        self._own().register(offer, description, looking)
+        self._own().register(offer, description, parsed_checks)
 
     def deregister(self, service: str) -> None:
         """Remove an external service.
@@ -146,7 +146,7 @@ class Registry(Handle):
         Raises:
             NotFound: The service has no heartbeat check.
         """
-        self._own().checking.beat(service)
+        self._own().checker.beat(service)
 
     def look(self, service: str) -> None:
         """Run the health checks of `service` immediately.
@@ -154,7 +154,7 @@ class Registry(Handle):
         Raises:
             NotFound: The service has no checks.
         """
-        self._own().checking.look(service)
+        self._own().checker.check_now(service)
 
     def _own(self) -> OwnServices:
         """Return the state of this node's services, after checking that the node is running."""

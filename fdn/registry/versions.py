@@ -3,7 +3,7 @@
 import functools
 import re
 
-__all__ = ("Version", "version_of")
+__all__ = ("Version", "version_key")
 
 Version = tuple[tuple[int, int, str], ...]
 _PARTS = re.compile(r"\d+|[A-Za-z]+")
@@ -14,7 +14,7 @@ _KEPT_MAX = 4096
 
 
 @functools.lru_cache(_KEPT_MAX)
-def version_of(text: str) -> Version:
+def version_key(text: str) -> Version:
     """Return the sort key of a version string.
 
     Numbers compare by value. A word (`rc`, `beta`) sorts before the end of the version, which sorts before any further

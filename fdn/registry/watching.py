@@ -80,7 +80,7 @@ class Watches:
         self._watches.add(watch)
         return watch
 
-    def tell(self, changes: Iterable[Change]) -> None:
+    def notify(self, changes: Iterable[Change]) -> None:
         """Queue each change at the watches of its service."""
         for watch in self._watches:
             for change in changes:

@@ -9,7 +9,7 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from fdn.runner.threads import WorkerThreads
+from fdn.runner.thread_pool import WorkerThreads
 
 __all__ = ("on_thread",)
 
@@ -18,7 +18,9 @@ async def on_thread(threads: WorkerThreads, function: Callable[..., Any], *argum
     """Call `function` in a copy of the caller's context, and return its result."""
     done: concurrent.futures.Future[tuple[Any, BaseException | None]] = concurrent.futures.Future()
 
-    call = types.SimpleNamespace(thread=0)  # `fdn.runner.waiting_line` reads this local by its name, to find the thread
+    call = types.SimpleNamespace(
+        thread=0
+    )  # `fdn.runner.wait_location` reads this local by its name, to find the thread
 
     def run() -> None:
         call.thread = threading.get_ident()

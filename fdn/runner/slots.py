@@ -1,4 +1,4 @@
-"""Concurrency limits: `Slots` is a semaphore, and `Holding` tracks the slots of one run.
+"""Concurrency limits: `Slots` is a semaphore, and `HeldSlots` tracks the slots of one run.
 
 A run keeps its slots until its code has really stopped, so a thread that outlives its timeout still counts against the
 limit. A run that waits for another task may *lend* its slots: it frees them for the wait, and reclaims them afterwards.
@@ -11,10 +11,10 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
-__all__ = ("Holding", "RunTimeout", "Slots")
+__all__ = ("HeldSlots", "RunTimeout", "Slots")
 
 _TICK_S: Final = 0.002  # a loop's timer may fire this much too early
-_LOOK_S: Final = 0.01  # the shortest interval between two polls of a paused run clock
+_POLL_S: Final = 0.01  # the shortest interval between two polls of a paused run clock
 
 
 class Slots:
@@ -75,7 +75,7 @@ class Slots:
                 turn.set_result(None)
 
 
-class Holding:
+class HeldSlots:
     """The slots that one run holds or has lent, and the run's clock.
 
     Args:
@@ -119,7 +119,7 @@ class Holding:
     def left_s(self, ends_at: float) -> float:
         """Return the seconds to wait before the run's clock can reach `ends_at`, or 0 if it has reached it."""
         left_s = ends_at - self.time()
-        return max(left_s, _LOOK_S) if self._queued_at is not None or left_s > _TICK_S else 0.0
+        return max(left_s, _POLL_S) if self._queued_at is not None or left_s > _TICK_S else 0.0
 
     async def take(self, slots: Slots) -> None:
         """Wait for one of the slots."""
@@ -214,19 +214,19 @@ class RunTimeout:
 
     __slots__ = ("_handle",)
 
-    def __init__(self, seconds: float, holding: Holding | None, on_end: Callable[[], object]) -> None:
+    def __init__(self, seconds: float, holding: HeldSlots | None, on_end: Callable[[], object]) -> None:
         loop = asyncio.get_running_loop()
         if holding is None:
             self._handle = loop.call_later(seconds, on_end)
         else:
-            self._handle = loop.call_later(seconds, self._look, holding, holding.time() + seconds, on_end)
+            self._handle = loop.call_later(seconds, self._poll, holding, holding.time() + seconds, on_end)
 
     def cancel(self) -> None:
         """Do not call `on_end`."""
         self._handle.cancel()
 
-    def _look(self, holding: Holding, ends_at: float, on_end: Callable[[], object]) -> None:
+    def _poll(self, holding: HeldSlots, ends_at: float, on_end: Callable[[], object]) -> None:
         if left_s := holding.left_s(ends_at):
-            self._handle = asyncio.get_running_loop().call_later(left_s, self._look, holding, ends_at, on_end)
+            self._handle = asyncio.get_running_loop().call_later(left_s, self._poll, holding, ends_at, on_end)
         else:
             on_end()

@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
-from fdn.metrics.frames import current_frames, frame_attribute
-from fdn.metrics.interpreter import GIL
-from fdn.problems import Problem
+from fdn.metrics.interpreter_pauses import GIL
+from fdn.metrics.thread_frames import current_frames, frame_attribute
 from fdn.values.units import format_duration
+from fdn.warnings.problems import Problem
 
 __all__ = ("GRACE_S", "ThreadRun", "blocked_problems")
 
@@ -76,7 +76,7 @@ class ThreadRun:
             self._error = error
         GIL.on_run(self.name, began)
 
-    def announce(self) -> None:
+    def notify_ended(self) -> None:
         """Resolve `ended`, from the call's thread."""
         with contextlib.suppress(RuntimeError):  # an abandoned thread may outlive the loop
             self.ended.get_loop().call_soon_threadsafe(self.ended.set_result, None)

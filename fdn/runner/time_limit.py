@@ -16,13 +16,19 @@ from fdn.errors import ConfigError, WorkerTimeout
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.units import format_duration
 
-__all__ = ("can_be_cancelled", "limit_of", "limited", "limited_on_thread", "overdue")
+__all__ = (
+    "can_be_cancelled",
+    "handler_timeout_error",
+    "handler_timeout_s",
+    "with_thread_time_limit",
+    "with_time_limit",
+)
 
 _OVERDUE_THREADS_MAX: Final = 32  # timed-out threads per handler; a further run waits until one of them ends
 _END: Final = object()
 
 
-def limit_of(what: str, handler: object, handler_timeout: Duration | None) -> float | None:
+def handler_timeout_s(what: str, handler: object, handler_timeout: Duration | None) -> float | None:
     """Return the seconds of a `handler_timeout`, or None for no limit.
 
     Raises:
@@ -37,7 +43,7 @@ def limit_of(what: str, handler: object, handler_timeout: Duration | None) -> fl
     return None if seconds == math.inf else seconds
 
 
-def overdue(what: str, seconds: float) -> WorkerTimeout:
+def handler_timeout_error(what: str, seconds: float) -> WorkerTimeout:
     """Return the error of a run that has passed its limit."""
     message = f"the handler of {what} ran longer than its handler_timeout of {format_duration(seconds)}"
     return WorkerTimeout(message, hint="find what it waits for, or raise handler_timeout=")
@@ -48,7 +54,7 @@ def can_be_cancelled(handler: Callable[..., Any]) -> bool:
     return any(inspect.iscoroutinefunction(it) or inspect.isasyncgenfunction(it) for it in _layers(handler))
 
 
-def limited(what: str, handler: Callable[..., Any], seconds: float | None) -> Callable[..., Any]:
+def with_time_limit(what: str, handler: Callable[..., Any], seconds: float | None) -> Callable[..., Any]:
     """Return a handler that is cancelled after `seconds`, and then raises `WorkerTimeout`. A stream counts as a whole.
 
     Raises:
@@ -70,7 +76,7 @@ def limited(what: str, handler: Callable[..., Any], seconds: float | None) -> Ca
         except TimeoutError as error:
             if not limit.expired():
                 raise
-            raise overdue(what, seconds) from error  # the cause shows where the handler waited
+            raise handler_timeout_error(what, seconds) from error  # the cause shows where the handler waited
 
     async def awaited(*args: Any, **kwargs: Any) -> Any:
         async with until(asyncio.get_running_loop().time() + seconds):
@@ -87,12 +93,12 @@ def limited(what: str, handler: Callable[..., Any], seconds: float | None) -> Ca
                 if item is _END:
                     return
                 yield item
-        raise overdue(what, seconds)
+        raise handler_timeout_error(what, seconds)
 
-    return _like(handler, streamed if any(map(inspect.isasyncgenfunction, _layers(handler))) else awaited)
+    return _copy_metadata(handler, streamed if any(map(inspect.isasyncgenfunction, _layers(handler))) else awaited)
 
 
-def limited_on_thread(
+def with_thread_time_limit(
     what: str, handler: Callable[..., Any], seconds: float | None, concurrency: int
 ) -> Callable[..., Any]:
     """Return a blocking handler that raises `WorkerTimeout` after `seconds`.
@@ -103,7 +109,7 @@ def limited_on_thread(
         return handler
     threads = threading.Semaphore(max(1, concurrency) + _OVERDUE_THREADS_MAX)
 
-    def aside(context: contextvars.Context, ends_at: float, step: Callable[[], Any]) -> Any:
+    def run_on_new_thread(context: contextvars.Context, ends_at: float, step: Callable[[], Any]) -> Any:
         """Run `step` on a new thread, and wait for its result until `ends_at`. The caller has acquired `threads`."""
         outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
 
@@ -117,21 +123,21 @@ def limited_on_thread(
 
         threading.Thread(target=run, name="fdn-limited", daemon=True).start()
         if not concurrent.futures.wait([outcome], max(0.0, ends_at - time.monotonic())).done:
-            raise overdue(what, seconds)
+            raise handler_timeout_error(what, seconds)
         return outcome.result()
 
     def called(*args: Any, **kwargs: Any) -> Any:
         threads.acquire()
         step = functools.partial(handler, *args, **kwargs)
-        return aside(contextvars.copy_context(), time.monotonic() + seconds, step)
+        return run_on_new_thread(contextvars.copy_context(), time.monotonic() + seconds, step)
 
     def streamed(*args: Any, **kwargs: Any) -> Iterator[Any]:
         context, ends_at = contextvars.copy_context(), time.monotonic() + seconds
         step = functools.partial(next, handler(*args, **kwargs), _END)
-        while threads.acquire() and (item := aside(context, ends_at, step)) is not _END:
+        while threads.acquire() and (item := run_on_new_thread(context, ends_at, step)) is not _END:
             yield item
 
-    return _like(handler, streamed if any(map(inspect.isgeneratorfunction, _layers(handler))) else called)
+    return _copy_metadata(handler, streamed if any(map(inspect.isgeneratorfunction, _layers(handler))) else called)
 
 
 def _function_of(handler: Any) -> Any:
@@ -145,5 +151,5 @@ def _layers(handler: Callable[..., Any]) -> tuple[Any, Any]:
     return (function := _function_of(handler)), inspect.unwrap(function)
 
 
-def _like(handler: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+def _copy_metadata(handler: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
     return functools.update_wrapper(wrapper, _function_of(handler))

@@ -48,12 +48,12 @@ __all__ = (
     "get_scope",
     "headers",
     "inherited_meta",
-    "lifted_with",
+    "lift_callbacks",
     "loop_time",
     "nested",
     "new_span",
     "new_trace",
-    "patient_scope",
+    "one_way_scope",
     "plain_scope",
     "received_scope",
     "scope_var",
@@ -129,7 +129,7 @@ def _nested_deadline(scope: NestedScope) -> float:
 
 
 NestedScope.deadline_at = property(_nested_deadline)  # type: ignore[assignment]  # a Struct cannot override a field
-lifted_with: Final[dict[int, Callable[[], None]]] = {}  # by `id()` of a scope: a callback for `end_deadline`
+lift_callbacks: Final[dict[int, Callable[[], None]]] = {}  # by `id()` of a scope: a callback for `end_deadline`
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
 # Set in the context of every service and worker: see `fdn.handlers.callees`.
 callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
@@ -185,7 +185,7 @@ def end_deadline(scope: Scope | None) -> None:
             end_deadline(scope.call if type(scope.call) is Scope else None)
             return
         _force_setattr(scope, "deadline_at", 0.0)
-        if lifted_with and (lift := lifted_with.get(id(scope))) is not None:
+        if lift_callbacks and (lift := lift_callbacks.get(id(scope))) is not None:
             lift()
 
 
@@ -279,8 +279,8 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
             raise BadRequest(f"header {name!r}: {value!r}", hint="names and values of headers are str")
     try:
         size = sum(len(name.encode()) + len(value.encode()) for name, value in merged.items())
-    except UnicodeEncodeError as lone:
-        raise BadRequest(f"a header holds {lone.object!r}", hint="lone surrogates cannot be sent") from lone
+    except UnicodeEncodeError as error:
+        raise BadRequest(f"a header holds {error.object!r}", hint="lone surrogates cannot be sent") from error
     if size > HEADERS_BYTES_MAX:
         raise BadRequest(
             f"headers of {size} bytes; at most {HEADERS_BYTES_MAX}", hint="they travel with every message: send less"
@@ -344,7 +344,7 @@ def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float) -> Scope
     return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
 
 
-def patient_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: float) -> Scope:
+def one_way_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: float) -> Scope:
     """Return the scope in which a gateway forwards a client's cast or event that gets no reply.
 
     The client's send has already returned, so a timeout could only lose the message. The message therefore waits for

@@ -15,13 +15,13 @@ from opentelemetry import context, trace
 from fdn.scopes.context import Scope, nested, scope_var
 from fdn.scopes.tracing import NOT_SAMPLED
 
-__all__ = ("is_decided", "join_contexts", "span_context", "with_decision")
+__all__ = ("has_sampling_decision", "span_context", "with_decision", "wrap_otel_context")
 
 _TRACE_FIELDS: Final = ("trace_id", "span_id", "parent_id", "flags", "tracestate")
 _NO_SCOPE: Final = Scope()
 
 
-def is_decided(scope: Scope) -> bool:
+def has_sampling_decision(scope: Scope) -> bool:
     """Return whether a sampler has made its sampling decision for the scope's trace."""
     return bool(scope.flags & 1) or NOT_SAMPLED in scope.tracestate
 
@@ -43,7 +43,7 @@ def span_context(scope: Scope, span_id: bytes, *, is_remote: bool = False) -> tr
 
 
 @functools.cache
-def join_contexts() -> None:
+def wrap_otel_context() -> None:
     """Wrap OpenTelemetry's runtime context, once in each process, and copy its current span into the scope."""
     runtime: Any = getattr(context, "_RUNTIME_CONTEXT", None)
     if not all(hasattr(runtime, name) for name in ("get_current", "attach", "detach", "__dict__")):
@@ -53,14 +53,14 @@ def join_contexts() -> None:
 
     def get_current() -> Any:
         current, scope = inner_get(), scope_var.get()
-        if scope is None or not is_decided(scope) or _span_id(current) == scope.span_id:
+        if scope is None or not has_sampling_decision(scope) or _span_id(current) == scope.span_id:
             return current
         return trace.set_span_in_context(trace.NonRecordingSpan(span_context(scope, scope.span_id)), current)
 
     def attach(new: Any) -> Any:
         outer = scope_var.get() or _NO_SCOPE
         is_nested = _span_id(inner_get()) == outer.span_id
-        _follow(new, outer.parent_id if is_nested else outer.span_id)
+        _adopt_span(new, outer.parent_id if is_nested else outer.span_id)
         return inner_attach(new), outer
 
     def detach(token: Any) -> None:
@@ -69,17 +69,17 @@ def join_contexts() -> None:
             _set_trace(token[1])
         else:  # the token is from before the runtime context was wrapped
             inner_detach(token)
-            _follow(inner_get(), b"")
+            _adopt_span(inner_get(), b"")
 
     runtime.get_current, runtime.attach, runtime.detach = get_current, attach, detach
-    _follow(inner_get(), b"")
+    _adopt_span(inner_get(), b"")
 
 
 def _span_id(of: Any) -> bytes:
     return trace.get_current_span(of).get_span_context().span_id.to_bytes(8)
 
 
-def _follow(new: Any, handler_id: bytes) -> None:
+def _adopt_span(new: Any, handler_id: bytes) -> None:
     """Make the span of the OpenTelemetry context `new` the parent of the messages sent from now on.
 
     `handler_id` becomes the scope's `parent_id`, which keeps those messages under their handler in fdn's own trace
@@ -87,7 +87,7 @@ def _follow(new: Any, handler_id: bytes) -> None:
     """
     span, scope = trace.get_current_span(new).get_span_context(), scope_var.get() or _NO_SCOPE
     if not span.is_valid:
-        if is_decided(scope):
+        if has_sampling_decision(scope):
             _set_trace(_NO_SCOPE)
     elif span.span_id.to_bytes(8) != scope.span_id:
         ids = Scope(span.trace_id.to_bytes(16), span.span_id.to_bytes(8), parent_id=handler_id)

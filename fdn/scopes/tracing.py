@@ -159,7 +159,7 @@ class _CarriedScope:
         """Return the scope in a form that stays valid in another process."""
         if self._scope is None or not self._scope.deadline_at:
             return self._scope
-        from fdn.scopes.carried_deadlines import for_another_process
+        from fdn.scopes.cross_process_deadlines import for_another_process
 
         return for_another_process(self._scope)
 

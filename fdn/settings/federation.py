@@ -87,16 +87,18 @@ def checked_links(links: object, cluster: str) -> dict[str, FederationSettings]:
             raise ConfigError(f"{key} = {link!r}: expected a FederationSettings", key=key)
         if not isinstance(name, str) or not _LINK.fullmatch(name) or name == "fdn":
             raise ConfigError(f"{key}: expected a name of 1 to 32 characters of a-z 0-9 _ -, and not fdn", key=key)
-        there = link.cluster or name
-        if there == cluster:
+        remote_cluster = link.cluster or name
+        if remote_cluster == cluster:
             raise ConfigError(
-                f'{key}: this cluster is itself called "{there}"',
+                f'{key}: this cluster is itself called "{remote_cluster}"',
                 hint="clusters that are linked need names of their own: set `cluster`",
                 key=key,
             )
-        if there in known:
-            raise ConfigError(f'{key}: there are two links to "{there}"', hint="name all gateways in one", key=key)
-        known.add(there)
+        if remote_cluster in known:
+            raise ConfigError(
+                f'{key}: there are two links to "{remote_cluster}"', hint="name all gateways in one", key=key
+            )
+        known.add(remote_cluster)
     return dict(links)
 
 

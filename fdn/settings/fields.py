@@ -96,14 +96,14 @@ def check_field(key: str, field: dataclasses.Field[Any], value: object) -> None:
     """
     kind = field.type
     if kind is float:
-        fits = isinstance(value, int | float) and not isinstance(value, bool)
+        has_right_type = isinstance(value, int | float) and not isinstance(value, bool)
     elif kind is int:
-        fits = isinstance(value, int) and not isinstance(value, bool)
+        has_right_type = isinstance(value, int) and not isinstance(value, bool)
     elif kind in (str, bool):
-        fits = type(value) is kind
+        has_right_type = type(value) is kind
     else:
-        fits = isinstance(value, tuple) and all(isinstance(item, str) for item in value)
-    if not fits:
+        has_right_type = isinstance(value, tuple) and all(isinstance(item, str) for item in value)
+    if not has_right_type:
         raise ValueError(f"expected {_KINDS[kind]}")
     if "low" in field.metadata:
         low, high = field.metadata["low"], field.metadata["high"]

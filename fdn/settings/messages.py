@@ -7,8 +7,8 @@ from typing import ClassVar, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
-from fdn.settings.checking import check_section
 from fdn.settings.fields import Seconds, duration, one_of, within
+from fdn.settings.validation import check_section
 
 __all__ = ("BlobSettings", "CallSettings", "DataSettings", "DeliverySettings", "EventSettings", "SharedSettings")
 

@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Final
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.parts import PARTS, resolve
-from fdn.settings.checking import check_section
 from fdn.settings.cluster import (
     ConsensusSettings,
     DiscoverySettings,
@@ -34,10 +33,11 @@ from fdn.settings.messages import (
 )
 from fdn.settings.policy import Policy
 from fdn.settings.streams import StreamSettings, checked_streams
+from fdn.settings.validation import check_section
 from fdn.settings.workers import WorkerSettings
 from fdn.transports.channel import Channel
 from fdn.values.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
-from fdn.values.sources import parse_source
+from fdn.values.discovery_sources import parse_source
 from fdn.values.text import split_list
 from fdn.warnings.kinds import checked_ids
 
@@ -255,7 +255,7 @@ class Settings:
                     key=key,
                 )
         for source in map(parse_source, self.discovery.sources):
-            if source.believes_anybody and not self.insecure:
+            if source.is_open_to_anyone and not self.insecure:
                 raise ConfigError(
                     f'discovery.sources: "{source}" lets any host on the network make this node dial any address',
                     hint="share a secret (?key_file=PATH, the same on every node), or accept it: --insecure",

@@ -127,12 +127,12 @@ class Policy:
                 raise ConfigError(f"Policy({field.name}={value!r}): {error}", key=field.name) from None
 
     def __str__(self) -> str:
-        said = (
+        changed = (
             f"{field.name}={getattr(self, field.name)}"
             for field in dataclasses.fields(self)
             if getattr(self, field.name) != field.default
         )
-        return " ".join(said) or "defaults"
+        return " ".join(changed) or "defaults"
 
     @property
     def guards(self) -> bool:

@@ -2,8 +2,8 @@
 
 import dataclasses
 
-from fdn.settings.checking import check_section
 from fdn.settings.fields import Seconds, duration, one_of
+from fdn.settings.validation import check_section
 
 __all__ = ("WorkerSettings",)
 

@@ -13,7 +13,7 @@ from fdn.app import App
 from fdn.client.client import Client
 from fdn.scopes.context import Context
 from fdn.services.workflows.flow import Flow
-from fdn.soak.ledger import PromiseLedger
+from fdn.soak.promise_ledger import PromiseLedger
 
 __all__ = ("SoakHandlers",)
 

@@ -11,10 +11,10 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import Any, Final
 
-from fdn.background import done_within
 from fdn.client.client import Client
 from fdn.errors import Error
-from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
+from fdn.scopes.background import done_within
+from fdn.soak.keyed_cluster import OPERATOR_KEY, KeyedCluster
 from fdn.soak.run import KEEP, RunPlan, SoakTarget
 from fdn.soak.settings import as_toml
 from fdn.soak.traffic import TIMEOUT_S
@@ -26,13 +26,13 @@ __all__ = ("local_cluster",)
 
 _FAULTS: Final = ("kill", "freeze", "cut", "restart")
 _CALM_S: Final = 5.0
-_HARM_S: Final = 10.0  # longer than the failure detector needs to declare a node dead
-_OUTWARD_VARIABLES: Final = ("OTEL_", "NOTIFY_SOCKET")
+_FAULT_S: Final = 10.0  # longer than the failure detector needs to declare a node dead
+_EXTERNAL_VARIABLES: Final = ("OTEL_", "NOTIFY_SOCKET")
 _APP: Final = """
 from pathlib import Path
 
 from fdn.soak.app import SoakHandlers
-from fdn.soak.ledger import PromiseLedger
+from fdn.soak.promise_ledger import PromiseLedger
 
 app = SoakHandlers({plan.prefix!r}, PromiseLedger(Path.cwd()), {plan.kinds!r}, {keep!r}).app()
 """
@@ -40,7 +40,7 @@ app = SoakHandlers({plan.prefix!r}, PromiseLedger(Path.cwd()), {plan.kinds!r}, {
 
 @contextlib.contextmanager
 def local_cluster(
-    plan: RunPlan, values: Mapping[str, Any], count: int, say: Callable[[str], None], *, has_keys: bool
+    plan: RunPlan, values: Mapping[str, Any], count: int, report: Callable[[str], None], *, has_keys: bool
 ) -> Iterator[SoakTarget]:
     """Run `count` nodes with the settings `values` in the plan's folder. Call this on the main thread.
 
@@ -48,31 +48,31 @@ def local_cluster(
         Error: A node does not start, or the nodes do not form a cluster.
     """
     names = [f"n{number + 1}" for number in range(count)]
-    own: dict[str, Any] = {"expect": count, "traces.opentelemetry": False}
+    overrides: dict[str, Any] = {"expect": count, "traces.opentelemetry": False}
     if values.get("topology") == "client-server":
-        own["tags"] = sorted({*values.get("tags", ()), values.get("overlay.server_tag", "server")})
-    (plan.folder / "fdn.toml").write_text(as_toml({**values, **own}), encoding="utf-8")
+        overrides["tags"] = sorted({*values.get("tags", ()), values.get("overlay.server_tag", "server")})
+    (plan.folder / "fdn.toml").write_text(as_toml({**values, **overrides}), encoding="utf-8")
     (plan.folder / "fdn_soak_app.py").write_text(_APP.format(plan=plan, keep=KEEP), encoding="utf-8")
     with (KeyedCluster if has_keys else ProcessCluster)(plan.folder, faults=True, name=plan.prefix) as cluster:
-        for variable in [it for it in cluster.environment if it.startswith(_OUTWARD_VARIABLES)]:
+        for variable in [it for it in cluster.environment if it.startswith(_EXTERNAL_VARIABLES)]:
             del cluster.environment[variable]
-            say(f"note: {variable} is ignored")
+            report(f"note: {variable} is ignored")
         if isinstance(cluster, KeyedCluster):
             cluster.issue_keys(names)
-        say(f"starting {count} nodes on loopback{', with new keys' if has_keys else ''}")
+        report(f"starting {count} nodes on loopback{', with new keys' if has_keys else ''}")
         try:
             cluster.start(count, "--config", "fdn.toml", app="fdn_soak_app:app", names=names)
         except AssertionError as error:
             raise Error(f"the local nodes have not started: {error}", hint="pass --folder to keep the logs") from None
-        yield _LocalCluster(cluster, say, min(_CALM_S, plan.duration_s / 4))
+        yield _LocalCluster(cluster, report, min(_CALM_S, plan.duration_s / 4))
 
 
 class _LocalCluster(SoakTarget):
     is_scratch = True
 
-    def __init__(self, cluster: ProcessCluster, say: Callable[[str], None], calm_s: float) -> None:
+    def __init__(self, cluster: ProcessCluster, report: Callable[[str], None], calm_s: float) -> None:
         self._cluster = cluster
-        self._say = say
+        self._report = report
         self._calm_s = calm_s
         self._has_keys = isinstance(cluster, KeyedCluster)
 
@@ -85,7 +85,7 @@ class _LocalCluster(SoakTarget):
     async def serving(self, plan: RunPlan) -> AsyncIterator[dict[str, str]]:
         yield {}
 
-    async def disturb(self, stop: asyncio.Event) -> list[dict[str, Any]]:
+    async def inject_faults(self, stop: asyncio.Event) -> list[dict[str, Any]]:
         clock = asyncio.get_running_loop().time
         began_at = clock()
         caused: list[dict[str, Any]] = []
@@ -93,19 +93,19 @@ class _LocalCluster(SoakTarget):
             if await done_within(self._calm_s, stop.wait()):
                 break
             caused.append({"at_s": round(clock() - began_at, 1), "fault": fault, "node": node.name, "error": ""})
-            self._say(f"fault: {fault} {node.name}")
+            self._report(f"fault: {fault} {node.name}")
             try:
-                await self._cause(fault, node, stop)
+                await self._inject(fault, node, stop)
                 await offload(self._cluster.settle)
                 if ended := [it.name for it in self._cluster.nodes if not it.runs]:
                     raise Error(f"{', '.join(ended)} exited without a fault")
             except (AssertionError, Error, subprocess.TimeoutExpired) as error:
                 caused[-1]["error"] = str(error)
-                self._say(f"the cluster has not recovered, so no fault follows: {error}")
+                self._report(f"the cluster has not recovered, so no fault follows: {error}")
                 break
         return caused
 
-    async def _cause(self, fault: str, node: NodeProcess, stop: asyncio.Event) -> None:
+    async def _inject(self, fault: str, node: NodeProcess, stop: asyncio.Event) -> None:
         """Inject one fault into `node`, let it last, and undo it."""
         if fault == "kill":
             node.kill()
@@ -118,7 +118,7 @@ class _LocalCluster(SoakTarget):
         else:
             self._cluster.cut([node])
         if fault != "restart":
-            await done_within(_HARM_S, stop.wait())
+            await done_within(_FAULT_S, stop.wait())
         if fault in ("kill", "restart"):
             node.launch([it.endpoint for it in self._cluster.nodes if it is not node])
             await offload(node.wait_ready)

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from fdn.client.client import Client
 from fdn.errors import Conflict, DeadlineExceeded, Denied, Error, NotFound, is_outage
-from fdn.repetition import repeat
-from fdn.soak.ledger import PromiseLedger
+from fdn.soak.promise_ledger import PromiseLedger
 from fdn.soak.traffic import RATES, TIMEOUT_S, SoakTraffic
+from fdn.system_requests.retry import with_retries
 from fdn.transports.offload import offload
 
 __all__ = ("KEEP", "PREFIX_PATTERN", "RunPlan", "SoakRun", "SoakTarget", "remove_names")
@@ -69,7 +69,7 @@ class SoakTarget(abc.ABC):
     def serving(self, plan: RunPlan) -> contextlib.AbstractAsyncContextManager[dict[str, str]]:
         """Run the handlers during the block, and yield the reason for each kind that they cannot serve."""
 
-    async def disturb(self, stop: asyncio.Event) -> list[dict[str, Any]]:
+    async def inject_faults(self, stop: asyncio.Event) -> list[dict[str, Any]]:
         """Inject faults until `stop` is set, and return a list of them. The default leaves faults to the operator."""
         return []
 
@@ -80,7 +80,7 @@ class SoakRun:
     Args:
         plan: The options of the run.
         target: The cluster under test.
-        say: Shows a line to the operator.
+        report: Shows a line to the operator.
         progress: Called with the seconds of traffic so far, and a line of counts.
 
     Attributes:
@@ -88,12 +88,12 @@ class SoakRun:
     """
 
     def __init__(
-        self, plan: RunPlan, target: SoakTarget, say: Callable[[str], None], progress: Callable[[float, str], None]
+        self, plan: RunPlan, target: SoakTarget, report: Callable[[str], None], progress: Callable[[float, str], None]
     ) -> None:
         self.is_interrupted = False
         self._plan = plan
         self._target = target
-        self._say = say
+        self._report = report
         self._progress = progress
         self._ledger = PromiseLedger(plan.folder)
         self._phase: asyncio.Timeout | None = None
@@ -127,7 +127,7 @@ class SoakRun:
                 await client.streams.create(plan.prefix, f"{plan.prefix}.>", keep=KEEP, dedup_window=KEEP)
         async with self._target.serving(plan) as skipped:
             for kind, reason in skipped.items():
-                self._say(f"note: the run has no {kind}s: {reason}")
+                self._report(f"note: the run has no {kind}s: {reason}")
             rates = {kind: RATES[kind] for kind in plan.kinds if kind not in skipped}
             traffic = SoakTraffic(client, plan.prefix, self._ledger, rates, max(_WINDOW_MIN, _WINDOW_S * plan.rate))
             traffic.scale = plan.rate / (sum(rates.values()) or 1)
@@ -143,43 +143,43 @@ class SoakRun:
         figures = traffic.figures
         stop = asyncio.Event()
         began_at = clock()
-        self._say(f"sending {self._plan.rate:g} operations a second for {self._plan.duration_s:g} s")
+        self._report(f"sending {self._plan.rate:g} operations a second for {self._plan.duration_s:g} s")
         async with asyncio.TaskGroup() as group:
             sending = group.create_task(traffic.run(stop))
-            faults = group.create_task(self._target.disturb(stop))
-            async with self._at_most(self._plan.duration_s):
+            faults = group.create_task(self._target.inject_faults(stop))
+            async with self._phase_timeout(self._plan.duration_s):
                 while not self.is_interrupted:
                     counts = f"{figures.tried.total()} operations, {figures.failed.total()} failed, {figures.slow} slow"
                     self._progress(clock() - began_at, counts)
                     await asyncio.sleep(_TICK_S)
             stop.set()
             duration_s = round(clock() - began_at, 1)
-            self._say(f"checking, for at most {self._plan.grace_s:g} s; Ctrl-C ends the wait")
-            async with self._at_most(self._plan.grace_s):
+            self._report(f"checking, for at most {self._plan.grace_s:g} s; Ctrl-C ends the wait")
+            async with self._phase_timeout(self._plan.grace_s):
                 await sending
                 # Only an event's effect can arrive after its operation has ended, and another process may write it.
-                while (await offload(self._ledger.judge, "event/"))["lost"]:  # noqa: ASYNC110
+                while (await offload(self._ledger.check, "event/"))["lost"]:  # noqa: ASYNC110
                     await asyncio.sleep(_TICK_S)
-        verdict = await offload(self._ledger.judge)
+        verdict = await offload(self._ledger.check)
         return {"duration_s": duration_s, **verdict, **figures.summary(began_at), "faults": faults.result()}
 
     async def _remove(self, client: Client) -> bool:
-        self._say(f"removing the run's names, for at most {_REMOVAL_S:g} s")
+        self._report(f"removing the run's names, for at most {_REMOVAL_S:g} s")
         reason = "the cluster has not answered"
         try:
-            async with self._at_most(_REMOVAL_S):
+            async with self._phase_timeout(_REMOVAL_S):
                 await remove_names(client, self._plan.prefix, self._plan.kinds)
                 return True
         except Error as error:
             reason = error.message
-        self._say(f"names of the run may remain ({reason}); run `fdn soak --remove {self._plan.prefix}`")
+        self._report(f"names of the run may remain ({reason}); run `fdn soak --remove {self._plan.prefix}`")
         return False
 
     @contextlib.asynccontextmanager
     async def _preparing(self, kind: str, traffic: SoakTraffic | None = None) -> AsyncIterator[None]:
         """Limit the time of the first use of a kind of traffic, and name that kind in any error."""
         try:
-            async with self._at_most(_PROBE_S) as phase:
+            async with self._phase_timeout(_PROBE_S) as phase:
                 yield
             if phase.expired() and not self.is_interrupted:
                 last_error = traffic.last_error if traffic else None
@@ -191,7 +191,7 @@ class SoakRun:
             raise
 
     @contextlib.asynccontextmanager
-    async def _at_most(self, seconds: float) -> AsyncIterator[asyncio.Timeout]:
+    async def _phase_timeout(self, seconds: float) -> AsyncIterator[asyncio.Timeout]:
         """Leave the block without an error after `seconds`, or when `interrupt` is called."""
         try:
             async with asyncio.timeout(seconds) as phase:
@@ -214,7 +214,7 @@ async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> b
         Error: A deletion failed. The other deletions were still attempted.
     """
     removals = [
-        repeat(functools.partial(_remove_kind, client, prefix, kind), when=_will_pass, limit_s=_REMOVAL_S)
+        with_retries(functools.partial(_remove_kind, client, prefix, kind), when=_is_transient, limit_s=_REMOVAL_S)
         for kind in kinds
     ]
     outcomes = await asyncio.gather(*removals, return_exceptions=True)
@@ -237,5 +237,5 @@ async def _remove_kind(client: Client, prefix: str, kind: str) -> bool:
     return False
 
 
-def _will_pass(error: Error) -> bool:
+def _is_transient(error: Error) -> bool:
     return is_outage(error) or isinstance(error, Conflict)  # a task's name is in use until its worker has left

@@ -10,24 +10,24 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from fdn.client.client import Client
-from fdn.config_file import Loaded, load
 from fdn.errors import ConfigError, Error, NotFound, Unreachable
-from fdn.keys.files import read_key
+from fdn.keys.key_files import read_key
 from fdn.node import Node
-from fdn.repetition import repeat
 from fdn.services.alerts.requests import AckAlerts
 from fdn.settings import Settings
+from fdn.settings.config_file import LoadedSettings, load
 from fdn.soak.app import SoakHandlers
-from fdn.soak.ledger import PromiseLedger
+from fdn.soak.promise_ledger import PromiseLedger
 from fdn.soak.run import KEEP, RunPlan, SoakTarget
 from fdn.soak.settings import split_settings
 from fdn.soak.traffic import TIMEOUT_S
+from fdn.system_requests.retry import with_retries
 from fdn.transports.endpoint import Endpoint
 
 __all__ = ("RunningCluster", "close_alerts")
 
 _TAG: Final = "soak-worker"
-_SHARED: Final = ("streams.", "healing.", "alerts.")  # a node with these settings would change the whole cluster
+_CLUSTER_WIDE: Final = ("streams.", "healing.", "alerts.")  # a node with these settings would change the whole cluster
 _KEY_HINT: Final = "issue a node key for the soak (`fdn keys issue soak`), and set FDN_KEY_FILE"
 
 
@@ -40,7 +40,7 @@ class RunningCluster(SoakTarget):
         bind: The worker's address. Empty selects free ports on the interface that leads to the cluster.
     """
 
-    def __init__(self, loaded: Loaded, seeds: Sequence[str], bind: str = "") -> None:
+    def __init__(self, loaded: LoadedSettings, seeds: Sequence[str], bind: str = "") -> None:
         self._loaded = loaded
         self._seeds = seeds
         self._bind = bind
@@ -83,18 +83,20 @@ class RunningCluster(SoakTarget):
             if any(it.name == name and _TAG not in it.tags for it in await client.members()):
                 raise ConfigError(f"the key belongs to the member {name}", hint=_KEY_HINT)
         kept, _ = split_settings(self._loaded)
-        own = {
+        overrides = {
             "name": name,
             "cluster": settings.cluster,
             "key_file": settings.key_file,
             "insecure": settings.insecure,
-            "bind": self._bind or _facing(client.endpoint),
+            "bind": self._bind or _local_endpoint_for(client.endpoint),
             "join": (client.endpoint,),
             "join_timeout_s": TIMEOUT_S,
             "stateless": True,
             "tags": (_TAG, prefix),
         }
-        return load({key: it for key, it in kept.items() if not key.startswith(_SHARED)} | own, files=()).settings
+        return load(
+            {key: it for key, it in kept.items() if not key.startswith(_CLUSTER_WIDE)} | overrides, files=()
+        ).settings
 
 
 async def close_alerts(client: Client, prefix: str) -> None:
@@ -107,13 +109,13 @@ async def close_alerts(client: Client, prefix: str) -> None:
             raise Unreachable(f"the worker of {prefix} is not declared dead yet", hint="repeat this command")
         return [it.name for it in workers if it.status == "dead"]
 
-    names = await repeat(dead_workers, limit_s=2 * TIMEOUT_S, is_read=True)
+    names = await with_retries(dead_workers, limit_s=2 * TIMEOUT_S, is_read=True)
     for match in (f"{prefix}*", *(f"node_gone:{name}" for name in names)):
         with contextlib.suppress(NotFound):
-            await client._port.ask(AckAlerts(match, by="fdn soak", close=True))
+            await client._port.send_request(AckAlerts(match, by="fdn soak", close=True))
 
 
-def _facing(address: str) -> str:
+def _local_endpoint_for(address: str) -> str:
     """Return an endpoint with free ports, on the interface from which this machine reaches `address`."""
     peer = Endpoint.parse(address)
     if peer.scheme != "tcp":

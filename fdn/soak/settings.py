@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.config_file import Loaded, field_of
+from fdn.settings.config_file import LoadedSettings, field_of
 from fdn.settings.node import value_of
 
 __all__ = ("as_toml", "split_settings")
@@ -21,17 +21,17 @@ _HARMLESS_TEXT: Final = frozenset(
 )
 # The soak assigns each node's role itself.
 _ROLES: Final = frozenset({"expect", "stateless", "consensus.witness", "streaming.stores", "tasks.runs"})
-_OUTWARD: Final = ("insecure", "metrics.public", "traces.opentelemetry", "federation.")
+_EXTERNAL: Final = ("insecure", "metrics.public", "traces.opentelemetry", "federation.")
 
 
-def split_settings(loaded: Loaded) -> tuple[dict[str, Any], dict[str, str]]:
+def split_settings(loaded: LoadedSettings) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the values that are kept, and the origin of each ignored setting. Both omit defaults."""
     kept, ignored = {}, {}
     for key, origin in loaded.origins.items():
         if origin == "default":
             continue
         value = value_of(loaded.settings, key)
-        if _stays(key, value):
+        if _is_kept(key, value):
             kept[key] = value
         else:
             ignored[key] = origin
@@ -47,8 +47,8 @@ def as_toml(values: Mapping[str, Any]) -> str:
     return "".join(lines)
 
 
-def _stays(key: str, value: Any) -> bool:
-    if key in _ROLES or key.startswith(_OUTWARD):
+def _is_kept(key: str, value: Any) -> bool:
+    if key in _ROLES or key.startswith(_EXTERNAL):
         return False
     if (key, value) == ("topology", "static"):  # its links name the user's nodes
         return False

@@ -13,11 +13,11 @@ import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
-from fdn.background import done_within
 from fdn.client.client import Client
 from fdn.errors import Cancelled, Denied, Error, NotFound, RemoteError
-from fdn.soak.figures import SoakFigures
-from fdn.soak.ledger import ANY, UNFINISHED, PromiseLedger
+from fdn.scopes.background import done_within
+from fdn.soak.availability import SoakFigures
+from fdn.soak.promise_ledger import ANY, UNFINISHED, PromiseLedger
 
 __all__ = ("RATES", "TIMEOUT_S", "SoakTraffic")
 
@@ -26,7 +26,7 @@ TIMEOUT_S: Final = 15.0
 _REREAD_S: Final = 15.0  # the delay between a write and its check, so that a failover can fall between them
 _LEASE_S: Final = 10.0  # below the time limit, so that a wait outlasts an abandoned claim
 _HOLD_S: Final = 0.05
-_PAUSE_S: Final = 0.5
+_BACKOFF_S: Final = 0.5
 _T = TypeVar("_T")
 
 
@@ -109,21 +109,21 @@ class SoakTraffic:
     # -- the operations
 
     async def _call(self, number: int) -> None:
-        if await self._first("call", lambda: self._client.call(f"{self._prefix}-call", number, retry=3)) != number:
+        if await self._measured("call", lambda: self._client.call(f"{self._prefix}-call", number, retry=3)) != number:
             self._ledger.promise(f"call/{number}", "its-own-reply")
 
     async def _event(self, number: int) -> None:
-        await self._first("event", lambda: self._client.publish(f"{self._prefix}.event", number, id=str(number)))
+        await self._measured("event", lambda: self._client.publish(f"{self._prefix}.event", number, id=str(number)))
         self._ledger.promise(f"event/{number}", ANY)
 
     async def _key(self, number: int) -> None:
         value = str(number).encode()
-        with self._own_name("key") as key:
-            await self._first("key", lambda: self._client.kv.put(key, value))
+        with self._exclusive_name("key") as key:
+            await self._measured("key", lambda: self._client.kv.put(key, value))
             await self._await_reread()
-            row = await self._insist(lambda: self._client.kv.get(key))
+            entry = await self._retry(lambda: self._client.kv.get(key))
         self._ledger.promise(f"key/{number}", number)
-        if row is not None and row.value == value:
+        if entry is not None and entry.value == value:
             self._ledger.effect(f"key/{number}", number)
 
     async def _lock(self, number: int) -> None:
@@ -146,8 +146,8 @@ class SoakTraffic:
                 await asyncio.sleep(_HOLD_S)
                 leases_end_at.remove(ends_at)
 
-        with self._own_name("lock") as name:
-            await self._first("lock", lambda: _both(hold(name), hold(name)))
+        with self._exclusive_name("lock") as name:
+            await self._measured("lock", lambda: _both(hold(name), hold(name)))
         self._ledger.promise(f"lock/{number}", "one-holder")
         self._ledger.effect(f"lock/{number}", "one-holder")
 
@@ -164,17 +164,17 @@ class SoakTraffic:
             return passed_round
 
         async def meet() -> list[int]:
-            with self._own_name("barrier") as name:
+            with self._exclusive_name("barrier") as name:
                 return await _both(arrive(name, 0), arrive(name, _HOLD_S))
 
-        early_round, late_round = await self._first("barrier", meet)
+        early_round, late_round = await self._measured("barrier", meet)
         self._ledger.promise(f"barrier/{number}", early_round)
         self._ledger.effect(f"barrier/{number}", late_round)
 
     async def _task(self, number: int) -> None:
         """Submit a task, and check that a later read returns the same result."""
         run = await self._submit("task", number)
-        with self._losing(f"task/{number}"):
+        with self._recording_loss(f"task/{number}"):
             result = await self._result(run)
             await self._await_reread()
             self._ledger.effect(f"task/{number}", await self._result(run))
@@ -183,20 +183,20 @@ class SoakTraffic:
     async def _workflow(self, number: int) -> None:
         """Run a workflow, and check that each step received the previous step's reported result."""
         run = await self._submit("workflow", number)
-        with self._losing(f"workflow/{number}/result"):
+        with self._recording_loss(f"workflow/{number}/result"):
             first, second = await self._result(run)
             self._ledger.promise(f"workflow/{number}/first", first)
             self._ledger.promise(f"workflow/{number}/second", second)
 
     async def _submit(self, kind: str, number: int) -> Any:
         name = f"{self._prefix}-{kind}"
-        return await self._first(kind, lambda: self._client.submit(name, number, id=f"{name}-{number}"))
+        return await self._measured(kind, lambda: self._client.submit(name, number, id=f"{name}-{number}"))
 
     async def _result(self, run: Any) -> Any:
-        return await self._insist(run.result, NotFound, Cancelled, RemoteError)
+        return await self._retry(run.result, NotFound, Cancelled, RemoteError)
 
     @contextlib.contextmanager
-    def _losing(self, name: str) -> Iterator[None]:
+    def _recording_loss(self, name: str) -> Iterator[None]:
         """Record a loss if an acknowledged task is unknown, or has ended without its result."""
         try:
             yield
@@ -204,7 +204,7 @@ class SoakTraffic:
             self._ledger.promise(name, f"a-result-and-not-{type(error).__name__}")
 
     @contextlib.contextmanager
-    def _own_name(self, kind: str) -> Iterator[str]:
+    def _exclusive_name(self, kind: str) -> Iterator[str]:
         """Lend a name that no other operation uses.
 
         After an error the name is never reused, because a request for it may still be in flight.
@@ -219,33 +219,33 @@ class SoakTraffic:
 
     # -- attempts
 
-    async def _first(self, kind: str, attempt: Callable[[], Awaitable[_T]]) -> _T:
+    async def _measured(self, kind: str, attempt: Callable[[], Awaitable[_T]]) -> _T:
         """Run an operation's first attempt, and count it in the figures. After a failure, retry until it succeeds."""
         began_at = _now()
         has_failed = False
         self.figures.tried[kind] += 1
         try:
-            with self._asking():
+            with self._in_flight():
                 return await attempt()
         except Error as error:
             has_failed = True
             self.last_error = error
             self.figures.failed[kind, type(error).__name__] += 1
             self._ledger.append("failures", f"{kind} after {_now() - began_at:.1f} s: {error!a}")
-            return await self._insist(attempt)
+            return await self._retry(attempt)
         except asyncio.CancelledError:
             has_failed = True
             self.figures.failed[kind, "NoAnswer"] += 1
             raise
         finally:
-            self.figures.note_end(kind, began_at, _now(), has_failed=has_failed)
+            self.figures.record_end(kind, began_at, _now(), has_failed=has_failed)
 
-    async def _insist(self, attempt: Callable[[], Awaitable[_T]], *final: type[Error]) -> _T:
+    async def _retry(self, attempt: Callable[[], Awaitable[_T]], *final: type[Error]) -> _T:
         """Retry `attempt` until it succeeds, raises `Denied` or one of `final`, or the run is cancelled.
 
         The loop is written out, because the soak must not rely on the retry logic that it tests.
         """
-        with self._asking():
+        with self._in_flight():
             while True:
                 try:
                     return await attempt()
@@ -253,10 +253,10 @@ class SoakTraffic:
                     if isinstance(error, (Denied, *final)):
                         raise
                     self.last_error = error
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(_BACKOFF_S)
 
     @contextlib.contextmanager
-    def _asking(self) -> Iterator[None]:
+    def _in_flight(self) -> Iterator[None]:
         """Count a request as unanswered during the block."""
         self._unanswered += 1
         try:

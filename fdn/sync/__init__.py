@@ -11,7 +11,7 @@ from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscript
 
 if TYPE_CHECKING:
     from fdn.services.streams.consumers.blocking import BlockingDurableSubscription
-    from fdn.sync.claims import ClientClaim
+    from fdn.sync.blocking_lock import ClientClaim
     from fdn.sync.node import Node
     from fdn.sync.node_streams import NodeStream, NodeSubscription
 
@@ -29,7 +29,7 @@ __all__ = (
 
 _HOMES = {
     "BlockingDurableSubscription": "fdn.services.streams.consumers.blocking",
-    "ClientClaim": "fdn.sync.claims",
+    "ClientClaim": "fdn.sync.blocking_lock",
     "Node": "fdn.sync.node",
     "NodeStream": "fdn.sync.node_streams",
     "NodeSubscription": "fdn.sync.node_streams",

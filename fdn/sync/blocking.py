@@ -13,10 +13,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
-from fdn.client.verbs import resolved
-from fdn.coordination.locks.blocks import OpenBlocks, block_place
-from fdn.faces import add_lazily
-from fdn.handle import Handle
+from fdn.client.client_operations import resolved
+from fdn.coordination.locks.with_blocks import OpenBlocks, block_place
+from fdn.system_requests.api_variants import add_lazily
+from fdn.system_requests.handle import Handle
 
 __all__ = (
     "Blocking",
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     _P = ParamSpec("_P")
     _Options = ParamSpec("_Options")
 
-    class _ProxyVerb(Protocol[_Options]):
+    class _ProxyMethod(Protocol[_Options]):
         @overload
         def __call__(
             self,
@@ -99,7 +99,7 @@ class Blocking:
     """The blocking form of a `Handle`, for any thread. `with`, `for` and `close` replace their async forms."""
 
     def __init__(self, run: Run, handle: Any) -> None:
-        self._run = functools.partial(_in_turn, threading.Lock(), run) if handle._NEEDS_TURNS else run
+        self._run = functools.partial(_run_locked, threading.Lock(), run) if handle._NEEDS_LOCK else run
         self._handle = handle
         self._entered: OpenBlocks[Any] = OpenBlocks()
 
@@ -137,7 +137,7 @@ class Blocking:
 
 
 def add_blocking_forms(
-    face: type,
+    blocking_class: type,
     source: type,
     call: Callable[..., Any],
     attribute: Callable[[Any], Any] = property,
@@ -145,10 +145,10 @@ def add_blocking_forms(
     of: str,
     without: tuple[str, ...] = (),
 ) -> None:
-    """Add a blocking form of each public member of `source` that the class `face` lacks.
+    """Add a blocking form of each public member of `source` that the class `blocking_class` lacks.
 
     Args:
-        face: The blocking class.
+        blocking_class: The blocking class.
         source: The class with the asyncio forms.
         call: Gets the blocking object, the name, the asyncio function and its arguments. It returns the result.
         attribute: `property`, or `functools.cached_property` for an attribute that a program may assign.
@@ -175,23 +175,23 @@ def add_blocking_forms(
 
     for name in dir(source):
         if not name.startswith("_") and name not in without:
-            add_lazily(face, name, functools.partial(make, name))
+            add_lazily(blocking_class, name, functools.partial(make, name))
 
 
-def blocking_proxy(verb: Callable[Concatenate[Any, Any, _Options], Any]) -> _ProxyVerb[_Options]:
+def blocking_proxy(method: Callable[Concatenate[Any, Any, _Options], Any]) -> _ProxyMethod[_Options]:
     """Decorate a blocking class's `proxy`, so that it also accepts a single method of a Protocol.
 
     Type annotations can turn one `async def` method into a blocking one, but cannot do so for a whole Protocol.
     """
 
-    @functools.wraps(verb)
+    @functools.wraps(method)
     def proxy(self: Any, protocol: Any, *arguments: Any, **options: Any) -> Any:
         if not isinstance(protocol, FunctionType):
-            return verb(self, protocol, *arguments, **options)
+            return method(self, protocol, *arguments, **options)
         owner, _, name = protocol.__qualname__.rpartition(".")
-        return getattr(verb(self, type(owner.rpartition(".")[2], (), {name: protocol}), *arguments, **options), name)
+        return getattr(method(self, type(owner.rpartition(".")[2], (), {name: protocol}), *arguments, **options), name)
 
-    return cast("_ProxyVerb[_Options]", proxy)
+    return cast("_ProxyMethod[_Options]", proxy)
 
 
 def _signature(function: Callable[..., Any]) -> Any:
@@ -209,8 +209,8 @@ def _signature(function: Callable[..., Any]) -> Any:
     return inspect.Signature(parameters)
 
 
-def _in_turn(turn: contextlib.AbstractContextManager[Any], run: Run, make: Callable[[], Any]) -> Any:
-    with turn:
+def _run_locked(lock: contextlib.AbstractContextManager[Any], run: Run, make: Callable[[], Any]) -> Any:
+    with lock:
         return run(make)
 
 

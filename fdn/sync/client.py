@@ -1,8 +1,8 @@
 """`fdn.sync.Client`, the blocking driver of the thin client: a lock around the core, and one I/O thread.
 
 An operation runs on the calling thread, under the lock, and sends at once. It releases the lock while it waits. The I/O
-thread (`Waiter`) reads the sockets, and wakes the waiting callers. Handlers run on worker threads. There is no event
-loop.
+thread (`ClientIoThread`) reads the sockets, and wakes the waiting callers. Handlers run on worker threads. There is no
+event loop.
 """
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
@@ -19,8 +19,10 @@ import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fdn.client.agreement import AgreeingDriver, ClientVerbs
-from fdn.client.core import StartJob, Stop
+from fdn.client.client_methods import ClientMethods, CoordinationDriver
+from fdn.client.client_operations import END, FOREVER, Steps
+from fdn.client.client_sockets import ClientSockets
+from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
 from fdn.client.jobs import Items, feed, send_items, serve_job
@@ -28,24 +30,22 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
-from fdn.client.verbs import END, FOREVER, Steps
-from fdn.client.wires import Wires
 from fdn.parts import TASK_WORKER, resolve
-from fdn.runner.lending import holding_var, wait_in_slices
-from fdn.runner.threads import WorkerThreads
+from fdn.runner.slot_lending import holding_var, wait_in_slices
+from fdn.runner.thread_pool import WorkerThreads
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
-from fdn.sync.waiter import Waiter
+from fdn.sync.io_thread import ClientIoThread
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
-    from fdn.client.held import Acquisition
+    from fdn.client.client_lock import Acquisition
     from fdn.face_types import BlockingClientVerbs
     from fdn.messages.published import Published
-    from fdn.sync.claims import ClientClaim
+    from fdn.sync.blocking_lock import ClientClaim
 else:
     BlockingClientVerbs = object
 
@@ -55,12 +55,12 @@ T = TypeVar("T")
 _EXIT_S: Final = 1.0  # how long the program's exit waits for one client's lock
 _BURST_GAP_S: Final = 0.0002  # messages with a shorter gap between them belong to a burst
 _BURST_MESSAGES: Final = 8  # this many messages of a burst are sent singly before batching begins
-_BURST_SHARE: Final = 160  # messages in one frame of a burst
-_HOLD_S: Final = 0.001  # the I/O thread sends an incomplete batch after this time
+_BURST_BATCH: Final = 160  # messages in one frame of a burst
+_BATCH_LINGER_S: Final = 0.001  # the I/O thread sends an incomplete batch after this time
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
-class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
+class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
     """A blocking, thread-safe client of a cluster. It is not a member, and binds no port.
 
     ```python
@@ -97,26 +97,26 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     _BLOCKS = True
     _STREAM = ClientStream
     _SUBSCRIPTION = ClientSubscription
-    _sender = staticmethod(threading.get_ident)
+    _sender_id = staticmethod(threading.get_ident)
 
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
         self._lock = threading.Lock()  # guards the core, and all attributes below
         self._watched: set[int] = set()
-        self._streak = 0  # the number of consecutive casts and events in the current burst
+        self._burst_length = 0  # the number of consecutive casts and events in the current burst
         self._posted_at = 0.0
         self._watch_changes = 0
-        self._waiter: Waiter | None = None
+        self._io_thread: ClientIoThread | None = None
         self._workers: WorkerThreads | None = None
         self._threads: dict[ClientJob, int] = {}  # the thread id of each running job
         self._abandoned: collections.deque[ReplyStream] = collections.deque()
-        self._wires = Wires(
+        self._sockets = ClientSockets(
             self._core,
             time.monotonic,
             watch=self._watch,
             unwatch=self._unwatch,
-            run=self._run,
-            stop=_ignore,  # a thread cannot be cancelled; the handler notices when it next sends
+            start_job=self._start_job,
+            cancel_job=_ignore,  # a thread cannot be cancelled; the handler notices when it next sends
             keys=self._keys,
             blocks=True,
         )
@@ -130,7 +130,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
     def connect(self) -> None:
         """Blocking form of `fdn.Client.connect`. Every other method also connects on demand."""
-        self._do(self._verbs.connect())
+        self._run_steps(self._operations.connect())
 
     def close(self) -> None:
         """Send the queued messages, and disconnect. Repeated calls are harmless. A later request reconnects."""
@@ -138,18 +138,18 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             return
         if self._direct is not None:
             run_at_once(self._direct.close)
-        if self._waiter is None:
+        if self._io_thread is None:
             return
         try:
-            for subscription in list(self._durables):
+            for subscription in list(self._durable_subscriptions):
                 subscription._abort()
-            self._do(self._verbs.drain())
+            self._run_steps(self._operations.drain())
         finally:  # also when `close` is interrupted
             with self._lock:
-                waiter = self._end()
-                context = self._wires.release()
-            if waiter is not None:
-                waiter.join()
+                io_thread = self._shut_down()
+                context = self._sockets.release()
+            if io_thread is not None:
+                io_thread.join()
             if context is not None:
                 context.term()
 
@@ -172,23 +172,29 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     ) -> Decoded:
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
         convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
-        wishes = meta_of(self, target, headers, key, priority, match)
+        send_options = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
-            timeout = within_deadline(target, timeout, self._verbs.timeout_s)
+            timeout = within_deadline(target, timeout, self._operations.timeout_s)
             if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
-                result: Decoded = run_at_once(lambda: direct.call(target, payload, timeout, headers, wishes))
+                result: Decoded = run_at_once(lambda: direct.call(target, payload, timeout, headers, send_options))
                 return result if convert is None else convert(result)
         if items is None:
-            result = self._do(
-                self._verbs.call(
-                    target, payload, timeout=timeout, headers=headers, retry=retry, channel=channel, wishes=wishes
+            result = self._run_steps(
+                self._operations.call(
+                    target,
+                    payload,
+                    timeout=timeout,
+                    headers=headers,
+                    retry=retry,
+                    channel=channel,
+                    send_options=send_options,
                 )
             )
             return result if convert is None else convert(result)
-        pending = self._do(self._opening_call(target, payload, timeout, headers, retry, wishes))
+        pending = self._run_steps(self._open_streaming_call(target, payload, timeout, headers, retry, send_options))
         try:
             run_at_once(lambda: send_items(self, pending, items))
-            result = self._do(self._verbs.answer(pending))
+            result = self._run_steps(self._operations.wait_for_reply(pending))
             return result if convert is None else convert(result)
         finally:
             self._forget(pending)
@@ -206,9 +212,9 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         copy: bool = True,
     ) -> None:
         """Blocking form of `fdn.Client.cast`: send a one-way message, at most once and in order."""
-        wishes = meta_of(self, target, headers, key, priority, match, latest)
-        if not self._post(self._verbs.try_cast, target, payload, headers, wishes):
-            self._do(self._verbs.cast(target, payload, headers, wishes))
+        send_options = meta_of(self, target, headers, key, priority, match, latest)
+        if not self._post(self._operations.try_cast, target, payload, headers, send_options):
+            self._run_steps(self._operations.cast(target, payload, headers, send_options))
 
     def publish(
         self,
@@ -225,12 +231,14 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         copy: bool = True,
     ) -> Published | None:
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
-        wishes = meta_of(self, subject, headers, key, priority, None, latest)
+        send_options = meta_of(self, subject, headers, key, priority, None, latest)
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)
-            return self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
-        if not self._post(self._verbs.try_publish, subject, payload, headers, wishes):
-            self._do(self._verbs.publish(subject, payload, headers, wishes))
+            return self._run_steps(
+                self._operations.publish_acknowledged(subject, payload, headers, send_options, delivery, id, durable)
+            )
+        if not self._post(self._operations.try_publish, subject, payload, headers, send_options):
+            self._run_steps(self._operations.publish(subject, payload, headers, send_options))
         return None
 
     def serve(
@@ -248,12 +256,12 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         Annotate a parameter as `Iterator` for a request stream. A run beyond `handler_timeout` fails, and its thread
         goes on beside the next run.
         """
-        offering = self._serving(name, handler, version, capabilities, concurrency, handler_timeout)
-        return ClientService(self, self._do(offering))
+        offering = self._offer_handler(name, handler, version, capabilities, concurrency, handler_timeout)
+        return ClientService(self, self._run_steps(offering))
 
     def work(self, task: Callable[..., Any]) -> ClientService:
         """Blocking form of `fdn.Client.work`. The function runs on a thread, and stops only by `is_cancelled`."""
-        return ClientService(self, self._do(self._verbs.offer(resolve(TASK_WORKER)(self, task))))
+        return ClientService(self, self._run_steps(self._operations.offer(resolve(TASK_WORKER)(self, task))))
 
     @blocking_proxy
     def proxy(
@@ -268,9 +276,9 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         """Blocking form of `fdn.Client.proxy`. `fdn.sync.Node.proxy` describes its types."""
         return self._proxy(protocol, name, retry, timeout, match)
 
-    def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        """Call a method of `ClientVerbs` on this client. The generated blocking forms all go through this method."""
-        return at_once(verb(self, *arguments, **options))
+    def _forward(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Call a method of `ClientMethods` on this client. The generated blocking forms all go through this method."""
+        return at_once(method(self, *arguments, **options))
 
     # -- the driver
 
@@ -279,19 +287,19 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
         return subscribe_client(self, pattern, handler, **options)
 
-    def _held(self, use: Acquisition, timeout: Duration | None) -> ClientClaim:
-        from fdn.sync.claims import ClientClaim
+    def _wrap_claim(self, acquisition: Acquisition, timeout: Duration | None) -> ClientClaim:
+        from fdn.sync.blocking_lock import ClientClaim
 
-        return ClientClaim(use, timeout)
+        return ClientClaim(acquisition, timeout)
 
     def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         threading.Thread(target=run_at_once, args=(work,), name="fdn-client", daemon=True).start()
 
-    def _do(self, steps: Steps[T]) -> T:
+    def _run_steps(self, steps: Steps[T]) -> T:
         """Run an operation to its end. The lock is held, except during its waits."""
         self._check_process()
         if self._in_memory:
-            from fdn.client.memory import refuse_loop_thread
+            from fdn.client.memory_socket import refuse_loop_thread
 
             refuse_loop_thread(self.endpoint)
         with self._lock:
@@ -312,25 +320,25 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         """
         self._check_process()
         with self._lock:
-            if self._in_memory or self._waiter is None or not queue(*arguments):
+            if self._in_memory or self._io_thread is None or not queue(*arguments):
                 return False
             now = time.monotonic()
-            self._streak = self._streak + 1 if now - self._posted_at < _BURST_GAP_S else 0
+            self._burst_length = self._burst_length + 1 if now - self._posted_at < _BURST_GAP_S else 0
             self._posted_at = now
-            if self._streak < _BURST_MESSAGES or not self._streak % _BURST_SHARE:
+            if self._burst_length < _BURST_MESSAGES or not self._burst_length % _BURST_BATCH:
                 self._push()
                 self._posted_at = time.monotonic()
-            elif not self._waiter.sends_at:
-                self._waiter.sends_at = now + _HOLD_S
-                self._waiter.wake()
+            elif not self._io_thread.sends_at:
+                self._io_thread.sends_at = now + _BATCH_LINGER_S
+                self._io_thread.wake()
             return True
 
-    def _now(self, act: Callable[..., T], *arguments: Any) -> T:
+    def _run_now(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function of the core under the lock, and then send the messages that it has queued."""
         self._check_process()
         with self._lock:
             try:
-                return act(*arguments)
+                return function(*arguments)
             finally:
                 self._push()
 
@@ -374,17 +382,17 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         """Send the queued messages, and start or wake the I/O thread if necessary. The caller holds the lock."""
         while self._abandoned:
             self._core.forget(self._abandoned.popleft())
-        if self._waiter is None:
+        if self._io_thread is None:
             if not self._core.has_effects:
                 return  # the client is closed, and stays so until an operation dials
-            self._waiter = Waiter(self)
+            self._io_thread = ClientIoThread(self)
             _open.add(self)
-            _forsake_at_end_of_child(self._pid)
-        more = self._wires.push()
+            _close_at_child_exit(self._pid)
+        more = self._sockets.push()
         deadline = self._core.next_deadline()
-        is_sooner = deadline is not None and deadline < self._waiter.until
-        if more or is_sooner or self._waiter.watch_changes != self._watch_changes:
-            self._waiter.wake()
+        is_sooner = deadline is not None and deadline < self._io_thread.until
+        if more or is_sooner or self._io_thread.watch_changes != self._watch_changes:
+            self._io_thread.wake()
 
     def _watch(self, descriptor: int) -> None:
         self._watched.add(descriptor)
@@ -394,32 +402,32 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self._watched.discard(descriptor)
         self._watch_changes += 1
 
-    def _end(self) -> Waiter | None:
+    def _shut_down(self) -> ClientIoThread | None:
         """Fail all pending work, and send BYE. The caller holds the lock.
 
         Return the I/O thread, which ends soon, so that the caller can join it after releasing the lock.
         """
-        self._verbs.closed = True
+        self._operations.closed = True
         self._core.close()
-        self._wires.push()
-        waiter, self._waiter = self._waiter, None
-        if waiter is not None:
-            waiter.wake()
+        self._sockets.push()
+        io_thread, self._io_thread = self._io_thread, None
+        if io_thread is not None:
+            io_thread.wake()
         _open.discard(self)
         self._end_workers()
-        return waiter
+        return io_thread
 
     def _end_workers(self) -> None:
         if self._workers is not None:
             self._workers.end()
             self._workers = None
 
-    def _rest(self) -> None:
+    def _release_resources(self) -> None:
         """Release all resources until the next operation, because no node was reached or the node is gone for good."""
-        self._waiter = None
+        self._io_thread = None
         _open.discard(self)
         self._end_workers()
-        self._wires.close()
+        self._sockets.close()
 
     def _abandon(self, stream: ReplyStream) -> None:
         """Forget a stream from its finalizer, which may run on any thread, even one that holds the lock."""
@@ -434,7 +442,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
     # -- handlers
 
-    def _run(self, effect: StartJob) -> None:
+    def _start_job(self, effect: StartJob) -> None:
         if self._workers is None:
             self._workers = WorkerThreads(f"fdn-{self.id}")
 
@@ -451,8 +459,8 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     def _runners(self) -> dict[ClientJob, Any]:
         return self._threads.copy()  # an atomic copy, because the handlers' threads change the dict without the lock
 
-    def _requests(self, job: ClientJob) -> Iterator[Any]:
-        while (item := self._do(self._verbs.next_request(job))) is not END:
+    def _request_items(self, job: ClientJob) -> Iterator[Any]:
+        while (item := self._run_steps(self._operations.next_request(job))) is not END:
             yield item
 
     # -- request streams
@@ -461,37 +469,37 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self._in_background(lambda: feed(self, pending, items))
 
 
-add_blocking_forms(Client, ClientVerbs, Client._forward, functools.cached_property, of="fdn.Client")
+add_blocking_forms(Client, ClientMethods, Client._forward, functools.cached_property, of="fdn.Client")
 
 
-def _ignore(effect: Stop) -> None:
+def _ignore(effect: CancelJob) -> None:
     """Ignore a cancellation, because a thread cannot be stopped. The core drops the handler's reply."""
 
 
 @functools.cache
-def _forsake_at_end_of_child(pid: int) -> None:
+def _close_at_child_exit(pid: int) -> None:
     """In a child of `multiprocessing`, register the exit hook with that module. `pid` only keys the cache.
 
     A forked child skips `atexit`. It runs that module's finalisers, joins its threads, and exits.
     """
     if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
-        finalisers.Finalize(None, _forsake_after_threads, exitpriority=-100)
+        finalisers.Finalize(None, _close_after_threads, exitpriority=-100)
 
 
-def _forsake_after_threads() -> None:
+def _close_after_threads() -> None:
     """End the clients when the child's other threads have ended, because those threads may still use them."""
     threading._shutdown()  # type: ignore[attr-defined]
-    _forsake()
+    _close_at_exit()
 
 
 @atexit.register
-def _forsake() -> None:
+def _close_at_exit() -> None:
     """Close the clients that are still open when the program exits, without waiting for their pending work."""
     for client in list(_open):
         if client._pid == os.getpid() and client._lock.acquire(timeout=_EXIT_S):
             try:
-                client._wires.push()
-                client._end()
-                client._wires.close()
+                client._sockets.push()
+                client._shut_down()
+                client._sockets.close()
             finally:
                 client._lock.release()

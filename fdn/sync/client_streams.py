@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client import streams
+from fdn.client.client_operations import FOREVER, Steps
 from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending
-from fdn.client.verbs import FOREVER, Steps
 from fdn.sync.blocking import run_at_once
 from fdn.sync.readers import BlockingReader, BlockingStream
 from fdn.values.durations import Duration, to_seconds
@@ -37,7 +37,7 @@ class ClientService(streams.BaseService):
 
         Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
         """
-        self._client._now(self._client._core.withdraw, self._service)
+        self._client._run_now(self._client._core.withdraw, self._service)
 
     def close(self) -> None:
         """Alias of `withdraw`, for `contextlib.closing`."""
@@ -49,7 +49,7 @@ class ClientService(streams.BaseService):
         Raises:
             Error: The node ended the service, or the client lost the node and has `reconnect=False`.
         """
-        self._client._do(self._client._verbs.ended(self._service))
+        self._client._run_steps(self._client._operations.wait_withdrawn(self._service))
 
 
 class ClientStream(BlockingStream[Decoded]):
@@ -97,5 +97,5 @@ class ClientSubscription(streams.BaseSubscription[Decoded], BlockingReader[Clien
 
     def _next(self, timeout: float | None = None) -> ClientEvent | None:
         self._reader = threading.get_ident()
-        event: ClientEvent | None = self._client._do(self._reading(FOREVER if timeout is None else timeout))
+        event: ClientEvent | None = self._client._run_steps(self._read_steps(FOREVER if timeout is None else timeout))
         return event

@@ -20,27 +20,27 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpac
 from fdn import node as async_node
 from fdn.app import App
 from fdn.calls.retry import Retry
-from fdn.client.verbs import resolved
+from fdn.client.client_operations import resolved
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
-from fdn.exits import run_loop
 from fdn.messages.blob import Blob, Progress
-from fdn.messages.rerun_pauses import subscription_retries
+from fdn.messages.retries_argument import subscription_retries
 from fdn.parts import resolve
-from fdn.registry.check import Looking
-from fdn.runner.clock import outside_the_loop
-from fdn.runner.lending import holding_var, wait_in_slices
+from fdn.registry.check import CheckSpec
+from fdn.runner.slot_lending import holding_var, wait_in_slices
+from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.runtime.diagnostics.call_site import call_site
+from fdn.scopes.process_exits import run_loop
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocking_form, blocking_proxy, call_blocking
-from fdn.sync.node_streams import NodeStream, NodeSubscription, aside
+from fdn.sync.node_streams import NodeStream, NodeSubscription, iterate_on_thread
 from fdn.values.durations import Duration
 from fdn.verbs.config import SectionHandles
 from fdn.verbs.options import T
-from fdn.verbs.work import MapProgress
+from fdn.verbs.worker_pools import MapProgress
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -108,7 +108,7 @@ class Node(BlockingNodeVerbs):
         self._attach(async_node.Node(*apps, **settings))
 
     @classmethod
-    def _around(cls, node: async_node.Node) -> "Node":
+    def _wrap(cls, node: async_node.Node) -> "Node":
         """Wrap a node that already runs on its own loop, for a parameter annotated `fdn.sync.Node`."""
         blocking = cls.__new__(cls)
         blocking._attach(node)
@@ -154,7 +154,7 @@ class Node(BlockingNodeVerbs):
         try:
             self._do(self._node.start)
         except BaseException:
-            self._end()
+            self._end_loop()
             raise
 
     def stop(self) -> None:
@@ -168,7 +168,7 @@ class Node(BlockingNodeVerbs):
             if not self._is_ending:  # otherwise another thread has stopped the node first
                 raise
         finally:
-            self._end()
+            self._end_loop()
 
     def leave(self) -> None:
         """Alias of `stop`. The members record a stopped node as `left`, not as `dead`."""
@@ -251,16 +251,22 @@ class Node(BlockingNodeVerbs):
         """
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency))
         options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
-        order: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
+        concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if durable or since is not None or backoff is not None:
             from fdn.services.streams.consumers.blocking import subscribe_node
 
-            options |= {"retries": retries, "durable": durable, "since": since, "backoff": backoff, **order}
+            options |= {
+                "retries": retries,
+                "durable": durable,
+                "since": since,
+                "backoff": backoff,
+                **concurrency_options,
+            }
             return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
         subscription = self._do(lambda: self._node.subscribe(pattern, timeout=timeout, **options))
-        return NodeSubscription(self, subscription, handler, retries, **order)
+        return NodeSubscription(self, subscription, handler, retries, **concurrency_options)
 
     def serve(
         self,
@@ -276,7 +282,7 @@ class Node(BlockingNodeVerbs):
         labels: Mapping[str, str] | None = None,
         weight: int = 1,
         endpoint: str = "",
-        checks: Sequence[Looking] = (),
+        checks: Sequence[CheckSpec] = (),
         processes: int | str = 0,
         memory: int | str | None = None,
         recycle_after: int | None = None,
@@ -329,7 +335,7 @@ class Node(BlockingNodeVerbs):
         progress: MapProgress = False,
     ) -> Iterator[Any]:
         """Blocking form of `fdn.Node.map`. The caller's thread reads `items`, so they may block."""
-        from fdn.workers.mapping import MapRun
+        from fdn.workers.map_run import MapRun
 
         self._check()
         options: dict[str, Any] = {"ordered": ordered, "return_exceptions": return_exceptions, "progress": progress}
@@ -360,7 +366,7 @@ class Node(BlockingNodeVerbs):
         """Run a coroutine on the loop, with the context of this thread, and wait for its result."""
 
         async def run() -> T:
-            with outside_the_loop(is_timed=True):  # under virtual time, the result may need the clock to advance
+            with hold_virtual_clock(is_timed=True):  # under virtual time, the result may need the clock to advance
                 return await make()
 
         with self._gate:
@@ -383,18 +389,18 @@ class Node(BlockingNodeVerbs):
         if self._loop is not None and not self._loop.is_closed():
             self._do(make)
 
-    def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        """Run the asyncio method `verb` for the generated blocking form `name`, on the loop if it needs that."""
+    def _forward(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Run the asyncio method `method` for the generated blocking form `name`, on the loop if it needs that."""
         if "items" in options:
             options["items"] = self._items(options["items"])
         if name in async_node.HANDLES:
             # a handle runs on the calling thread, over this object's `BlockingPort`
-            return at_once(verb(self, *arguments, **options))
+            return at_once(method(self, *arguments, **options))
         if name == "stream":
-            return NodeStream(self, self._do(lambda: resolved(verb(self._node, *arguments, **options))))
+            return NodeStream(self, self._do(lambda: resolved(method(self._node, *arguments, **options))))
         if name in _ANY_THREAD:
-            return blocking_form(self._do, verb(self._node, *arguments, **options))
-        return call_blocking(self._do, verb, self._node, *arguments, **options)
+            return blocking_form(self._do, method(self._node, *arguments, **options))
+        return call_blocking(self._do, method, self._node, *arguments, **options)
 
     @functools.cached_property
     def _port(self) -> "BlockingPort":
@@ -423,7 +429,11 @@ class Node(BlockingNodeVerbs):
 
     def _items(self, items: Iterable[Any] | AsyncIterable[Any] | None) -> Any:
         """Adapt a request stream. An iterator that may block is read on a thread, and not on the loop."""
-        return items if items is None or isinstance(items, AsyncIterable | list | tuple) else aside(iter(items))
+        return (
+            items
+            if items is None or isinstance(items, AsyncIterable | list | tuple)
+            else iterate_on_thread(iter(items))
+        )
 
     def _run_loop(self, started: threading.Event) -> None:
         async def until_ended() -> None:
@@ -437,7 +447,7 @@ class Node(BlockingNodeVerbs):
         finally:
             _running.discard(self)
 
-    def _end(self) -> None:
+    def _end_loop(self) -> None:
         """End the event loop, and join its thread."""
         if self._loop is not None and self._thread is not None:
             with self._gate:
@@ -476,7 +486,7 @@ add_blocking_forms(Node, async_node.Node, _forward, of="fdn.Node", without=("acl
 
 
 @atexit.register
-def _forsake() -> None:
+def _stop_at_exit() -> None:
     """Stop the nodes that still run when the program exits, and wait at most `_EXIT_S` for each."""
     for node in list(_running):
         if node._pid != os.getpid() or node._loop is None or node._loop.is_closed():

@@ -11,22 +11,22 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.calls.streams import Stream
+from fdn.calls.reply_stream import Stream
 from fdn.errors import BadRequest, Error
 from fdn.events.handler_options import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
-from fdn.messages.latest import Series
-from fdn.messages.receipt import Receipt
+from fdn.messages.conflation import Series
+from fdn.messages.delivery_receipt import Receipt
 from fdn.runner.on_thread import on_thread
-from fdn.runner.threads import WorkerThreads
+from fdn.runner.thread_pool import WorkerThreads
 from fdn.sync.readers import BlockingReader, BlockingStream
 from fdn.values.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.sync.node import Node
 
-__all__ = ("NodeStream", "NodeSubscription", "aside")
+__all__ = ("NodeStream", "NodeSubscription", "iterate_on_thread")
 
 T = TypeVar("T")
 _EVENTS_AT_ONCE_MAX: Final = 256  # events fetched in one round trip to the loop
@@ -182,7 +182,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             async with asyncio.timeout(timeout):
                 self._keep(await anext(self._subscription))
             # events with `latest=` stay queued, where newer values can replace them
-            if self._subscription.pending and not self._subscription._queue.places:
+            if self._subscription.pending and not self._subscription._queue.by_series:
                 async with asyncio.timeout(0):  # never wait here, because the subscription may skip all pending events
                     while self._subscription.pending and len(self._fetched) < _EVENTS_AT_ONCE_MAX:
                         self._keep(await anext(self._subscription))
@@ -197,7 +197,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self._fetched.append((event, receipt, self._subscription._take_series()))
 
 
-async def aside(items: Iterator[Any]) -> AsyncIterator[Any]:
+async def iterate_on_thread(items: Iterator[Any]) -> AsyncIterator[Any]:
     """Yield the items of a blocking iterator, which runs on a thread of its own.
 
     The loop's executor would not do: the loop's shutdown would wait for a thread that the iterator blocks.

@@ -6,8 +6,8 @@ The handles run on the caller's thread. Each request makes one round trip to the
 import time
 from typing import Any
 
-from fdn.port import Port
 from fdn.sync.blocking import Run
+from fdn.system_requests.typed import Port
 
 __all__ = ("BlockingPort",)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from fdn.client.event_reader import EventReader
-from fdn.runner.threads import WorkerThreads
+from fdn.runner.thread_pool import WorkerThreads
 from fdn.sync.blocking import Run, run_at_once
 
 __all__ = ("BlockingReader", "BlockingStream")
@@ -93,7 +93,7 @@ class BlockingReader(EventReader[T]):
     async def _read(self) -> T | None:
         return self._next()
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:

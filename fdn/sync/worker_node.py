@@ -16,21 +16,21 @@ from fdn.workers.child import NodeProxy
 
 __all__ = ("WorkerNode",)
 
-_SENT: Final = ("call", "cast", "publish", "kv")
-_KEPT: Final = ("name", "id", "metrics")
+_FORWARDED: Final = ("call", "cast", "publish", "kv")
+_PROXY_ATTRIBUTES: Final = ("name", "id", "metrics")
 
 
-class _Member:
+class _RemoteAttribute:
     """A proxy for an attribute path of the node, such as `kv.get`. Calling it runs that method in the parent."""
 
     def __init__(self, proxy: NodeProxy, path: str) -> None:
         self._proxy = proxy
         self._path = path
 
-    def __getattr__(self, name: str) -> "_Member":
+    def __getattr__(self, name: str) -> "_RemoteAttribute":
         if name.startswith("__"):
             raise AttributeError(name)
-        return _Member(self._proxy, f"{self._path}.{name}")
+        return _RemoteAttribute(self._proxy, f"{self._path}.{name}")
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._proxy._act(self._path, *args, **kwargs)
@@ -44,7 +44,7 @@ class WorkerNode(Node):
 
     def __init__(self, proxy: NodeProxy, timeout_s: float) -> None:
         self._proxy = proxy
-        port: Any = _Member(proxy, "_port")  # its requests already block, so `operator.call` can run them
+        port: Any = _RemoteAttribute(proxy, "_port")  # its requests already block, so `operator.call` can run them
         # these need no round trip to the parent
         vars(port).update(wall=time.time, steady=time.monotonic, timeout_s=timeout_s)
         vars(self).update(config=proxy.config, _port=BlockingPort(operator.call, port))
@@ -57,14 +57,14 @@ class WorkerNode(Node):
             _refuse()
         raise AttributeError(name)
 
-    def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    def _forward(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if name in HANDLES:
-            return super()._forward(name, verb, *arguments, **options)
-        if name in _KEPT:
+            return super()._forward(name, method, *arguments, **options)
+        if name in _PROXY_ATTRIBUTES:
             return getattr(self._proxy, name)
-        if name not in _SENT:
+        if name not in _FORWARDED:
             _refuse()
-        member = _Member(self._proxy, name)
+        member = _RemoteAttribute(self._proxy, name)
         return member if name == "kv" else member(*arguments, **options)
 
 

@@ -35,7 +35,7 @@ __all__ = (
     "virtual",
 )
 
-_HOMES: Final = {
+_MODULE_BY_NAME: Final = {
     "Cluster": "cluster",
     "Fault": "relay",
     "FaultProxy": "fault_proxy",
@@ -54,10 +54,10 @@ _HOMES: Final = {
 
 
 def __getattr__(name: str) -> object:
-    home = _HOMES.get(name)
-    if home is None:
+    module_name = _MODULE_BY_NAME.get(name)
+    if module_name is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name, obj=__name__)
-    value: object = getattr(importlib.import_module(f"{__name__}.{home}"), name)
+    value: object = getattr(importlib.import_module(f"{__name__}.{module_name}"), name)
     globals()[name] = value  # cached, so that later lookups skip `__getattr__`
     return value
 

@@ -22,8 +22,8 @@ from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
 from fdn.scopes.context import clock_var, seed_ids
 from fdn.testing.disk import disk_of
+from fdn.testing.external_sockets import ExternalSockets
 from fdn.testing.machine import NumberedFuture, OwnedCallback, OwnedTask, OwnedTimer, SimulatedMachine
-from fdn.testing.outside_sockets import OutsideSockets
 from fdn.transports.offload import EXECUTOR, DiskExecutor
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import use_sources
@@ -45,31 +45,31 @@ _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 
 
-class _JumpingSelector(selectors.DefaultSelector):
+class _VirtualTimeSelector(selectors.DefaultSelector):
     """A selector that advances the virtual clock by the timeout, instead of blocking for it."""
 
     def __init__(self, busy_s_max: float) -> None:
         super().__init__()
         self._busy_s_max = busy_s_max
         self.now = STARTS_AT
-        self.threads = 0  # the number of executor calls whose results the loop still awaits
+        self.pending_threads = 0  # the number of executor calls whose results the loop still awaits
         self.polls_rarely = False  # whether a busy loop skips most of its `select` system calls
-        self.outside = OutsideSockets()
+        self.external_sockets = ExternalSockets()
         self._turns = itertools.count()
         self.needs_real_time: list[Callable[[], object]] = []
-        self.ends_at = time.thread_time() + busy_s_max
+        self.cpu_deadline = time.thread_time() + busy_s_max
         self._checks_from = time.perf_counter() + busy_s_max  # reading processor time costs a system call
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         key = super().register(fileobj, events, data)
-        self.outside.on_watched(key.fd, is_read=bool(events & selectors.EVENT_READ))
+        self.external_sockets.on_watched(key.fd, is_read=bool(events & selectors.EVENT_READ))
         return key
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         ready = self._wait_or_jump(timeout)
         for key, events in ready:
             if events & selectors.EVENT_READ:
-                self.outside.on_readable(key.fd)
+                self.external_sockets.on_readable(key.fd)
         return ready
 
     def _wait_at_real_speed(self, timeout: float) -> list[tuple[selectors.SelectorKey, int]]:
@@ -86,7 +86,7 @@ class _JumpingSelector(selectors.DefaultSelector):
         Raises:
             RuntimeError: The budget of processor time is spent, a thread did not end, or the loop is deadlocked.
         """
-        if time.perf_counter() > self._checks_from and time.thread_time() > self.ends_at:
+        if time.perf_counter() > self._checks_from and time.thread_time() > self.cpu_deadline:
             passed = self.now - STARTS_AT
             raise RuntimeError(
                 f"{self._busy_s_max:g} seconds of work brought no end, at {passed:.3f} virtual ones; "
@@ -97,17 +97,17 @@ class _JumpingSelector(selectors.DefaultSelector):
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
             return ready
-        if self.threads and timeout is not None and any(needs() for needs in self.needs_real_time):
+        if self.pending_threads and timeout is not None and any(needs() for needs in self.needs_real_time):
             return self._wait_at_real_speed(timeout)
-        if self.threads:
+        if self.pending_threads:
             ready = super().select(_THREAD_S_MAX)
             if not ready:
                 raise RuntimeError(
                     f"a thread that the loop waits for did not end within {_THREAD_S_MAX:g} real seconds"
                 )
             return ready
-        if answer_s := self.outside.wait_s(self.get_map()):
-            return self._wait_at_real_speed(min(answer_s, timeout or answer_s))
+        if reply_wait_s := self.external_sockets.wait_s(self.get_map()):
+            return self._wait_at_real_speed(min(reply_wait_s, timeout or reply_wait_s))
         if timeout is None:
             raise RuntimeError("nothing is left that could ever wake the loop")
         self.now += timeout
@@ -127,19 +127,19 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """
 
     def __init__(self, busy_s_max: float = _BUSY_S_MAX) -> None:
-        self._jumping = _JumpingSelector(busy_s_max)
+        self._virtual_selector = _VirtualTimeSelector(busy_s_max)
         self._slow_jobs: set[concurrent.futures.Future[Any]] = set()
         self.machine: SimulatedMachine | None = None
         self.expose_to_faults: Callable[[Awaitable[Any]], Awaitable[Any]] | None = None
         self._numbers = itertools.count()
         self._ids: random.Random | None = None
-        super().__init__(self._jumping)
+        super().__init__(self._virtual_selector)
         self._clock_resolution = _RESOLUTION_S
         self.set_task_factory(self._make_task)
 
     def time(self) -> float:
         """Virtual seconds."""
-        return self._jumping.now
+        return self._virtual_selector.now
 
     def call_at(
         self, when: float, callback: Callable[[*_Ts], object], *args: *_Ts, context: contextvars.Context | None = None
@@ -148,8 +148,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
         asyncio fires a timer up to a nanosecond early.
         """
-        if 0 < when - self._jumping.now <= _RESOLUTION_S:
-            self._jumping.now = when  # a callback that waits for this time would otherwise arm its timer for ever
+        if 0 < when - self._virtual_selector.now <= _RESOLUTION_S:
+            # a callback that waits for this time would otherwise arm its timer for ever
+            self._virtual_selector.now = when
         if self.machine is None:
             return super().call_at(when, callback, *args, context=context)
         timer = OwnedTimer(when, callback, args, self, context)
@@ -179,17 +180,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Create a client's transport, and record its writes. The selector sees no write that succeeds at once."""
         transport, protocol = await super()._create_connection_transport(sock, *arguments, **options)  # type: ignore[misc]
 
-        def noticed(write: Callable[[Any], None], data: Any) -> None:
-            self._jumping.outside.on_written(sock.fileno())
+        def tracked_write(write: Callable[[Any], None], data: Any) -> None:
+            self._virtual_selector.external_sockets.on_written(sock.fileno())
             write(data)
 
-        transport.write = functools.partial(noticed, transport.write)
-        transport.writelines = functools.partial(noticed, transport.writelines)
+        transport.write = functools.partial(tracked_write, transport.write)
+        transport.writelines = functools.partial(tracked_write, transport.writelines)
         return transport, protocol
 
     def poll_rarely(self) -> None:
         """Poll sockets and pipes only rarely while callbacks are ready, which makes a long simulation faster."""
-        self._jumping.polls_rarely = True
+        self._virtual_selector.polls_rarely = True
 
     def create_future(self) -> "asyncio.Future[Any]":
         """Return a future whose hash, and hence its order in a set, does not depend on its memory address."""
@@ -200,7 +201,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def _make_task(self, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> "asyncio.Task[Any]":
         return OwnedTask(work, next(self._numbers), self.machine, loop=self, **options)
 
-    def draw_ids(self, seed: object, wall: Callable[[], float]) -> None:
+    def use_seeded_ids(self, seed: object, wall: Callable[[], float]) -> None:
         """Make fdn's ids deterministic until this loop closes: they derive from `wall` and all seeds given so far."""
         self._ids = random.Random(f"{self._ids and self._ids.getrandbits(64)} {seed}")
         use_sources((self._ids.randbytes, wall))
@@ -214,9 +215,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             seed_ids()
         super().close()
 
-    def stand_still(self, seconds: float) -> None:
+    def advance_clock(self, seconds: float) -> None:
         """Advance the clock without running anything, as if the process had been stopped or not scheduled."""
-        self._jumping.now += seconds
+        self._virtual_selector.now += seconds
 
     async def simulate(self, seconds: float) -> float:
         """Sleep for `seconds`, unless simulating that span would exceed the budget `busy_s_max`.
@@ -227,23 +228,23 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         Returns:
             The seconds that were not simulated.
         """
-        clock, rate = self._jumping, math.inf
+        clock, rate = self._virtual_selector, math.inf
         for _ in range(_SAMPLES):
             began, sample_s = time.thread_time(), min(_SAMPLE_S, seconds / (_SAMPLES + 1))
             await asyncio.sleep(sample_s)
             seconds -= sample_s
             rate = min(rate, (time.thread_time() - began) / sample_s)
-        left_s = clock.ends_at - time.thread_time()
+        left_s = clock.cpu_deadline - time.thread_time()
         if rate * seconds > left_s:
             return seconds
-        clock.ends_at += left_s  # a margin for the prediction
+        clock.cpu_deadline += left_s  # a margin for the prediction
         await asyncio.sleep(seconds)
-        clock.ends_at = time.thread_time() + left_s
+        clock.cpu_deadline = time.thread_time() + left_s
         return 0.0
 
     def keep_real_time(self, needs: Callable[[], object]) -> None:
         """While `needs()` is true and the loop waits for a thread, run the clock at real speed."""
-        self._jumping.needs_real_time.append(needs)
+        self._virtual_selector.needs_real_time.append(needs)
 
     @contextlib.contextmanager
     def hold_clock(self, *, real_speed: bool) -> Iterator[None]:
@@ -252,13 +253,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         def needs() -> bool:
             return real_speed
 
-        self._jumping.threads += 1
-        self._jumping.needs_real_time.append(needs)
+        self._virtual_selector.pending_threads += 1
+        self._virtual_selector.needs_real_time.append(needs)
         try:
             yield
         finally:
-            self._jumping.threads -= 1
-            self._jumping.needs_real_time.remove(needs)
+            self._virtual_selector.pending_threads -= 1
+            self._virtual_selector.needs_real_time.remove(needs)
 
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts
@@ -278,21 +279,21 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             future = asyncio.wrap_future(job, loop=self)
         else:
             future = super().run_in_executor(executor, func, *args)
-        self._jumping.threads += 1
+        self._virtual_selector.pending_threads += 1
         # An empty context: the callback must not keep the caller's context alive.
         future.add_done_callback(self._on_thread_done, context=contextvars.Context())
         return future
 
     async def shutdown_default_executor(self, *arguments: Any) -> None:
         """Shut down the default executor. Virtual time does not pass while the loop waits for its threads."""
-        self._jumping.threads += 1
+        self._virtual_selector.pending_threads += 1
         try:
             await super().shutdown_default_executor(*arguments)
         finally:
-            self._jumping.threads -= 1
+            self._virtual_selector.pending_threads -= 1
 
     def _on_thread_done(self, future: "asyncio.Future[Any]") -> None:
-        self._jumping.threads -= 1
+        self._virtual_selector.pending_threads -= 1
 
 
 def virtual(test: Callable[_P, Awaitable[None]]) -> Callable[_P, None]:

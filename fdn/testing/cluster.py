@@ -43,14 +43,14 @@ _SETTLE_S: Final = 60.0
 _MIDNIGHT: Final = 1_767_225_600.0  # 1 January 2026, 00:00 UTC: the wall clock at the start of virtual time
 _ALWAYS_SIMULATED_S: Final = 2 * 3600.0
 _BEFORE_JUMP_S: Final = 30.0  # simulated in full, so that elections and failovers in progress can finish
-_USUAL_DELAYS_S: Final = (0.0001, 0.0005, 0.002, 0.01)
-_USUAL_SYNCS_S: Final = (0.0001, 0.001, 0.005, 0.02)
+_BASE_DELAYS_S: Final = (0.0001, 0.0005, 0.002, 0.01)
+_BASE_SYNC_LATENCIES_S: Final = (0.0001, 0.001, 0.005, 0.02)
 _IDENTITY_FILE: Final = "identity.json"
 _TRUE_CLOCK: Final = SimulatedMachine("")
 _STEP_S: Final = 0.01  # simulated between two jumps, so that the messages of a timer arrive
 
 
-class _Plug(MemoryTransport):
+class _KillableTransport(MemoryTransport):
     """An in-memory transport that can be cut off abruptly, as by SIGKILL."""
 
     def sever(self) -> None:
@@ -94,11 +94,11 @@ class Cluster(Hardware):
         self._count = count
         self._apps: tuple[App, ...] = (app,) if isinstance(app, App) else tuple(app)
         self._settings = settings if "settings" in settings else strictness | settings
-        self._made = 0
+        self._created_count = 0
         self._starts = 0
         self._skipped_s = 0.0
-        self._recipes: dict[str, tuple[tuple[App, ...], dict[str, Any]]] = {}
-        self._plugs: dict[Node, list[_Plug]] = {}
+        self._node_specs: dict[str, tuple[tuple[App, ...], dict[str, Any]]] = {}
+        self._transports: dict[Node, list[_KillableTransport]] = {}
         self._killed: dict[Node, asyncio.Task[None]] = {}
         self._disks: dict[str, SimulatedDisk] = {}
         self._wipes: collections.Counter[str] = collections.Counter()
@@ -116,7 +116,7 @@ class Cluster(Hardware):
             await self.settle()
             if self._trial is not None and self._trial.nemesis is None:
                 self._nemesis = self._trial.nemesis = Nemesis(self, self._trial.faults)
-                await self._nemesis.begin_on_founded_cluster()
+                await self._nemesis.begin_after_bootstrap()
         except BaseException:
             await self.close()
             raise
@@ -206,9 +206,9 @@ class Cluster(Hardware):
             interceptors: The node's interceptors.
             **settings: Overrides of the cluster's settings.
         """
-        self._made += 1
-        name = name or f"n{self._made}"
-        self._recipes[name] = apps, {"join": join, "interceptors": interceptors, **settings}
+        self._created_count += 1
+        name = name or f"n{self._created_count}"
+        self._node_specs[name] = apps, {"join": join, "interceptors": interceptors, **settings}
         return self._make(name)
 
     async def start(self, which: Which = "", *apps: App, **settings: Any) -> Node:
@@ -221,17 +221,17 @@ class Cluster(Hardware):
             *apps: The node's apps. The default is the cluster's app.
             **settings: Overrides of the cluster's settings.
         """
-        former = self._former(which)
-        if former is None or former in self._running():  # a test may deliberately run two nodes with one name
+        previous = self._find_or_none(which)
+        if previous is None or previous in self._running():  # a test may deliberately run two nodes with one name
             assert isinstance(which, str), f"{which!r} runs already"
             node = self.make(which, *apps, **settings)
         else:
-            if former in self._killed:
-                await asyncio.shield(self._killed[former])
-                del self._killed[former]
-            kept_apps, kept = self._recipes[former.name]
-            self._recipes[former.name] = apps or kept_apps, kept | settings
-            node = self._make(former.name, self.nodes.index(former))
+            if previous in self._killed:
+                await asyncio.shield(self._killed[previous])
+                del self._killed[previous]
+            kept_apps, kept = self._node_specs[previous.name]
+            self._node_specs[previous.name] = apps or kept_apps, kept | settings
+            node = self._make(previous.name, self.nodes.index(previous))
         await self._machine(node).call(asyncio.create_task, node.start())
         return node
 
@@ -250,8 +250,8 @@ class Cluster(Hardware):
         """
         node = self._find(which)
         assert node not in self._killed, f"{node.name} was killed before"
-        for plug in self._plugs[node]:
-            plug.sever()
+        for transport in self._transports[node]:
+            transport.sever()
         if node._identity is not None:
             node._identity.release()  # a real process's exit also unlocks its data directory at once
         self.resume(node)
@@ -300,8 +300,8 @@ class Cluster(Hardware):
         """
         if self.nodes:
             raise BadRequest("the cluster has nodes already", hint="call use_latencies() before `async with cluster`")
-        self._usual_delay_s = self._rng.choice(_USUAL_DELAYS_S)
-        self._usual_sync_s = self._rng.choice(_USUAL_SYNCS_S)
+        self._base_delay_s = self._rng.choice(_BASE_DELAYS_S)
+        self._base_sync_latency_s = self._rng.choice(_BASE_SYNC_LATENCIES_S)
         self.network.latency_s = self._latency_s
 
     async def settle(self, timeout_s: Duration = _SETTLE_S) -> None:
@@ -380,53 +380,55 @@ class Cluster(Hardware):
         """Return the node's address, also for a node that is down or starting, and so has no `endpoint`."""
         return node.endpoint or f"memory://{node.name}.coordination"
 
-    def _make(self, name: str, place: int | None = None) -> Node:
+    def _make(self, name: str, index: int | None = None) -> Node:
         """Create a node from the apps and settings saved for `name`.
 
-        A restart replaces the node at the index `place`.
+        A restart replaces the node at the index `index`.
         """
-        apps, given = self._recipes[name]
+        apps, given = self._node_specs[name]
         settings: dict[str, Any] = {"bind": f"memory://{name}", **self._settings, **given}
         if settings["join"] is None:
             settings["join"] = tuple(node.endpoint for node in self._running())
-        settings.setdefault("data_dir", self._identity(name))
-        plugs: list[_Plug] = []
+        settings.setdefault("data_dir", self._seeded_data_dir(name))
+        transports: list[_KillableTransport] = []
         # A node that binds another address than `memory://NAME` gets a machine of its own.
-        home = name if settings["bind"] == f"memory://{name}" else f"{name} at {settings['bind']}"
-        machine = self._boot(home, str(settings["data_dir"] or ""))
+        machine_name = name if settings["bind"] == f"memory://{name}" else f"{name} at {settings['bind']}"
+        machine = self._boot(machine_name, str(settings["data_dir"] or ""))
 
-        def plug(loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> MemoryTransport:
-            plugs.append(_Plug(self.network, loop, limits, keys, machine))
-            return plugs[-1]
+        def make_transport(loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> MemoryTransport:
+            transports.append(_KillableTransport(self.network, loop, limits, keys, machine))
+            return transports[-1]
 
         loop = asyncio.get_running_loop()
         self.network.wall = lambda: self._wall(loop)
         if isinstance(loop, VirtualLoop):
             if not self._starts:
                 loop.keep_real_time(self.network.blocking_links.__len__)
-            if self._usual_delay_s:
+            if self._base_delay_s:
                 loop.poll_rarely()
             # Mix the stored identity into the seed. Earlier processes on this directory, perhaps in an earlier test,
             # drew their ids from the same seed.
-            past = machine.disk and machine.disk.synced.get(machine.disk.folder / _IDENTITY_FILE)
-            loop.draw_ids((self._seed, past), lambda: self._wall(loop) + (loop.machine or _TRUE_CLOCK).clock_offset_s)
+            stored_identity = machine.disk and machine.disk.synced.get(machine.disk.folder / _IDENTITY_FILE)
+            loop.use_seeded_ids(
+                (self._seed, stored_identity), lambda: self._wall(loop) + (loop.machine or _TRUE_CLOCK).clock_offset_s
+            )
         self._starts += 1
         node = Node(
             *(apps or self._apps),
             name=name,
             control="inline",
-            transport=plug,
+            transport=make_transport,
             rng=random.Random(self._seed * _SEED_STRIDE + self._starts),
             wall=lambda: self._wall(loop) + machine.clock_offset_s,
             **settings,
         )
-        self._plugs[node] = plugs
-        self._homes[node] = machine
-        if place is None:
+        self._transports[node] = transports
+        self._machine_by_node[node] = machine
+        if index is None:
             self.nodes.append(node)
         else:
-            del self._plugs[self.nodes[place]]
-            self.nodes[place] = node
+            del self._transports[self.nodes[index]]
+            self.nodes[index] = node
         return node
 
     def _boot(self, name: str, data_dir: str) -> SimulatedMachine:
@@ -439,13 +441,13 @@ class Cluster(Hardware):
         if data_dir and data_dir not in self._disks:
             rng = random.Random(f"{self._seed} disk of {name}")
             self._disks[data_dir] = SimulatedDisk(Path(data_dir), machine, rng)
-            self._disks[data_dir].latency_s = self._usual_sync_s
+            self._disks[data_dir].latency_s = self._base_sync_latency_s
         machine.disk = self._disks.get(data_dir)
         if machine.disk is not None:
             machine.disk.boot()
         return machine
 
-    def _identity(self, name: str) -> str:
+    def _seeded_data_dir(self, name: str) -> str:
         """Return the node's data directory, created if necessary with a node id that depends only on the seed.
 
         Random node ids would sort differently in each run.

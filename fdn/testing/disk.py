@@ -82,7 +82,7 @@ class SimulatedDisk:
 
     def unmount(self) -> None:
         """End the simulation of this disk."""
-        self.settle()
+        self.apply_crash()
         if _mounted.get(self.folder) is self:
             del _mounted[self.folder]
 
@@ -129,13 +129,13 @@ class SimulatedDisk:
 
     def boot(self) -> None:
         """Prepare for a new process: apply the last crash, and count all files as synced."""
-        self.settle()
+        self.apply_crash()
         self.synced = self.read()
 
     def crash(self) -> None:
-        """Decide what survives a power cut now. The files change in `settle`, when the process has closed them."""
+        """Decide what survives a power cut now. The files change in `apply_crash`, when the process has closed them."""
         before = self.read()
-        survivors = {path: self._after_cut(path, content) for path, content in before.items()}
+        survivors = {path: self._after_power_cut(path, content) for path, content in before.items()}
         for executor, queue in list(self._queues.items()):
             # run the job in flight, to learn which write the power cut interrupts
             self._machine.call(self._finish, executor, queue[0])
@@ -144,10 +144,10 @@ class SimulatedDisk:
             database = path.with_name(path.name.removesuffix("-wal"))
             is_log = database != path and path in self._self_syncing
             if is_log and after.get(path, old) != old and after.get(database) == before.get(database):
-                survivors[path] = self._torn_log(old, after[path])
+                survivors[path] = self._torn_wal(old, after[path])
         self._survivors = survivors
 
-    def settle(self) -> None:
+    def apply_crash(self) -> None:
         """Apply the last crash, if any: replace the files by the content that survived it."""
         if self._survivors is None:
             return
@@ -181,7 +181,7 @@ class SimulatedDisk:
             if len(content) not in sizes and not path.exists():
                 self.synced.pop(path, None)
 
-    def _after_cut(self, path: Path, content: bytes) -> bytes:
+    def _after_power_cut(self, path: Path, content: bytes) -> bytes:
         """Return a file's content after a power cut. Each sector that was written but not synced is old or new."""
         if path in self._self_syncing or content in self.synced.values():  # a synced file may have been renamed
             return content
@@ -193,7 +193,7 @@ class SimulatedDisk:
         starts = range(0, len(content), _SECTOR_BYTES)
         return b"".join(self._rng.choice(versions)[start : start + _SECTOR_BYTES] for start in starts)
 
-    def _torn_log(self, old: bytes, new: bytes) -> bytes:
+    def _torn_wal(self, old: bytes, new: bytes) -> bytes:
         """Return SQLite's write-ahead log with its next commit torn, so that recovery discards that commit."""
         if len(new) < _WAL_HEADER_BYTES or old[:_WAL_HEADER_BYTES] != new[:_WAL_HEADER_BYTES]:
             return old

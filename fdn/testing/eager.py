@@ -2,7 +2,7 @@
 
 import contextlib
 
-from fdn.services.tasks.face.api import stand_ins
+from fdn.services.tasks.face.api import eager_ports
 from fdn.services.tasks.face.eager import EagerPort, EagerTask
 from fdn.testing.project import strictness
 from fdn.warnings.log import WarningLog
@@ -24,12 +24,12 @@ class eager_tasks(contextlib.ContextDecorator):  # noqa: N801
         """Begin the block. Without `stop`, it lasts until the process ends, which suits the settings of tests."""
         warnings = WarningLog(is_strict=strictness.get("strict", False), off=strictness.get("warnings_off", ()))
         self._port = EagerPort(self._propagate, warnings)
-        stand_ins.append(self._port)
+        eager_ports.append(self._port)
         return self._port.tasks
 
     def stop(self) -> None:
         """End the block."""
-        stand_ins.remove(self._port)
+        eager_ports.remove(self._port)
 
     def __enter__(self) -> list[EagerTask]:
         return self.start()

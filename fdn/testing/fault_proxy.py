@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
-from fdn.background import TaskSet, cancel_all
+from fdn.scopes.background import TaskSet, cancel_all
 from fdn.testing.relay import Fault, Relay, Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
@@ -25,7 +25,7 @@ from fdn.values.durations import to_seconds
 __all__ = ("FaultProxy",)
 
 _HOST: Final = "127.0.0.1"
-_ANSWER_S: Final = 10.0
+_LOOP_CALL_TIMEOUT_S: Final = 10.0
 _HEALTHY: Final = Fault()
 _T = TypeVar("_T")
 
@@ -148,7 +148,7 @@ class FaultProxy:
     def _on_loop(self, work: Coroutine[Any, Any, _T]) -> _T:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
-            return future.result(_ANSWER_S)
+            return future.result(_LOOP_CALL_TIMEOUT_S)
         except concurrent.futures.TimeoutError:
             future.cancel()
             raise
@@ -156,12 +156,12 @@ class FaultProxy:
     async def _listen(self, name: str, targets: Mapping[str, str]) -> dict[str, str]:
         advertised = {}
         for channel, target in targets.items():
-            server = await self._loop.create_server(self._accepting(name, channel, target), _HOST, 0)
+            server = await self._loop.create_server(self._protocol_factory(name, channel, target), _HOST, 0)
             self._servers.append(server)
             advertised[channel] = f"tcp://{_HOST}:{server.sockets[0].getsockname()[1]}"
         return advertised
 
-    def _accepting(self, name: str, channel: str, target: str) -> Callable[[], asyncio.BaseProtocol]:
+    def _protocol_factory(self, name: str, channel: str, target: str) -> Callable[[], asyncio.BaseProtocol]:
         where = Endpoint.parse(target)
 
         async def dial(protocol: asyncio.BaseProtocol) -> None:
@@ -174,7 +174,7 @@ class FaultProxy:
             relay = Relay(self, name, channel)
             self._relays.add(relay)
             self._dials.keep(self._loop.create_task(relay.connect(dial)))
-            return relay.near
+            return relay.dialler_socket
 
         return accept
 

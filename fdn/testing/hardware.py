@@ -38,12 +38,12 @@ class Hardware:
         self.nodes: list[Node] = []
         self._seed = seed
         self._machines: dict[str, SimulatedMachine] = {}
-        self._homes: weakref.WeakKeyDictionary[Node, SimulatedMachine] = weakref.WeakKeyDictionary()
+        self._machine_by_node: weakref.WeakKeyDictionary[Node, SimulatedMachine] = weakref.WeakKeyDictionary()
         self._rng = random.Random(f"{seed} links")
         self._delays_s: dict[frozenset[str], float] = {}
         self._losses: dict[frozenset[str], float] = {}
-        self._usual_delay_s = 0.0
-        self._usual_sync_s = 0.0
+        self._base_delay_s = 0.0
+        self._base_sync_latency_s = 0.0
 
     # -- links
 
@@ -135,7 +135,7 @@ class Hardware:
         """Undo `slow_disk`, `fill_disk` and `fail_disk`."""
         disk = self._disk(which)
         disk.condition = "healthy"
-        disk.latency_s = self._usual_sync_s
+        disk.latency_s = self._base_sync_latency_s
 
     def flip_bits(self, which: Which, count: int = 1) -> Sequence[Path]:
         """Flip random bits in the files of a node's `data_dir`, and return the damaged files. The node may run."""
@@ -150,7 +150,7 @@ class Hardware:
     def _latency_s(self, sender: str, receiver: str) -> float:
         """Draw the latency of one message: the link's jittered delay, plus a retransmission timeout for each loss."""
         link = frozenset((sender, receiver))
-        latency_s = self._delays_s.get(link, self._usual_delay_s) * (0.5 + self._rng.random())
+        latency_s = self._delays_s.get(link, self._base_delay_s) * (0.5 + self._rng.random())
         if loss := self._losses.get(link):
             timeout_s = _RETRANSMISSION_S
             while self._rng.random() < loss:
@@ -160,17 +160,17 @@ class Hardware:
 
     def _names(self, machine: SimulatedMachine) -> list[str]:
         """Return the names by which `network.cut` may know a machine: its own, and its node's endpoints."""
-        nodes = [node for node in self.nodes if self._homes[node] is machine]
+        nodes = [node for node in self.nodes if self._machine_by_node[node] is machine]
         return [machine.name, *(endpoint for node in nodes for endpoint in node.endpoints.values())]
 
     def _link(self, one: Which | Client, other: Which | Client) -> frozenset[str]:
         return frozenset((self._machine(one).name, self._machine(other).name))
 
     def _machine(self, which: Which | Client) -> SimulatedMachine:
-        if isinstance(which, str) and which in self._machines and self._former(which) is None:
+        if isinstance(which, str) and which in self._machines and self._find_or_none(which) is None:
             return self._machines[which]
         if not isinstance(which, Client):
-            return self._homes[self._find(which)]
+            return self._machine_by_node[self._find(which)]
         if not isinstance(machine := self.network.clients.get(which.id), SimulatedMachine):
             raise BadRequest("this client is not one of the cluster's", hint="make it with cluster.client()")
         return machine
@@ -187,12 +187,12 @@ class Hardware:
         return machine.disk
 
     def _find(self, which: Which) -> Node:
-        node = self._former(which)
+        node = self._find_or_none(which)
         if node is None:
             raise KeyError(f"no node is named {which!r}; there are {', '.join(node.name for node in self.nodes)}")
         return node
 
-    def _former(self, which: Which) -> Node | None:
+    def _find_or_none(self, which: Which) -> Node | None:
         """Return the listed node for an index, a name or a `Node`, whether it runs or not.
 
         An unknown name gives None.

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fdn.transports.cables import NetworkHost
+from fdn.transports.simulated_connections import NetworkHost
 
 if TYPE_CHECKING:
     from fdn.testing.disk import SimulatedDisk
@@ -33,7 +33,7 @@ class SimulatedMachine(NetworkHost):
         self.disk: SimulatedDisk | None = None
         self.crashes = 0
         self.is_down = False
-        self._held: list[asyncio.Handle] = []
+        self._deferred: list[asyncio.Handle] = []
 
     def __repr__(self) -> str:
         return f"<SimulatedMachine {self.name}>"
@@ -43,34 +43,34 @@ class SimulatedMachine(NetworkHost):
         loop: Any = asyncio.get_running_loop()
         if not hasattr(loop, "machine"):  # a loop in real time
             return function(*arguments)
-        former, loop.machine = loop.machine, self
+        previous, loop.machine = loop.machine, self
         try:
             return function(*arguments)
         finally:
-            loop.machine = former
+            loop.machine = previous
 
     def schedule(
         self, loop: asyncio.AbstractEventLoop, when: float | None, callback: Callable[..., None], *arguments: Any
     ) -> asyncio.Handle:
         if not hasattr(loop, "machine"):  # a loop in real time
             return super().schedule(loop, when, callback, *arguments)
-        former, loop.machine = loop.machine, self
+        previous, loop.machine = loop.machine, self
         try:
             return loop.call_soon(callback, *arguments) if when is None else loop.call_at(when, callback, *arguments)
         finally:
-            loop.machine = former
+            loop.machine = previous
 
     def resume(self) -> None:
         """End a pause. The callbacks that became due meanwhile run in their order."""
         self.is_paused = False
-        for handle in self._held:
+        for handle in self._deferred:
             handle._loop._ready.append(handle)  # type: ignore[attr-defined]
-        self._held.clear()
+        self._deferred.clear()
 
     def run(self, handle: asyncio.Handle) -> None:
         """Run a callback of this machine. While the machine is paused, defer the callback until `resume`."""
         if self.is_paused:
-            self._held.append(handle)
+            self._deferred.append(handle)
             return
         loop = handle._loop  # type: ignore[attr-defined]
         loop.machine = self

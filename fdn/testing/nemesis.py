@@ -19,8 +19,8 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from fdn.background import done_within
 from fdn.errors import BadRequest, ConfigError, Corrupt, Error
+from fdn.scopes.background import done_within
 from fdn.testing.clock import STARTS_AT, VirtualLoop, until
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ __all__ = (
     "KINDS",
     "TRIAL",
     "USUAL_KINDS",
-    "Blow",
-    "Injected",
+    "ActiveFault",
+    "InjectedFault",
     "Nemesis",
     "PlannedFault",
     "Skipped",
@@ -50,16 +50,16 @@ _DURATIONS_S: Final = (0.05, 0.5, 1.0, 2.0, 6.0, 15.0)  # around the timeouts of
 _GAPS_S: Final = (0.7, 1.5, 3.0)  # choices for the mean time between two faults
 _CLOCK_ERRORS_S: Final = (5.0, 90.0, 86_400.0, 365 * 86_400.0)
 _RESTART_S: Final = 1.0
-_EXPOSED_S: Final = 2.0  # the virtual time by which the result of an off-loop function may be delayed
-_AIM_S: Final = 1.0
-_ASK_S: Final = 6.0
+_RESULT_DELAY_S_MAX: Final = 2.0  # the virtual time by which the result of an off-loop function may be delayed
+_WRITE_WAIT_S: Final = 1.0
+_REQUEST_TIMEOUT_S: Final = 6.0
 _POLL_S: Final = 0.5
 _SETTLE_S: Final = 4.0
 _REPAIR_S: Final = 20.0
-_COPIES_MIN: Final = 3
+_REPLICAS_MIN: Final = 3
 _LOOP_CRASHES: Final = 4
 # prefixes of the kinds of problems that concern stored data
-_UNREPAIRED: Final = ("consensus", "store_", "stream_", "partition_", "node_gone")
+_STORAGE_PROBLEM_PREFIXES: Final = ("consensus", "store_", "stream_", "partition_", "node_gone")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +82,7 @@ class PlannedFault:
 
 
 @dataclasses.dataclass(kw_only=True)
-class Injected:
+class InjectedFault:
     """The record of a fault that was injected. Its times are those of the loop's clock.
 
     Attributes:
@@ -113,7 +113,7 @@ class Trial:
     nemesis: "Nemesis | None" = None
 
     @property
-    def injected(self) -> Sequence[Injected]:
+    def injected(self) -> Sequence[InjectedFault]:
         return () if self.nemesis is None else self.nemesis.injected
 
 
@@ -140,7 +140,7 @@ class Skipped(Exception):
 
 
 @dataclasses.dataclass(slots=True)
-class Blow:
+class ActiveFault:
     """A fault in progress. The callbacks in `undo` run at its end, in reverse order."""
 
     plan: PlannedFault
@@ -163,31 +163,32 @@ class Nemesis:
 
     def __init__(self, cluster: "Cluster", faults: Sequence[PlannedFault]) -> None:
         self.cluster = cluster
-        self.injected: list[Injected] = []
+        self.injected: list[InjectedFault] = []
         self._faults = faults
         self._loop = asyncio.get_running_loop()
         self._scheduling: asyncio.Task[None] | None = None
-        self._blows: dict[asyncio.Task[None], Blow] = {}
+        self._active_faults: dict[asyncio.Task[None], ActiveFault] = {}
         # the nodes whose process an active fault controls
-        self._taken: collections.Counter[str] = collections.Counter()
-        self._damaging: Blow | None = None  # the active fault that destroys data; no other fault starts meanwhile
-        self._flipped = ""  # the node whose files may still be damaged
+        self._reserved: collections.Counter[str] = collections.Counter()
+        # the active fault that destroys data; no other fault starts meanwhile
+        self._destructive_fault: ActiveFault | None = None
+        self._corrupted_node = ""  # the node whose files may still be damaged
         self._has_ended = False
 
     def begin(self) -> None:
         """Start the schedule."""
         self._scheduling = asyncio.create_task(self._schedule(), name="nemesis")
 
-    async def begin_on_founded_cluster(self) -> None:
+    async def begin_after_bootstrap(self) -> None:
         """Start the schedule once consensus is bootstrapped. Without `expect`, only the first process can do that."""
         if not self.cluster.nodes:
             raise BadRequest("under_faults needs a cluster that begins with nodes", hint="write Cluster(3, app=app)")
         await self._has_consensus(self._nodes()[0])
         self.begin()
         if isinstance(self._loop, VirtualLoop):
-            self._loop.expose_to_faults = functools.partial(self._expose, self._loop.time())
+            self._loop.expose_to_faults = functools.partial(self._delay_until_fault, self._loop.time())
 
-    async def _expose(self, began_at: float, work: Awaitable[object]) -> object:
+    async def _delay_until_fault(self, began_at: float, work: Awaitable[object]) -> object:
         """Delay the result of a thread or a worker process until the next fault has hit, if that fault is near.
 
         The fault then hits when the function has had its effects, but no node has stored its completion. Otherwise the
@@ -195,9 +196,9 @@ class Nemesis:
         """
         result = await work
         now_s = self._loop.time() - began_at
-        next_s = next((it.at_s for it in self._faults if it.at_s + _AIM_S >= now_s), math.inf)
-        if next_s - now_s <= _EXPOSED_S and not self._has_ended:
-            await asyncio.sleep(next_s + 1.1 * _AIM_S - now_s)  # a crash may first wait for a write
+        next_s = next((it.at_s for it in self._faults if it.at_s + _WRITE_WAIT_S >= now_s), math.inf)
+        if next_s - now_s <= _RESULT_DELAY_S_MAX and not self._has_ended:
+            await asyncio.sleep(next_s + 1.1 * _WRITE_WAIT_S - now_s)  # a crash may first wait for a write
         return result
 
     async def end(self) -> None:
@@ -206,13 +207,13 @@ class Nemesis:
             return
         self._has_ended = True
         self._scheduling.cancel()
-        await self._end_blows()
+        await self._end_active_faults()
         await self.replace_damaged()
 
     async def replace_damaged(self) -> None:
         """Wipe the node with flipped bits, if a problem names it."""
-        if self._flipped and any(it.endswith(f"@{self._flipped}") for it in await self._problems() or ()):
-            name, self._flipped = self._flipped, ""
+        if self._corrupted_node and any(it.endswith(f"@{self._corrupted_node}") for it in await self._problems() or ()):
+            name, self._corrupted_node = self._corrupted_node, ""
             await self.cluster.stop(name)
             await self.cluster.wipe(name)
             await self.revive(name)
@@ -224,11 +225,11 @@ class Nemesis:
                 return  # the test has started it
             try:
                 # read anew for each attempt: the seeds may retire while the start fails
-                again = self.restart_settings(name)
-                await self.cluster.start(name, **settings | again if attempt else again | settings)
+                overrides = self.restart_settings(name)
+                await self.cluster.start(name, **settings | overrides if attempt else overrides | settings)
             except Error as error:
-                if name == self._flipped and isinstance(error, ConfigError | Corrupt):
-                    self._flipped = ""
+                if name == self._corrupted_node and isinstance(error, ConfigError | Corrupt):
+                    self._corrupted_node = ""
                     await self.cluster.wipe(name)
                 elif self._has_ended and attempt > _REPAIR_S:
                     raise
@@ -242,44 +243,44 @@ class Nemesis:
 
     # -- processes
 
-    async def crash(self, blow: Blow) -> None:
+    async def crash(self, fault: ActiveFault) -> None:
         """Cut the power of a node, often during a write. Half of the time, its machine stays silent until it boots."""
-        name = self._take(blow, self._nodes())
-        await self._aim(blow, name)
-        if blow.rng.random() < 0.5:
-            self._on_links(blow, self.cluster.cut, [name], self._hosts())
-        self._crash(blow, name)
-        await blow.wait()
-        await self._boot(blow, name)
+        name = self._reserve_node(fault, self._nodes())
+        await self._maybe_wait_for_write(fault, name)
+        if fault.rng.random() < 0.5:
+            self._on_links(fault, self.cluster.cut, [name], self._hosts())
+        self._crash(fault, name)
+        await fault.wait()
+        await self._boot(fault, name)
 
-    async def crash_all(self, blow: Blow) -> None:
+    async def crash_all(self, fault: ActiveFault) -> None:
         """Cut the power of all nodes at once."""
-        names = [self._take(blow, [name]) for name in self._nodes() if not self._taken[name]]
-        await self._aim(blow, *names)
-        self._crash(blow, *names)
-        await blow.wait(blow.plan.for_s / 3)
+        names = [self._reserve_node(fault, [name]) for name in self._nodes() if not self._reserved[name]]
+        await self._maybe_wait_for_write(fault, *names)
+        self._crash(fault, *names)
+        await fault.wait(fault.plan.for_s / 3)
         await asyncio.gather(*map(self.revive, names))
 
-    async def crash_loop(self, blow: Blow) -> None:
+    async def crash_loop(self, fault: ActiveFault) -> None:
         """Crash one node several times. Each new process meets the requests that were open at the previous crash."""
-        name = self._take(blow, self._nodes())
-        self._note(blow, name)
+        name = self._reserve_node(fault, self._nodes())
+        self._record(fault, name)
         for _ in range(_LOOP_CRASHES):
             self.cluster.crash(name)
             await self.revive(name)
-            await blow.wait(blow.rng.uniform(0.1, 1.5))
-            if blow.cut_short.is_set():
+            await fault.wait(fault.rng.uniform(0.1, 1.5))
+            if fault.cut_short.is_set():
                 return
 
-    async def crash_starting(self, blow: Blow) -> None:
+    async def crash_starting(self, fault: ActiveFault) -> None:
         """Crash a node, and crash it again while it starts."""
-        name = self._take(blow, self._nodes())
-        self._crash(blow, name)
-        await blow.wait(blow.plan.for_s / 3)
-        former = self.cluster[name]
+        name = self._reserve_node(fault, self._nodes())
+        self._crash(fault, name)
+        await fault.wait(fault.plan.for_s / 3)
+        previous = self.cluster[name]
         starting = asyncio.create_task(self.revive(name))
-        await until(lambda: self.cluster[name] is not former)
-        await asyncio.sleep(blow.rng.choice((0.001, 0.01, 0.1, 1.0)) * blow.rng.random())
+        await until(lambda: self.cluster[name] is not previous)
+        await asyncio.sleep(fault.rng.choice((0.001, 0.01, 0.1, 1.0)) * fault.rng.random())
         if self.cluster.is_up(name):
             has_started = starting.done()
             self.cluster.crash(name)
@@ -289,145 +290,145 @@ class Nemesis:
         if not self.cluster.is_up(name):
             await self.revive(name)
 
-    async def crash_stopping(self, blow: Blow) -> None:
+    async def crash_stopping(self, fault: ActiveFault) -> None:
         """Stop a node, and crash it before the stop has ended."""
-        name = self._take(blow, self._nodes())
-        self._note(blow, name)
+        name = self._reserve_node(fault, self._nodes())
+        self._record(fault, name)
         stopping = asyncio.create_task(self.cluster.stop(name))
-        await asyncio.wait([stopping], timeout=blow.rng.choice((0.001, 0.01, 0.1, 1.0)) * blow.rng.random())
+        await asyncio.wait([stopping], timeout=fault.rng.choice((0.001, 0.01, 0.1, 1.0)) * fault.rng.random())
         if self.cluster.is_up(name):
             self.cluster.crash(name)
         await stopping
-        await blow.wait()
+        await fault.wait()
         await self.revive(name)
 
-    async def restart(self, blow: Blow) -> None:
+    async def restart(self, fault: ActiveFault) -> None:
         """Stop a node gracefully, and start it again."""
-        name = self._take(blow, self._nodes())
-        self._note(blow, name)
+        name = self._reserve_node(fault, self._nodes())
+        self._record(fault, name)
         await self.cluster.stop(name)
-        await blow.wait()
+        await fault.wait()
         await self.revive(name)
 
-    async def pause(self, blow: Blow) -> None:
+    async def pause(self, fault: ActiveFault) -> None:
         """Stop a node's process for a time."""
-        name = self._take(blow, self._nodes())
-        await self._aim(blow, name)
-        self._note(blow, name)
+        name = self._reserve_node(fault, self._nodes())
+        await self._maybe_wait_for_write(fault, name)
+        self._record(fault, name)
         self.cluster.pause(name)
-        await blow.wait()
+        await fault.wait()
         self.cluster.resume(name)
 
-    async def wrong_clock(self, blow: Blow) -> None:
+    async def wrong_clock(self, fault: ActiveFault) -> None:
         """Step one wall clock, and correct it later. The correct clocks remain a majority."""
         if any(it.kind == "wrong_clock" and it.ended_at is None for it in self.injected):
             raise Skipped
-        spared = self._stores() if len(self._stores()) < _COPIES_MIN else ()
-        name = self._choose(blow, [it for it in self._hosts() if it not in spared])
-        self._note(blow, name)
-        self.cluster.set_clock(name, **{blow.rng.choice(("ahead", "behind")): blow.rng.choice(_CLOCK_ERRORS_S)})
-        await blow.wait()
+        spared = self._stateful_nodes() if len(self._stateful_nodes()) < _REPLICAS_MIN else ()
+        name = self._choose(fault, [it for it in self._hosts() if it not in spared])
+        self._record(fault, name)
+        self.cluster.set_clock(name, **{fault.rng.choice(("ahead", "behind")): fault.rng.choice(_CLOCK_ERRORS_S)})
+        await fault.wait()
         self.cluster.set_clock(name)
 
     # -- disks
 
-    async def slow_disk(self, blow: Blow) -> None:
+    async def slow_disk(self, fault: ActiveFault) -> None:
         """Slow one disk down."""
-        name = self._choose(blow, self._stores())
-        self._note(blow, name)
-        self.cluster.slow_disk(name, blow.rng.choice((0.05, 0.3, 2.0)))
-        await blow.wait()
+        name = self._choose(fault, self._stateful_nodes())
+        self._record(fault, name)
+        self.cluster.slow_disk(name, fault.rng.choice((0.05, 0.3, 2.0)))
+        await fault.wait()
         self.cluster.heal_disk(name)
 
-    async def full_disk(self, blow: Blow) -> None:
+    async def full_disk(self, fault: ActiveFault) -> None:
         """Fill one disk. The operator frees it and restarts the node."""
-        await self._break_disk(blow, self.cluster.fill_disk)
+        await self._break_disk(fault, self.cluster.fill_disk)
 
-    async def failing_disk(self, blow: Blow) -> None:
+    async def failing_disk(self, fault: ActiveFault) -> None:
         """Let one disk fail. The operator repairs it and restarts the node."""
-        await self._break_disk(blow, self.cluster.fail_disk)
+        await self._break_disk(fault, self.cluster.fail_disk)
 
-    async def wipe(self, blow: Blow) -> None:
+    async def wipe(self, fault: ActiveFault) -> None:
         """Replace a node by an empty one with its name."""
-        name = await self._take_spare_copy(blow)
-        self._crash(blow, name)
+        name = await self._reserve_redundant_node(fault)
+        self._crash(fault, name)
         await self.cluster.wipe(name)
-        self._damaging = None
-        await blow.wait()
+        self._destructive_fault = None
+        await fault.wait()
         await self.revive(name, expect=0)
 
-    async def older_copy(self, blow: Blow) -> None:
+    async def older_copy(self, fault: ActiveFault) -> None:
         """Restore an older copy of a node's directory. The other nodes stay up: only they can detect the rollback."""
-        name = self._choose(blow, self._stores())
+        name = self._choose(fault, self._stateful_nodes())
         copy, member = self.cluster.copy_directory(name), self.cluster[name].id
-        await blow.wait()
-        await self._take_spare_copy(blow, name)
+        await fault.wait()
+        await self._reserve_redundant_node(fault, name)
         if self.cluster[name].id != member:
             raise Skipped
-        self._crash(blow, name)
+        self._crash(fault, name)
         await self.cluster.put_back(name, copy)
         await self.revive(name)
         await self._until_repaired(_REPAIR_S)
 
-    async def flipped_bits(self, blow: Blow) -> None:
+    async def flipped_bits(self, fault: ActiveFault) -> None:
         """Flip bits in a directory, while its node runs or is down."""
-        name = self._flipped = await self._take_spare_copy(blow)
-        self._damaging = None
-        self._note(blow, name)
-        if is_down := blow.rng.random() < 0.7:
+        name = self._corrupted_node = await self._reserve_redundant_node(fault)
+        self._destructive_fault = None
+        self._record(fault, name)
+        if is_down := fault.rng.random() < 0.7:
             self.cluster.crash(name)
-        self.cluster.flip_bits(name, blow.rng.choice((1, 3, 10)))
+        self.cluster.flip_bits(name, fault.rng.choice((1, 3, 10)))
         if is_down:
             await self.revive(name)
 
     # -- links
 
-    async def partition(self, blow: Blow) -> None:
+    async def partition(self, fault: ActiveFault) -> None:
         """Split the nodes and clients into two sides."""
-        side = blow.rng.sample(self._nodes(), blow.rng.randint(1, max(1, len(self._nodes()) // 2)))
-        side += [it for it in self._clients() if blow.rng.random() < 0.3]
-        await self._break_links(blow, self.cluster.cut, side, self._hosts())
+        side = fault.rng.sample(self._nodes(), fault.rng.randint(1, max(1, len(self._nodes()) // 2)))
+        side += [it for it in self._clients() if fault.rng.random() < 0.3]
+        await self._break_links(fault, self.cluster.cut, side, self._hosts())
 
-    async def cut(self, blow: Blow) -> None:
+    async def cut(self, fault: ActiveFault) -> None:
         """Cut one link between two nodes."""
-        one = self._choose(blow, self._nodes())
-        other = self._choose(blow, [it for it in self._nodes() if it != one])
-        await self._break_links(blow, self.cluster.cut, [one], [other])
+        one = self._choose(fault, self._nodes())
+        other = self._choose(fault, [it for it in self._nodes() if it != one])
+        await self._break_links(fault, self.cluster.cut, [one], [other])
 
-    async def one_way_cut(self, blow: Blow) -> None:
+    async def one_way_cut(self, fault: ActiveFault) -> None:
         """Cut all outgoing or all incoming traffic of one node or client."""
-        step = blow.rng.choice((1, -1))
+        step = fault.rng.choice((1, -1))
 
         def cut(*link: str) -> None:
             self.cluster.cut(*link[::step], one_way=True)
 
-        await self._break_links(blow, cut, [self._choose(blow, self._hosts())], self._hosts())
+        await self._break_links(fault, cut, [self._choose(fault, self._hosts())], self._hosts())
 
-    async def client_cut(self, blow: Blow) -> None:
+    async def client_cut(self, fault: ActiveFault) -> None:
         """Cut a client off from some or all nodes."""
-        nodes = blow.rng.sample(self._nodes(), blow.rng.randint(1, len(self._nodes())))
-        await self._break_links(blow, self.cluster.cut, [self._choose(blow, self._clients())], nodes)
+        nodes = fault.rng.sample(self._nodes(), fault.rng.randint(1, len(self._nodes())))
+        await self._break_links(fault, self.cluster.cut, [self._choose(fault, self._clients())], nodes)
 
-    async def loss(self, blow: Blow) -> None:
+    async def loss(self, fault: ActiveFault) -> None:
         """Lose packets on the links of one node or client."""
-        share = blow.rng.choice((0.02, 0.1, 0.3))
-        one = self._choose(blow, self._hosts())
-        await self._break_links(blow, functools.partial(self.cluster.lossy, loss=share), [one], self._hosts())
+        share = fault.rng.choice((0.02, 0.1, 0.3))
+        one = self._choose(fault, self._hosts())
+        await self._break_links(fault, functools.partial(self.cluster.lossy, loss=share), [one], self._hosts())
 
-    async def slow_link(self, blow: Blow) -> None:
+    async def slow_link(self, fault: ActiveFault) -> None:
         """Slow some links of one node or client down."""
-        delay_s = blow.rng.choice((0.05, 0.3, 1.0))
-        others = blow.rng.sample(self._hosts(), blow.rng.randint(1, len(self._hosts())))
-        one = self._choose(blow, self._hosts())
-        blow.lingers_s = 1.5 * delay_s
-        await self._break_links(blow, functools.partial(self.cluster.slow, delay=delay_s), [one], others)
+        delay_s = fault.rng.choice((0.05, 0.3, 1.0))
+        others = fault.rng.sample(self._hosts(), fault.rng.randint(1, len(self._hosts())))
+        one = self._choose(fault, self._hosts())
+        fault.lingers_s = 1.5 * delay_s
+        await self._break_links(fault, functools.partial(self.cluster.slow, delay=delay_s), [one], others)
 
-    async def reset(self, blow: Blow) -> None:
+    async def reset(self, fault: ActiveFault) -> None:
         """Deliver one host's requests, block their replies, and then reset its connections to lose the replies."""
-        one = self._choose(blow, self._hosts())
-        self._on_links(blow, lambda mine, other: self.cluster.cut(other, mine, one_way=True), [one], self._hosts())
-        self._note(blow, one)
-        await blow.wait(min(blow.plan.for_s, 0.5))
+        one = self._choose(fault, self._hosts())
+        self._on_links(fault, lambda mine, other: self.cluster.cut(other, mine, one_way=True), [one], self._hosts())
+        self._record(fault, one)
+        await fault.wait(min(fault.plan.for_s, 0.5))
         for other in self._hosts():
             if other != one:
                 self.cluster.disconnect(one, other)
@@ -438,32 +439,32 @@ class Nemesis:
         began_at = self._loop.time()
         for plan in self._faults:
             await asyncio.sleep(began_at + plan.at_s - self._loop.time())
-            if self._damaging is None:
-                blow = Blow(plan, random.Random(plan.seed), contextlib.AsyncExitStack())
-                self._blows[asyncio.create_task(self._strike(blow), name=f"nemesis {plan.kind}")] = blow
+            if self._destructive_fault is None:
+                fault = ActiveFault(plan, random.Random(plan.seed), contextlib.AsyncExitStack())
+                self._active_faults[asyncio.create_task(self._inject(fault), name=f"nemesis {plan.kind}")] = fault
 
-    async def _strike(self, blow: Blow) -> None:
+    async def _inject(self, fault: ActiveFault) -> None:
         """Run one fault by the method of its kind, and undo it afterwards."""
-        cause: Callable[[Blow], Awaitable[None]] = getattr(self, blow.plan.kind)
+        cause: Callable[[ActiveFault], Awaitable[None]] = getattr(self, fault.plan.kind)
         with contextlib.suppress(Skipped):
-            async with blow.undo:
-                await cause(blow)
-        if self._damaging is blow:
-            self._damaging = None
+            async with fault.undo:
+                await cause(fault)
+        if self._destructive_fault is fault:
+            self._destructive_fault = None
 
-    async def _end_blows(self, spared: Blow | None = None) -> None:
+    async def _end_active_faults(self, spared: ActiveFault | None = None) -> None:
         """Cut all active faults short, except `spared`, and wait for their ends."""
-        others = {task: blow for task, blow in self._blows.items() if blow is not spared}
-        for blow in others.values():
-            blow.cut_short.set()
+        others = {task: fault for task, fault in self._active_faults.items() if fault is not spared}
+        for fault in others.values():
+            fault.cut_short.set()
         for task in others:
             await asyncio.shield(task)
-            self._blows.pop(task, None)
+            self._active_faults.pop(task, None)
 
     def _nodes(self) -> list[str]:
         return [node.name for node in self.cluster.nodes]
 
-    def _stores(self) -> list[str]:
+    def _stateful_nodes(self) -> list[str]:
         return [node.name for node in self.cluster.nodes if node.settings.data_dir and not node.settings.stateless]
 
     def _clients(self) -> list[str]:
@@ -472,84 +473,91 @@ class Nemesis:
     def _hosts(self) -> list[str]:
         return [*self._nodes(), *self._clients()]
 
-    def _choose(self, blow: Blow, names: Sequence[str]) -> str:
+    def _choose(self, fault: ActiveFault, names: Sequence[str]) -> str:
         if not names:
             raise Skipped
-        return blow.rng.choice(names)
+        return fault.rng.choice(names)
 
-    def _take(self, blow: Blow, names: Sequence[str]) -> str:
+    def _reserve_node(self, fault: ActiveFault, names: Sequence[str]) -> str:
         """Choose a running node that no other fault controls, and control it until this fault ends."""
-        name = self._choose(blow, [it for it in names if not self._taken[it] and self.cluster.is_up(it)])
-        self._taken[name] += 1
-        blow.undo.callback(self._taken.subtract, [name])
+        name = self._choose(fault, [it for it in names if not self._reserved[it] and self.cluster.is_up(it)])
+        self._reserved[name] += 1
+        fault.undo.callback(self._reserved.subtract, [name])
         return name
 
-    async def _aim(self, blow: Blow, *names: str) -> None:
-        """With a probability of one half, wait up to `_AIM_S` until one of the nodes starts a disk job."""
-        disks = [self.cluster._disk(name) for name in names if name in self._stores()]
-        if disks and blow.rng.random() < 0.5:
-            await asyncio.wait([disk.next_job() for disk in disks], timeout=_AIM_S, return_when=asyncio.FIRST_COMPLETED)
+    async def _maybe_wait_for_write(self, fault: ActiveFault, *names: str) -> None:
+        """With a probability of one half, wait up to `_WRITE_WAIT_S` until one of the nodes starts a disk job."""
+        disks = [self.cluster._disk(name) for name in names if name in self._stateful_nodes()]
+        if disks and fault.rng.random() < 0.5:
+            await asyncio.wait(
+                [disk.next_job() for disk in disks], timeout=_WRITE_WAIT_S, return_when=asyncio.FIRST_COMPLETED
+            )
 
-    def _note(self, blow: Blow, *names: str, peers: Sequence[str] = ()) -> None:
+    def _record(self, fault: ActiveFault, *names: str, peers: Sequence[str] = ()) -> None:
         """Add the fault to `injected`, and record its end time when it ends."""
         if not names:
             raise Skipped
-        fault = Injected(number=blow.plan.number, kind=blow.plan.kind, names=names, began_at=self._loop.time())
-        fault.lingers_s = blow.lingers_s
-        fault.peers = tuple(peers)
-        self.injected.append(fault)
-        blow.undo.callback(lambda: setattr(fault, "ended_at", self._loop.time()))
+        record = InjectedFault(number=fault.plan.number, kind=fault.plan.kind, names=names, began_at=self._loop.time())
+        record.lingers_s = fault.lingers_s
+        record.peers = tuple(peers)
+        self.injected.append(record)
+        fault.undo.callback(lambda: setattr(record, "ended_at", self._loop.time()))
 
-    def _crash(self, blow: Blow, *names: str) -> None:
-        self._note(blow, *names)
+    def _crash(self, fault: ActiveFault, *names: str) -> None:
+        self._record(fault, *names)
         for name in names:
             self.cluster.crash(name)
 
-    async def _boot(self, blow: Blow, name: str) -> None:
+    async def _boot(self, fault: ActiveFault, name: str) -> None:
         for other in self._hosts():
             self.cluster.heal(name, other)
         await self.revive(name)
 
     def _on_links(
-        self, blow: Blow, harm: Callable[[str, str], None], side: Sequence[str], others: Sequence[str]
+        self, fault: ActiveFault, break_with: Callable[[str, str], None], side: Sequence[str], others: Sequence[str]
     ) -> None:
         for link in _links(side, others):
-            harm(*link)
-            blow.undo.callback(self.cluster.heal, *link)
+            break_with(*link)
+            fault.undo.callback(self.cluster.heal, *link)
 
     async def _break_links(
-        self, blow: Blow, harm: Callable[[str, str], None], side: Sequence[str], others: Sequence[str]
+        self, fault: ActiveFault, break_with: Callable[[str, str], None], side: Sequence[str], others: Sequence[str]
     ) -> None:
         rest = [name for name in others if name not in side]
-        self._note(blow, *side, *(rest if len(rest) == 1 else ()), peers=rest)
-        self._on_links(blow, harm, side, rest)
-        await blow.wait()
+        self._record(fault, *side, *(rest if len(rest) == 1 else ()), peers=rest)
+        self._on_links(fault, break_with, side, rest)
+        await fault.wait()
 
-    async def _break_disk(self, blow: Blow, harm: Callable[[str], None]) -> None:
-        name = self._take(blow, self._stores())
-        self._note(blow, name)
-        harm(name)
-        await blow.wait()
+    async def _break_disk(self, fault: ActiveFault, break_with: Callable[[str], None]) -> None:
+        name = self._reserve_node(fault, self._stateful_nodes())
+        self._record(fault, name)
+        break_with(name)
+        await fault.wait()
         self.cluster.heal_disk(name)
         await self.cluster.stop(name)
         await self.revive(name)
 
-    async def _take_spare_copy(self, blow: Blow, wanted: str = "") -> str:
+    async def _reserve_redundant_node(self, fault: ActiveFault, wanted: str = "") -> str:
         """End the other faults, and reserve a node whose data can be lost while every replica set keeps a majority.
 
         Raises:
             Skipped: The cluster cannot safely lose a node's data now.
         """
-        if self._damaging is not None or self._flipped or self._has_ended or len(self._stores()) < _COPIES_MIN:
+        if (
+            self._destructive_fault is not None
+            or self._corrupted_node
+            or self._has_ended
+            or len(self._stateful_nodes()) < _REPLICAS_MIN
+        ):
             raise Skipped
         since = self._loop.time() - _SETTLE_S  # a leader needs a moment to notice an older copy
         if any(it.kind == "older_copy" and (it.ended_at or since) > since for it in self.injected):
             raise Skipped
-        self._damaging = blow
-        await self._end_blows(spared=blow)
-        if len(self._stores()) < _COPIES_MIN or not await self._until_repaired(_SETTLE_S):
+        self._destructive_fault = fault
+        await self._end_active_faults(spared=fault)
+        if len(self._stateful_nodes()) < _REPLICAS_MIN or not await self._until_repaired(_SETTLE_S):
             raise Skipped
-        name = self._take(blow, [it for it in self._stores() if wanted in ("", it)])
+        name = self._reserve_node(fault, [it for it in self._stateful_nodes() if wanted in ("", it)])
         if await self.cluster[name]._parts.risks_of_stop() or self._is_declaring():
             raise Skipped
         return name
@@ -560,13 +568,13 @@ class Nemesis:
         A metadata record that still waits for consensus may list only one replica.
         """
         hosts = [self.cluster[name]._parts for name in self._nodes() if self.cluster.is_up(name)]
-        turns = [part._declarations._turn for it in hosts if (part := it.get("streaming"))]
-        turns += [part._steward._turn for it in hosts if (part := it.get("partitions"))]
+        turns = [part._declarations._lock for it in hosts if (part := it.get("streaming"))]
+        turns += [part._controller._create_lock for it in hosts if (part := it.get("partitions"))]
         return any(it.locked() for it in turns)
 
     async def _until_repaired(self, timeout_s: float) -> bool:
         ends_at = self._loop.time() + timeout_s
-        while await self._problems() != [] or not self._has_spare_voter():
+        while await self._problems() != [] or not self._can_lose_voter():
             if self._loop.time() > ends_at:
                 return False
             await asyncio.sleep(_POLL_S)
@@ -575,23 +583,25 @@ class Nemesis:
     async def _has_consensus(self, name: str) -> bool:
         """Return whether a node reaches the Raft leader. The first request bootstraps the group."""
         try:
-            await self.cluster[name].kv.get("fdn-testing", timeout=_ASK_S)
+            await self.cluster[name].kv.get("fdn-testing", timeout=_REQUEST_TIMEOUT_S)
         except Error:
             return False
         return True
 
     async def _problems(self) -> list[str] | None:
         """Return the ids of the problems that concern stored data, or None if a member does not reply."""
-        name = next((it for it in self._nodes() if self.cluster.is_up(it) and it != self._flipped), self._flipped)
-        if not await self._has_consensus(name) and not self._flipped:
+        name = next(
+            (it for it in self._nodes() if self.cluster.is_up(it) and it != self._corrupted_node), self._corrupted_node
+        )
+        if not await self._has_consensus(name) and not self._corrupted_node:
             return None
         try:
             problems = await self.cluster[name].problems.ls()
         except Error:
             return None
-        return None if problems.missing else [it.id for it in problems if it.kind.startswith(_UNREPAIRED)]
+        return None if problems.missing else [it.id for it in problems if it.kind.startswith(_STORAGE_PROBLEM_PREFIXES)]
 
-    def _has_spare_voter(self) -> bool:
+    def _can_lose_voter(self) -> bool:
         """Return whether there are at least three voters, and every voter and living member is a running node.
 
         The list of problems does not show a missing voter at once.
@@ -600,7 +610,7 @@ class Nemesis:
         members = [member for node in nodes for member in node.members()]
         alive = {it.node for it in members if it.status in ("alive", "suspect")}
         voters = {voter for it in members if it.reachable and it.standing for voter in it.standing.voters}
-        return len(voters) >= _COPIES_MIN and alive | voters <= {node.id for node in nodes}
+        return len(voters) >= _REPLICAS_MIN and alive | voters <= {node.id for node in nodes}
 
 
 def _links(side: Collection[str], others: Collection[str]) -> Iterator[tuple[str, str]]:

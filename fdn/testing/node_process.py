@@ -19,15 +19,15 @@ from typing import Any, Final, TypeVar
 from fdn._dataclass import dataclass
 from fdn.errors import Error
 from fdn.hosting.processes import leash
-from fdn.hosting.processes.cluster import describe_end
+from fdn.hosting.processes.child_cluster import describe_end
 from fdn.hosting.processes.launcher import launch
 from fdn.sync import Client
 from fdn.values.durations import Duration, to_seconds
 
-__all__ = ("LaunchPlan", "NodeProcess", "audible_interrupts", "eventually", "first_line", "tail_of")
+__all__ = ("LaunchPlan", "NodeProcess", "eventually", "first_line", "sigint_enabled", "tail_of")
 
-_READY_S: Final = 60.0  # generous, because a busy machine starts a process slowly
-_END_S: Final = 60.0
+_READY_TIMEOUT_S: Final = 60.0  # generous, because a busy machine starts a process slowly
+_EXIT_TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.02
 _TAIL_LINES: Final = 40
 _T = TypeVar("_T")
@@ -44,17 +44,17 @@ def eventually(what: str, probe: Callable[[], _T], timeout_s: Duration = 60.0) -
     last: object = None
     while time.monotonic() < give_up_at:
         try:
-            answer = probe()
-            if answer:
-                return answer
-            last = answer
+            result = probe()
+            if result:
+                return result
+            last = result
         except Error as error:
             last = error
         time.sleep(_POLL_S)
     raise AssertionError(f"not within {timeout_s:g} s: {what}; last: {last!r}")
 
 
-def first_line(process: "subprocess.Popen[str]", timeout_s: Duration = _READY_S) -> str:
+def first_line(process: "subprocess.Popen[str]", timeout_s: Duration = _READY_TIMEOUT_S) -> str:
     """Return the next line of a process's standard output; empty after its exit or `timeout_s`."""
     assert process.stdout is not None
     readable, _, _ = select.select([process.stdout], [], [], to_seconds("timeout_s", timeout_s))
@@ -179,13 +179,13 @@ class NodeProcess:
         assert self._process is not None
         self._process.send_signal(number)
 
-    def stop(self, timeout_s: Duration = _END_S) -> int:
+    def stop(self, timeout_s: Duration = _EXIT_TIMEOUT_S) -> int:
         """Send SIGTERM, wait for the node to drain and leave, and return its exit status."""
         self.send_signal(signal.SIGTERM)
         self.send_signal(signal.SIGCONT)  # a paused process would never handle the SIGTERM
         return self.wait(timeout_s)
 
-    def wait(self, timeout_s: Duration = _END_S) -> int:
+    def wait(self, timeout_s: Duration = _EXIT_TIMEOUT_S) -> int:
         """Wait for the process to exit. Return its exit status, or the negated signal number."""
         assert self._process is not None
         status = self._process.wait(to_seconds("timeout_s", timeout_s))
@@ -213,7 +213,7 @@ class NodeProcess:
         joins = [part for seed in seeds for part in ("--join", seed)] or ["--alone"]
         self.ready = {}
         self._log_begins_at = self.log_file.stat().st_size if self.log_file.exists() else 0
-        with audible_interrupts():
+        with sigint_enabled():
             self._process = launch(
                 leash.command(
                     *("fdn.cli", "node", "run", "--json", "--name", self.name, "--cluster", plan.cluster),
@@ -237,7 +237,7 @@ class NodeProcess:
             AssertionError: The process exited or timed out. The message shows the end of its log.
         """
         assert self._process is not None
-        give_up_at = time.monotonic() + _READY_S
+        give_up_at = time.monotonic() + _READY_TIMEOUT_S
         while time.monotonic() < give_up_at:
             ended = not self.runs
             with self.log_file.open("rb") as log:
@@ -250,7 +250,7 @@ class NodeProcess:
                 break
             time.sleep(_POLL_S)
         status = self._process.poll()
-        what = f"was not ready within {_READY_S:g} s" if status is None else describe_end(status)
+        what = f"was not ready within {_READY_TIMEOUT_S:g} s" if status is None else describe_end(status)
         raise AssertionError(f"node {self.name} {what}:\n{tail_of(self.log, _TAIL_LINES)}")
 
     def close(self) -> None:
@@ -260,7 +260,7 @@ class NodeProcess:
 
 
 @contextlib.contextmanager
-def audible_interrupts() -> Iterator[None]:
+def sigint_enabled() -> Iterator[None]:
     """Let child processes started in the block handle SIGINT, even if this process ignores it.
 
     A child inherits an ignored signal, so the block temporarily installs the default handler.

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.hosting.processes.views import is_whole
+from fdn.hosting.processes.member_views import is_converged
 from fdn.messages.record_acks import KNOWS
 from fdn.testing.fault_proxy import FaultProxy
-from fdn.testing.node_process import LaunchPlan, NodeProcess, audible_interrupts, eventually, tail_of
+from fdn.testing.node_process import LaunchPlan, NodeProcess, eventually, sigint_enabled, tail_of
 from fdn.testing.project import strictness
 from fdn.testing.relay import Traffic
 from fdn.transports.channel import Channel
@@ -28,7 +28,7 @@ from fdn.values.units import parse_size
 __all__ = ("ProcessCluster", "Which")
 
 _LOG_LINES: Final = 40
-_KNOWS_MS: Final = 1000  # how long a node may wait for a member's record before it replies
+_RECORD_WAIT_MS: Final = 1000  # how long a node may wait for a member's record before it replies
 
 Which = int | str | NodeProcess  # a node, its index in `nodes`, or its name
 
@@ -66,10 +66,10 @@ class ProcessCluster:
         seed: int = 0,
     ) -> None:
         # Keep this path short: the path of a Unix socket is limited to about 100 characters.
-        self._home = Path(tempfile.mkdtemp(prefix="fdn-"))
-        self.folder = Path(folder or self._home / "cluster").absolute()
+        self._temp_dir = Path(tempfile.mkdtemp(prefix="fdn-"))
+        self.folder = Path(folder or self._temp_dir / "cluster").absolute()
         self.folder.mkdir(parents=True, exist_ok=True)
-        self.environment = _own_environment(self._home) | dict(environment or {})
+        self.environment = _isolated_environment(self._temp_dir) | dict(environment or {})
         self.name = name
         self.nodes: list[NodeProcess] = []
         self._proxy: FaultProxy | None = None
@@ -140,13 +140,13 @@ class ProcessCluster:
         for node in running:
             eventually(
                 f"{node.name} sees exactly {', '.join(other.name for other in running)}",
-                lambda node=node: is_whole(list(node.members().values()), wanted),  # type: ignore[misc]
+                lambda node=node: is_converged(list(node.members().values()), wanted),  # type: ignore[misc]
                 timeout_s,
             )
         # Nodes that start together may see each other before their services and subscriptions have arrived.
         versions = {node.id: version for node in running if (version := _record_version(node))}
         for node in running:
-            eventually(f"{node.name} knows what all offer", functools.partial(_knows, node, versions), timeout_s)
+            eventually(f"{node.name} knows what all offer", functools.partial(_has_records, node, versions), timeout_s)
 
     def __getitem__(self, which: int | str) -> NodeProcess:
         return self._find(which)
@@ -248,7 +248,7 @@ class ProcessCluster:
         self, *arguments: str, timeout_s: Duration = 60.0, given: str = ""
     ) -> "subprocess.CompletedProcess[str]":
         """Run one `fdn` command in `folder`, with `given` as its standard input, and wait for its exit."""
-        with audible_interrupts():
+        with sigint_enabled():
             return subprocess.run(
                 [sys.executable, "-m", "fdn.cli", *arguments],
                 cwd=self.folder,
@@ -264,7 +264,7 @@ class ProcessCluster:
         self, *arguments: str, errors: Path | None = None, environment: Mapping[str, str] | None = None
     ) -> "subprocess.Popen[str]":
         """Start one `fdn` command in the background, with a pipe as its standard output. `close` kills it."""
-        with (errors or self.folder / "stderr").open("a") as stream, audible_interrupts():
+        with (errors or self.folder / "stderr").open("a") as stream, sigint_enabled():
             process = subprocess.Popen(
                 [sys.executable, "-m", "fdn.cli", *arguments],
                 cwd=self.folder,
@@ -292,7 +292,7 @@ class ProcessCluster:
                 command.stdout.close()
         if self._proxy is not None:
             self._proxy.close()
-        shutil.rmtree(self._home, ignore_errors=True)
+        shutil.rmtree(self._temp_dir, ignore_errors=True)
 
     def logs(self, lines_max: int = _LOG_LINES) -> Iterator[tuple[str, str]]:
         """Yield each node's description and the end of its log, for a failure report."""
@@ -339,7 +339,7 @@ class ProcessCluster:
         bind, advertise = "tcp://127.0.0.1:0", ""
         if self._proxy is not None:
             # Use a socket path: only the proxy knows it, and unlike a port, no other program can take it meanwhile.
-            base = Endpoint("ipc", str(self._home / f"s{len(self._all_nodes)}"))
+            base = Endpoint("ipc", str(self._temp_dir / f"s{len(self._all_nodes)}"))
             behind = {channel.value: str(base.for_channel(channel)) for channel in Channel}
             bind = str(base)
             advertise = ",".join(f"{channel}={where}" for channel, where in self._proxy.listen(name, behind).items())
@@ -350,7 +350,7 @@ class ProcessCluster:
         return node
 
 
-def _own_environment(home: Path) -> dict[str, str]:
+def _isolated_environment(home: Path) -> dict[str, str]:
     """Return this process's environment, without the variables that could select another cluster or its settings."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("FDN_") and key != "NO_COLOR"}
     # Pass on `sys.path`, so that the nodes can import the apps of the tests.
@@ -372,8 +372,8 @@ def _record_version(node: NodeProcess) -> list[int] | None:
     return version
 
 
-def _knows(node: NodeProcess, versions: Mapping[str, list[int]]) -> bool:
+def _has_records(node: NodeProcess, versions: Mapping[str, list[int]]) -> bool:
     """Return whether the node has each other node's record, at the version in `versions` or later."""
     with node.client() as client:
-        others = ([other, version, _KNOWS_MS] for other, version in versions.items() if other != node.id)
-        return all(client.call(KNOWS, question, channel="coordination") for question in others)
+        others = ([other, version, _RECORD_WAIT_MS] for other, version in versions.items() if other != node.id)
+        return all(client.call(KNOWS, request, channel="coordination") for request in others)

@@ -21,7 +21,7 @@ def follow_project(file: str | os.PathLike[str] | None = "fdn.toml") -> None:
     Raises:
         ConfigError: The file is missing or invalid.
     """
-    from fdn.config_file import load
+    from fdn.settings.config_file import load
 
     strictness.clear()
     if file is not None:

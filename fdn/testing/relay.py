@@ -1,6 +1,6 @@
 """One connection through the `FaultProxy`: two sockets, and a pipe for each direction that applies the faults.
 
-A pipe buffers delayed or blocked data in order. Above `HELD_BYTES_MAX` it stops reading, so the sender feels
+A pipe buffers delayed or blocked data in order. Above `BUFFERED_BYTES_MAX` it stops reading, so the sender feels
 back-pressure as on a real network. Only whole ZeroMQ messages are dropped, because a partial one would corrupt the
 stream.
 
@@ -20,8 +20,8 @@ from typing import Any, Final, Protocol, cast
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel
-from fdn.testing.zmtp import PieceKind, ZmtpSegment, ZmtpStream, frames_of
+from fdn.scopes.background import cancel
+from fdn.testing.zmtp import ZmtpSegment, ZmtpSegmentKind, ZmtpStream, frames_of
 from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER
 from fdn.transports.errors import RemoteProtocolError
 from fdn.transports.stripes import TOKEN_BYTES
@@ -29,13 +29,13 @@ from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
 from fdn.transports.wire.handshake import Hello, Role
 
-__all__ = ("HELD_BYTES_MAX", "Fault", "Relay", "Switchboard", "Traffic")
+__all__ = ("BUFFERED_BYTES_MAX", "Fault", "Relay", "RelayOwner", "Traffic")
 
-HELD_BYTES_MAX: Final = 1024 * 1024
+BUFFERED_BYTES_MAX: Final = 1024 * 1024
 _HELLO_BYTES_MAX: Final = 64 * 1024
 _OFFER_BYTES_MAX: Final = TOKEN_BYTES + 4  # with the ZMTP header
-_LUMPS_PER_S: Final = 50  # the granularity at which a bandwidth limit releases data
-_LUMP_BYTES_MIN: Final = 512
+_CHUNKS_PER_S: Final = 50  # the granularity at which a bandwidth limit releases data
+_CHUNK_BYTES_MIN: Final = 512
 _OVERTAKEN_S_MAX: Final = 0.05  # the longest wait of a held-back message for one that overtakes it
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER with a zero timeout
 
@@ -86,7 +86,7 @@ class Traffic:
     bytes: int = 0
 
 
-class Switchboard(Protocol):
+class RelayOwner(Protocol):
     """The interface that a `Relay` needs from its `FaultProxy`."""
 
     rng: random.Random
@@ -104,7 +104,7 @@ class Relay:
     """One proxied connection: the socket that a peer has dialled, and the proxy's own socket to the target node.
 
     Args:
-        switchboard: The proxy, which has the faults and the counters.
+        owner: The proxy, which has the faults and the counters.
         listener: The name of the target node.
         channel: The channel of the connection.
 
@@ -115,71 +115,71 @@ class Relay:
         joins_token: If this connection is a stripe whose link is not known yet, its token; otherwise empty.
     """
 
-    def __init__(self, switchboard: Switchboard, listener: str, channel: str) -> None:
+    def __init__(self, owner: RelayOwner, listener: str, channel: str) -> None:
         self.dialler = ""
         self.stripe_token = b""
         self.joins_token = b""
         self.listener = listener
         self.channel = channel
-        self._switchboard = switchboard
+        self._owner = owner
         self._loop = asyncio.get_running_loop()
-        self._there = _Pipe(self, switchboard.rng, self._on_first_message)
-        self._back = _Pipe(self, switchboard.rng, None)
-        self.near = _End(self._there, self._back)
-        self.far = _End(self._back, self._there)
-        self._there.connects(self.near, self.far)
-        self._back.connects(self.far, self.near)
-        self._attribute()
+        self._upstream = _Pipe(self, owner.rng, self._on_first_message)
+        self._downstream = _Pipe(self, owner.rng, None)
+        self.dialler_socket = _RelaySocket(self._upstream, self._downstream)
+        self.listener_socket = _RelaySocket(self._downstream, self._upstream)
+        self._upstream.attach(self.dialler_socket, self.listener_socket)
+        self._downstream.attach(self.listener_socket, self.dialler_socket)
+        self._select_counters_and_faults()
 
     async def connect(self, dial: Callable[[asyncio.BaseProtocol], Any]) -> None:
         """Connect to the target node. Data that arrives meanwhile is buffered."""
         try:
-            await dial(self.far)
+            await dial(self.listener_socket)
         except OSError:
             self.abort()  # the peer is already accepted, so a reset stands in for "connection refused"
 
     def faults_changed(self) -> None:
         """Look up the faults that apply to this connection from now on."""
-        self._there.fault = self._switchboard.fault(self.dialler, self.listener, self.channel)
-        self._back.fault = self._switchboard.fault(self.listener, self.dialler, self.channel)
-        if self._there.fault.reset or self._back.fault.reset:
+        self._upstream.fault = self._owner.fault(self.dialler, self.listener, self.channel)
+        self._downstream.fault = self._owner.fault(self.listener, self.dialler, self.channel)
+        if self._upstream.fault.reset or self._downstream.fault.reset:
             self.abort()
             return
-        self._there.on_fault()
-        self._back.on_fault()
+        self._upstream.on_fault()
+        self._downstream.on_fault()
 
     def check_end(self) -> None:
         """Close both sockets if both senders have ended, and their data is either delivered or blocked by a cut."""
-        if self._there.source_ended and self._back.source_ended:
-            frozen = self._there.fault.cut or self._back.fault.cut
-            if frozen or (self._there.is_empty and self._back.is_empty):
+        if self._upstream.source_ended and self._downstream.source_ended:
+            frozen = self._upstream.fault.cut or self._downstream.fault.cut
+            if frozen or (self._upstream.is_empty and self._downstream.is_empty):
                 self.close()
 
     def close(self) -> None:
         """Close both sockets gracefully, after their written data is flushed."""
-        for end in (self.near, self.far):
+        for end in (self.dialler_socket, self.listener_socket):
             if end.transport is not None:
                 end.transport.close()
         self._end()
 
     def abort(self) -> None:
         """Close both sides at once, with a reset."""
-        for end in (self.near, self.far):
+        for end in (self.dialler_socket, self.listener_socket):
             if end.transport is not None:
                 end.reset()
         self._end()
 
     def _end(self) -> None:
-        self._there.stop()
-        self._back.stop()
-        self._switchboard.relay_ended(self)
+        self._upstream.stop()
+        self._downstream.stop()
+        self._owner.relay_ended(self)
 
     def _on_first_message(self, message: list[ZmtpSegment]) -> None:
         """Identify the dialler from its first message: a HELLO, or the join of a stripe."""
         frames = frames_of(message)
         self.joins_token = _token_in(frames, STRIPE_JOIN)
         if self.joins_token:
-            self._switchboard._match_stripes(self.joins_token)
+            self._owner._match_stripes(self.joins_token)
         else:
             self._dialled_by(_name_in_hello(frames))
 
@@ -189,29 +189,29 @@ class Relay:
         The join travels on the stripe's own connection, so it can overtake the offer.
         """
         self.stripe_token = token
-        self._switchboard._match_stripes(token)
+        self._owner._match_stripes(token)
 
     def join_link(self, link: "Relay") -> None:
         """Give this stripe the faults of the link that has offered it."""
         self.joins_token = b""
         self._dialled_by(link.dialler)
-        fault = self._there.fault
+        fault = self._upstream.fault
         if fault.bytes_per_s or fault.loss or fault.duplication or fault.reordering:
             self.abort()  # a stripe would multiply the bandwidth and needs TCP's order; the link works without it
 
     def _dialled_by(self, dialler: str) -> None:
         self.dialler = dialler
-        self._attribute()
-        self._there.traffic.connections += 1
+        self._select_counters_and_faults()
+        self._upstream.traffic.connections += 1
 
-    def _attribute(self) -> None:
+    def _select_counters_and_faults(self) -> None:
         """Select the counters and the faults for the current pair of dialler and listener."""
-        self._there.traffic = self._switchboard.traffic(self.dialler, self.listener, self.channel)
-        self._back.traffic = self._switchboard.traffic(self.listener, self.dialler, self.channel)
+        self._upstream.traffic = self._owner.traffic(self.dialler, self.listener, self.channel)
+        self._downstream.traffic = self._owner.traffic(self.listener, self.dialler, self.channel)
         self.faults_changed()
 
 
-class _End(asyncio.Protocol):
+class _RelaySocket(asyncio.Protocol):
     """One of a relay's two sockets.
 
     It feeds received data to the pipe `out`, and writes the data of the pipe `into`.
@@ -233,12 +233,12 @@ class _End(asyncio.Protocol):
         self._out.feed(data)
 
     def eof_received(self) -> bool:
-        self._out.source_over()
+        self._out.on_source_end()
         return True  # half-close: the other direction may continue
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_lost = True
-        self._out.source_over()
+        self._out.on_source_end()
 
     def pause_writing(self) -> None:
         self._into.is_blocked = True
@@ -278,19 +278,19 @@ class _Pipe:
         self._stream = ZmtpStream()
         self._messages = 0
         self._first: list[ZmtpSegment] = []
-        self._short: list[ZmtpSegment] | None = None  # the current message, while it may be a stripe's offer
+        self._offer_segments: list[ZmtpSegment] | None = None  # the current message, while it may be a stripe's offer
         self._is_dropping = False
         self._partial: list[bytes] = []  # the segments of a message that may be duplicated or reordered
         self._overtaken = b""
         self._overtaken_timer: asyncio.TimerHandle | None = None
         # The due time and the data. Empty data marks the end of the stream.
         self._queue: collections.deque[tuple[float, bytes]] = collections.deque()
-        self._held_bytes = 0
-        self._line_free_at = 0.0
+        self._buffered_bytes = 0
+        self._link_free_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.is_stopped = False
 
-    def connects(self, source: _End, sink: _End) -> None:
+    def attach(self, source: _RelaySocket, sink: _RelaySocket) -> None:
         self._source, self._sink = source, sink
 
     @property
@@ -301,19 +301,21 @@ class _Pipe:
         """Apply the fault to data from the sender, and queue the rest for delivery."""
         if self.is_stopped:
             return
-        kept = [self._mixed(piece) for piece in self._stream.feed(data) if not self._drops(piece)]
+        kept = [
+            self._duplicate_or_reorder(segment) for segment in self._stream.feed(data) if not self._should_drop(segment)
+        ]
         if self.is_stopped:  # the first message identified the dialler, and a `reset` fault applies to it
             return
         data = kept[0] if len(kept) == 1 else b"".join(kept)
         if data:
-            self._hold(data)
+            self._enqueue(data)
             self.pump()
 
-    def source_over(self) -> None:
+    def on_source_end(self) -> None:
         """Handle the sender's end of stream: queue it behind the data that was sent before."""
         if not (self.source_ended or self.is_stopped):
             self.source_ended = True
-            self._let_overtaken_go()
+            self._release_overtaken()
             self._queue.append((self._loop.time(), b""))
             self.pump()
             self._relay.check_end()
@@ -322,7 +324,7 @@ class _Pipe:
         """React to a change of `fault`. Without a bandwidth limit, queued data waits no longer than the new delay."""
         if not self.fault.bytes_per_s:
             latest = self._loop.time() + self.fault.delay_s + self.fault.jitter_s
-            self._line_free_at = 0.0
+            self._link_free_at = 0.0
             self._queue = collections.deque((min(at, latest), data) for at, data in self._queue)
         self.pump()
         self._relay.check_end()
@@ -334,10 +336,10 @@ class _Pipe:
         now = self._loop.time()
         while self._queue and self._queue[0][0] <= now and not self.is_blocked:
             data = self._queue.popleft()[1]
-            self._pass_on(self._sink.transport, data)
+            self._forward(self._sink.transport, data)
             if self.is_stopped:
                 return
-        if self._held_bytes < HELD_BYTES_MAX // 2 and self._source.transport is not None:
+        if self._buffered_bytes < BUFFERED_BYTES_MAX // 2 and self._source.transport is not None:
             self._source.transport.resume_reading()
         if self._queue and not self.is_blocked and self._timer is None:
             self._timer = self._loop.call_at(self._queue[0][0], self._on_timer)
@@ -351,9 +353,9 @@ class _Pipe:
         self._timer = None
         self.pump()
 
-    def _pass_on(self, sink: asyncio.Transport, data: bytes) -> None:
+    def _forward(self, sink: asyncio.Transport, data: bytes) -> None:
         if data:
-            self._held_bytes -= len(data)
+            self._buffered_bytes -= len(data)
             self.traffic.bytes += len(data)
             if not sink.is_closing():
                 sink.write(data)
@@ -365,7 +367,7 @@ class _Pipe:
                     sink.write_eof()
             self._relay.check_end()
 
-    def _hold(self, data: bytes) -> None:
+    def _enqueue(self, data: bytes) -> None:
         """Queue data with its due time, from the bandwidth limit, delay and jitter.
 
         Pause reading if the buffer is full.
@@ -373,37 +375,37 @@ class _Pipe:
         fault, now = self.fault, self._loop.time()
         size = len(data)
         if fault.bytes_per_s:
-            size = max(_LUMP_BYTES_MIN, int(fault.bytes_per_s / _LUMPS_PER_S))
+            size = max(_CHUNK_BYTES_MIN, int(fault.bytes_per_s / _CHUNKS_PER_S))
         for begin in range(0, len(data), size):
-            lump = data[begin : begin + size]
+            chunk = data[begin : begin + size]
             at = now
             if fault.bytes_per_s:
-                at = self._line_free_at = max(now, self._line_free_at) + len(lump) / fault.bytes_per_s
+                at = self._link_free_at = max(now, self._link_free_at) + len(chunk) / fault.bytes_per_s
             at += fault.delay_s + self._rng.random() * fault.jitter_s
             if self._queue:
                 at = max(at, self._queue[-1][0])
-            self._queue.append((at, lump))
-        self._held_bytes += len(data)
-        if self._held_bytes > HELD_BYTES_MAX and self._source.transport is not None:
+            self._queue.append((at, chunk))
+        self._buffered_bytes += len(data)
+        if self._buffered_bytes > BUFFERED_BYTES_MAX and self._source.transport is not None:
             self._source.transport.pause_reading()
 
-    def _mixed(self, piece: ZmtpSegment) -> bytes:
+    def _duplicate_or_reorder(self, segment: ZmtpSegment) -> bytes:
         """Apply duplication and reordering to a segment, and return the bytes to forward now.
 
         A message that may be duplicated or reordered is buffered until it is complete. The result may also include an
         earlier message that this one has overtaken.
         """
         fault = self.fault
-        if piece.kind is not PieceKind.MESSAGE or self._messages <= 1:
-            return piece.data
-        if not self._partial and not (piece.first and (fault.duplication or fault.reordering or self._overtaken)):
-            return piece.data
-        self._partial.append(piece.data)
-        if not piece.last and sum(map(len, self._partial)) <= HELD_BYTES_MAX:
+        if segment.kind is not ZmtpSegmentKind.MESSAGE or self._messages <= 1:
+            return segment.data
+        if not self._partial and not (segment.first and (fault.duplication or fault.reordering or self._overtaken)):
+            return segment.data
+        self._partial.append(segment.data)
+        if not segment.last and sum(map(len, self._partial)) <= BUFFERED_BYTES_MAX:
             return b""
         whole = b"".join(self._partial)
         self._partial.clear()
-        if not piece.last or len(whole) > HELD_BYTES_MAX:
+        if not segment.last or len(whole) > BUFFERED_BYTES_MAX:
             return whole  # too large to buffer: the rest of the message is forwarded as it arrives
         if self._rng.random() < fault.duplication:
             self.traffic.duplicated += 1
@@ -413,26 +415,26 @@ class _Pipe:
         elif self._rng.random() < fault.reordering:
             self.traffic.reordered += 1
             self._overtaken, whole = whole, b""
-            self._overtaken_timer = self._loop.call_later(_OVERTAKEN_S_MAX, self._let_overtaken_go)
+            self._overtaken_timer = self._loop.call_later(_OVERTAKEN_S_MAX, self._release_overtaken)
         return whole
 
-    def _let_overtaken_go(self) -> None:
+    def _release_overtaken(self) -> None:
         """Send a held-back message that no other has overtaken."""
         overtaken, self._overtaken = self._overtaken, b""
         cancel(self._overtaken_timer)
         self._overtaken_timer = None
         if overtaken and not self.is_stopped:
-            self._hold(overtaken)
+            self._enqueue(overtaken)
             self.pump()
 
-    def _drops(self, piece: ZmtpSegment) -> bool:
+    def _should_drop(self, segment: ZmtpSegment) -> bool:
         """Count the segment's message, watch for the first message and stripe offers, and return whether to drop it."""
-        if piece.kind is not PieceKind.MESSAGE:
+        if segment.kind is not ZmtpSegmentKind.MESSAGE:
             return False
-        token = self._offered_token(piece)
+        token = self._offered_token(segment)
         if token:
             self._relay._on_stripe_offer(token)
-        if piece.first:
+        if segment.first:
             self._messages += 1
             # Never drop the first message, HELLO or WELCOME: the connection would fail instead of being lossy.
             self._is_dropping = self._messages > 1 and not token and self._rng.random() < self.fault.loss
@@ -440,23 +442,26 @@ class _Pipe:
                 self.traffic.messages += 1
                 self.traffic.dropped += self._is_dropping
         if self._on_first is not None:
-            self._first.append(piece)
-            if piece.last or sum(len(held.data) for held in self._first) > _HELLO_BYTES_MAX:
+            self._first.append(segment)
+            if segment.last or sum(len(held.data) for held in self._first) > _HELLO_BYTES_MAX:
                 on_first, self._on_first = self._on_first, None
-                on_first(self._first if piece.last else [])
+                on_first(self._first if segment.last else [])
                 self._first = []
                 self.traffic.messages += 1
         return self._is_dropping
 
-    def _offered_token(self, piece: ZmtpSegment) -> bytes:
+    def _offered_token(self, segment: ZmtpSegment) -> bytes:
         """Return the token of a stripe offer that ends with this segment, or empty bytes. TCP may split an offer."""
-        if piece.first:
-            self._short = []
-        if self._short is None or sum(len(it.data) for it in (*self._short, piece)) > _OFFER_BYTES_MAX:
-            self._short = None
+        if segment.first:
+            self._offer_segments = []
+        if (
+            self._offer_segments is None
+            or sum(len(it.data) for it in (*self._offer_segments, segment)) > _OFFER_BYTES_MAX
+        ):
+            self._offer_segments = None
             return b""
-        self._short.append(piece)
-        return _token_in(frames_of(self._short), STRIPE_OFFER) if piece.last else b""
+        self._offer_segments.append(segment)
+        return _token_in(frames_of(self._offer_segments), STRIPE_OFFER) if segment.last else b""
 
 
 def _token_in(frames: list[bytes], mark: int) -> bytes:

@@ -9,7 +9,7 @@ from typing import Any
 
 from fdn.app import App
 from fdn.errors import BadRequest
-from fdn.services.workflows.checking import check_history, read_export, workflow_of
+from fdn.services.workflows.history_check import check_history, read_export, workflow_of
 
 __all__ = ("replay",)
 
@@ -35,7 +35,7 @@ def replay(
         raise BadRequest(f"{code!r:.80} has no workflow {stored.name}", hint="pass the workflow's function or app")
     with concurrent.futures.ThreadPoolExecutor(1) as thread:  # the test may have a running loop
         verdict = thread.submit(asyncio.run, check_history(declared, stored, results or {})).result()
-    if verdict.misfit:
-        raise AssertionError(f"workflow {stored.name} {stored.id} does not fit: {verdict.misfit}")
-    if verdict.doubt:
-        raise AssertionError(f"workflow {stored.name} {stored.id} is not checked: {verdict.doubt}; see results=")
+    if verdict.mismatch:
+        raise AssertionError(f"workflow {stored.name} {stored.id} does not fit: {verdict.mismatch}")
+    if verdict.uncertainty:
+        raise AssertionError(f"workflow {stored.name} {stored.id} is not checked: {verdict.uncertainty}; see results=")

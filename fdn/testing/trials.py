@@ -78,7 +78,7 @@ def under_faults(
             for number in range(seeds) if seed is None else (seed,):
                 faults = [it for it in draw_faults(number, kinds, duration_s) if only is None or it.number in only]
                 trial = Trial(number, faults)
-                _try(functools.partial(play, *arguments, **keywords), trial, may_shrink=only is None)
+                _run_and_shrink(functools.partial(play, *arguments, **keywords), trial, may_shrink=only is None)
                 injected += len(trial.injected)
             if not injected and only != []:
                 hint = "let the test work for some seconds before recover(), and check kinds=, duration= and only="
@@ -89,25 +89,25 @@ def under_faults(
     return decorate
 
 
-def _try(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
+def _run_and_shrink(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
     """Run one trial.
 
     If it fails, shrink its schedule if allowed, and raise the error with a note on how to replay it.
     """
-    error = _play(test, trial)
+    error = _run_trial(test, trial)
     if error is None:
         if trial.nemesis is None:
             raise BadRequest("the test has entered no cluster", hint="write `async with Cluster(3, app=app)`")
         return
     smallest = (trial, error)
-    origin = _origin(error)
+    signature = _failure_signature(error)
     ends_at = time.process_time() + _SHRINK_S_MAX
 
     def fails(faults: Sequence[PlannedFault]) -> bool:
         nonlocal smallest
         attempt = Trial(trial.seed, faults)
-        other = _play(test, attempt) if time.process_time() < ends_at else None
-        if other is not None and _origin(other) == origin:
+        other = _run_trial(test, attempt) if time.process_time() < ends_at else None
+        if other is not None and _failure_signature(other) == signature:
             smallest = (attempt, other)
         return smallest[0] is attempt
 
@@ -122,13 +122,13 @@ def _try(test: Callable[[], object], trial: Trial, *, may_shrink: bool) -> None:
     raise error
 
 
-def _origin(error: BaseException) -> object:
+def _failure_signature(error: BaseException) -> object:
     """Return the signature that identifies a failure: its exception class, and its traceback lines outside fdn."""
     frames = traceback.extract_tb(error.__traceback__)
     return type(error), [(it.filename, it.lineno) for it in frames if not it.filename.startswith(fdn.__path__[0])]
 
 
-def _play(test: Callable[[], object], trial: Trial) -> BaseException | None:
+def _run_trial(test: Callable[[], object], trial: Trial) -> BaseException | None:
     """Run the test once under the trial's faults, and return its exception, or None if it passes."""
     token = TRIAL.set(trial)
     try:
@@ -182,7 +182,7 @@ def shrink(
     while len(kept) >= 2 and runs < runs_max:
         for left in _without_each_part(kept, parts):
             runs += 1
-            if fails([faults[place] for place in left]):
+            if fails([faults[index] for index in left]):
                 kept, parts = left, max(parts - 1, 2)
                 break
             if runs >= runs_max:
@@ -194,7 +194,7 @@ def shrink(
     return tuple(kept), runs
 
 
-def _without_each_part(places: Sequence[int], parts: int) -> Iterator[list[int]]:
-    size = -(-len(places) // parts)
-    for start in range(0, len(places), size):
-        yield [*places[:start], *places[start + size :]]
+def _without_each_part(indexes: Sequence[int], parts: int) -> Iterator[list[int]]:
+    size = -(-len(indexes) // parts)
+    for start in range(0, len(indexes), size):
+        yield [*indexes[:start], *indexes[start + size :]]

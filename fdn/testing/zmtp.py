@@ -11,7 +11,7 @@ from typing import Final
 
 from fdn._dataclass import dataclass
 
-__all__ = ("PieceKind", "ZmtpSegment", "ZmtpStream", "frames_of")
+__all__ = ("ZmtpSegment", "ZmtpSegmentKind", "ZmtpStream", "frames_of")
 
 _GREETING_BYTES: Final = 64
 _MECHANISM: Final = slice(12, 32)
@@ -20,7 +20,7 @@ _MORE, _LONG, _COMMAND = 0x01, 0x02, 0x04
 _RESERVED: Final = 0xFF ^ (_MORE | _LONG | _COMMAND)
 
 
-class PieceKind(enum.Enum):
+class ZmtpSegmentKind(enum.Enum):
     """The element of the protocol to which a segment belongs."""
 
     GREETING = "greeting"
@@ -40,7 +40,7 @@ class ZmtpSegment:
         last: Whether the element ends in this segment.
     """
 
-    kind: PieceKind
+    kind: ZmtpSegmentKind
     data: bytes
     first: bool
     last: bool
@@ -60,30 +60,30 @@ class ZmtpStream:
         self._greeting = bytearray()
         self._is_opaque = False
         self._header = bytearray()  # the incomplete header of the next frame
-        self._left = 0  # the bytes of the current frame's body that have not arrived yet
+        self._body_bytes_left = 0  # the bytes of the current frame's body that have not arrived yet
         self._flags = 0
         self._in_message = False  # a message has begun, and more frames of it follow
 
     def feed(self, data: bytes) -> list[ZmtpSegment]:
         """Parse received bytes, and return them as segments."""
-        pieces: list[ZmtpSegment] = []
+        segments: list[ZmtpSegment] = []
         at = 0
         while at < len(data):
             if self._is_opaque:
-                pieces.append(ZmtpSegment(PieceKind.OPAQUE, data[at:], False, False))
+                segments.append(ZmtpSegment(ZmtpSegmentKind.OPAQUE, data[at:], False, False))
                 break
             if len(self._greeting) < _GREETING_BYTES:
-                at = self._greet(data, at, pieces)
-            elif self._left:
-                end = min(len(data), at + self._left)
-                self._left -= end - at
-                pieces.append(self._piece(data[at:end], False))
+                at = self._parse_greeting(data, at, segments)
+            elif self._body_bytes_left:
+                end = min(len(data), at + self._body_bytes_left)
+                self._body_bytes_left -= end - at
+                segments.append(self._segment(data[at:end], False))
                 at = end
             else:
-                at = self._begin_frame(data, at, pieces)
-        return pieces
+                at = self._begin_frame(data, at, segments)
+        return segments
 
-    def _greet(self, data: bytes, at: int, pieces: list[ZmtpSegment]) -> int:
+    def _parse_greeting(self, data: bytes, at: int, segments: list[ZmtpSegment]) -> int:
         """Parse greeting bytes from the offset `at`, and return the next offset.
 
         A partial greeting is emitted at once, because a peer waits for a reply to its first part.
@@ -96,14 +96,14 @@ class ZmtpStream:
         self._is_opaque = wrong or (len(held) > _MAJOR_AT and held[_MAJOR_AT] < 3)
         whole = len(held) == _GREETING_BYTES
         if self._is_opaque:
-            pieces.append(ZmtpSegment(PieceKind.OPAQUE, data[at:end], False, False))
+            segments.append(ZmtpSegment(ZmtpSegmentKind.OPAQUE, data[at:end], False, False))
             return end
         if whole:
             self.mechanism = bytes(held[_MECHANISM]).rstrip(b"\0").decode("ascii", "replace")
-        pieces.append(ZmtpSegment(PieceKind.GREETING, data[at:end], begun == 0, whole))
+        segments.append(ZmtpSegment(ZmtpSegmentKind.GREETING, data[at:end], begun == 0, whole))
         return end
 
-    def _begin_frame(self, data: bytes, at: int, pieces: list[ZmtpSegment]) -> int:
+    def _begin_frame(self, data: bytes, at: int, segments: list[ZmtpSegment]) -> int:
         """Parse a frame header and the available part of its body, and return the next offset."""
         header = self._header
         flags = header[0] if header else data[at]
@@ -113,32 +113,32 @@ class ZmtpStream:
         at += taken
         if flags & _RESERVED or (flags & _COMMAND and flags & _MORE):
             self._is_opaque = True
-            pieces.append(ZmtpSegment(PieceKind.OPAQUE, bytes(header), False, False))
+            segments.append(ZmtpSegment(ZmtpSegmentKind.OPAQUE, bytes(header), False, False))
             header.clear()
             return at
         if len(header) < size:
             return at
         self._flags = flags
-        self._left = int.from_bytes(header[1:], "big")
-        end = min(len(data), at + self._left)
-        self._left -= end - at
-        pieces.append(self._piece(bytes(header) + data[at:end], True))
+        self._body_bytes_left = int.from_bytes(header[1:], "big")
+        end = min(len(data), at + self._body_bytes_left)
+        self._body_bytes_left -= end - at
+        segments.append(self._segment(bytes(header) + data[at:end], True))
         header.clear()
         return end
 
-    def _piece(self, data: bytes, begins_frame: bool) -> ZmtpSegment:
-        ends_frame = not self._left
+    def _segment(self, data: bytes, begins_frame: bool) -> ZmtpSegment:
+        ends_frame = not self._body_bytes_left
         if self._flags & _COMMAND:
-            return ZmtpSegment(PieceKind.COMMAND, data, begins_frame, ends_frame)
+            return ZmtpSegment(ZmtpSegmentKind.COMMAND, data, begins_frame, ends_frame)
         first = begins_frame and not self._in_message
         last = ends_frame and not self._flags & _MORE
         self._in_message = not last
-        return ZmtpSegment(PieceKind.MESSAGE, data, first, last)
+        return ZmtpSegment(ZmtpSegmentKind.MESSAGE, data, first, last)
 
 
 def frames_of(message: Sequence[ZmtpSegment]) -> list[bytes]:
     """Return the frames of one complete message, without their headers."""
-    data = b"".join(piece.data for piece in message)
+    data = b"".join(segment.data for segment in message)
     frames = []
     at = 0
     while at < len(data):

@@ -68,10 +68,10 @@ def annotate(target: Any, hints: dict[str, Any]) -> None:
     """Give a callable annotations that `functools.wraps` passes on. From Python 3.14 on, it copies `__annotate__`."""
     target.__annotations__ = hints
     if sys.version_info >= (3, 14):
-        target.__annotate__ = functools.partial(_given, hints)
+        target.__annotate__ = functools.partial(_fixed_annotations, hints)
 
 
-def _given(hints: dict[str, Any], format: int) -> dict[str, Any]:
+def _fixed_annotations(hints: dict[str, Any], format: int) -> dict[str, Any]:
     return dict(hints)
 
 
@@ -105,23 +105,23 @@ def _resolved(hints: Mapping[str, Any], include_extras: bool) -> dict[str, Any]:
     return {name: _unaliased(kind, {}, (), include_extras) for name, kind in hints.items()}
 
 
-def _unaliased(kind: Any, bound: Mapping[Any, Any], around: tuple[Any, ...], include_extras: bool) -> Any:
+def _unaliased(kind: Any, bound: Mapping[Any, Any], enclosing: tuple[Any, ...], include_extras: bool) -> Any:
     """Replace the aliases and type variables in one type.
 
-    `bound` maps the parameters of a generic alias to their arguments. `around` holds the aliases that are being
+    `bound` maps the parameters of a generic alias to their arguments. `enclosing` holds the aliases that are being
     expanded, so that a recursive reference becomes `Any`.
     """
     if isinstance(kind, typing.TypeVar):
         return bound.get(kind, kind)
     origin = typing.get_origin(kind)
     written = kind.__args__ if origin is not None and hasattr(kind, "__args__") else ()
-    arguments = tuple(_unaliased(it, bound, around, include_extras) for it in written)
+    arguments = tuple(_unaliased(it, bound, enclosing, include_extras) for it in written)
     if type(alias := origin or kind).__name__ == "TypeAliasType":  # `typing_extensions` has a class of its own
-        if alias in around:
+        if alias in enclosing:
             return Any
         value = type(None) if alias.__value__ is None else alias.__value__
         given = dict(zip(alias.__type_params__, arguments, strict=False))
-        return _unaliased(value, given, (*around, alias), include_extras)
+        return _unaliased(value, given, (*enclosing, alias), include_extras)
     if origin is Annotated and not include_extras:
         return arguments[0]
     if all(map(operator.is_, arguments, written)):

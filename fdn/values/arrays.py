@@ -8,12 +8,12 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.values.dtypes import is_structure, read_dtype, used_octets, write_dtype
+from fdn.values.dtypes import field_mask, is_structure, read_dtype, write_dtype
 
 if TYPE_CHECKING:
     import numpy
 
-__all__ = ("describe", "is_array", "is_array_type", "own_octets", "plain_scalar", "rebuild")
+__all__ = ("copy_array_bytes", "describe", "is_array", "is_array_type", "plain_scalar", "rebuild")
 
 _DIMENSIONS_MAX: Final = 32
 
@@ -54,28 +54,28 @@ def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], st
     dtype = write_dtype(array.dtype, is_record_array=type(array) is numpy.recarray)
     if not array.flags.forc:
         array = numpy.array(array, order="C")
-        _clear_gaps(array.reshape(-1).view(numpy.uint8), array.dtype)
+        _zero_padding(array.reshape(-1).view(numpy.uint8), array.dtype)
         array.flags.writeable = False
     order = "C" if array.flags.c_contiguous else "F"
     flat = numpy.asarray(array).reshape(-1, order="F" if order == "F" else "C")
     return dtype, array.shape, order, numpy.ascontiguousarray(flat).view(numpy.uint8).data
 
 
-def own_octets(octets: memoryview, dtype: Any) -> bytes | bytearray:
+def copy_array_bytes(octets: memoryview, dtype: Any) -> bytes | bytearray:
     """Copy the bytes of an array, and zero the padding of a structured dtype, so that equal arrays encode alike."""
     if not is_structure(dtype):
         return bytes(octets)
     copy = bytearray(octets)
-    _clear_gaps(sys.modules["numpy"].asarray(memoryview(copy)), dtype)
+    _zero_padding(sys.modules["numpy"].asarray(memoryview(copy)), dtype)
     return copy
 
 
-def _clear_gaps(octets: Any, dtype: Any) -> None:
+def _zero_padding(octets: Any, dtype: Any) -> None:
     """Zero the padding between the fields of a structured dtype.
 
     numpy copies only the fields, and leaves the memory's former contents in the padding.
     """
-    if is_structure(dtype) and len(octets) and not (mask := used_octets(dtype)).all():
+    if is_structure(dtype) and len(octets) and not (mask := field_mask(dtype)).all():
         octets.reshape(-1, dtype.itemsize)[...] &= mask
 
 

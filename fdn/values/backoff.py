@@ -22,7 +22,7 @@ class Backoff(NamedTuple):
     max_s: float
     jitter: float = 0.0
 
-    def pause_s(self, failures: int, draw: float = 1.0) -> float:
+    def delay_s(self, failures: int, draw: float = 1.0) -> float:
         """Return the delay after the given number of consecutive failures, counted from 1.
 
         Args:
@@ -31,6 +31,6 @@ class Backoff(NamedTuple):
         longest_s: float = min(self.max_s, self.first_s * 2.0 ** min(failures - 1, _DOUBLINGS_MAX))
         return longest_s * (1 - self.jitter + self.jitter * draw)
 
-    def after(self, pause_s: float) -> float:
-        """Return the delay that follows the delay `pause_s`, without jitter. Pass 0 to get the first delay."""
-        return min(self.max_s, max(self.first_s, 2 * pause_s))
+    def after(self, previous_s: float) -> float:
+        """Return the delay that follows the delay `previous_s`, without jitter. Pass 0 to get the first delay."""
+        return min(self.max_s, max(self.first_s, 2 * previous_s))

@@ -11,7 +11,7 @@ import math
 import re
 from typing import Any, Final
 
-__all__ = ("FEATURE", "find_extended", "is_extended", "is_structure", "read_dtype", "used_octets", "write_dtype")
+__all__ = ("FEATURE", "field_mask", "find_extended", "is_extended", "is_structure", "read_dtype", "write_dtype")
 
 FEATURE: Final = "dtypes"  # the feature in a client's HELLO that says that it accepts extended dtypes
 # The prefix of an extended dtype. An older receiver quotes the dtype in its error, which thus names the remedy.
@@ -90,18 +90,18 @@ def read_dtype(text: object) -> tuple[Any, bool]:
         raise ValueError(f"an array of dtype {text!r:.80}: {error!s:.200}") from None
 
 
-def used_octets(dtype: Any) -> Any:
+def field_mask(dtype: Any) -> Any:
     """Return a byte mask for one element: 255 for each byte that belongs to a field, and 0 for padding."""
     import numpy
 
     if not is_structure(dtype.base):
         return numpy.full(dtype.itemsize, 255, numpy.uint8)
     if dtype.subdtype is not None:
-        return numpy.tile(used_octets(dtype.base), math.prod(dtype.shape))
+        return numpy.tile(field_mask(dtype.base), math.prod(dtype.shape))
     mask = numpy.zeros(dtype.itemsize, numpy.uint8)
     for name in dtype.names:
         inner, offset, *_ = dtype.fields[name]
-        mask[offset : offset + inner.itemsize] |= used_octets(inner)
+        mask[offset : offset + inner.itemsize] |= field_mask(inner)
     return mask
 
 

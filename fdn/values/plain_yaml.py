@@ -35,6 +35,7 @@ class _ImportWatch:
 
 def _register(representer: Any, plain_types: Mapping[type, type]) -> None:
     """Add a representer for each class in `plain_types` to `representer` and to all its subclasses."""
+
     def represent(dumper: Any, value: object) -> Any:
         return dumper.represent_data(plain_types[type(value)](value))
 

@@ -4,9 +4,9 @@ from typing import Any, Final
 
 from fdn.errors import BadRequest
 
-__all__ = ("EXPIRIES", "bytes_of", "valid_text")
+__all__ = ("EXPIRY_PREFIX", "bytes_of", "valid_text")
 
-EXPIRIES: Final = "fdn.ttl/"  # followed by a key: the metadata record that holds this key's expiry time
+EXPIRY_PREFIX: Final = "fdn.ttl/"  # followed by a key: the metadata record that holds this key's expiry time
 
 
 def valid_text(what: str, text: object) -> str:

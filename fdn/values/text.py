@@ -33,7 +33,7 @@ TRUTH_WORDS: Final = {
     "off": False,
 }
 # Byte-order marks. UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
-_MARKS: Final = {
+_BYTE_ORDER_MARKS: Final = {
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
     "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
 }
@@ -47,7 +47,7 @@ def decode(content: bytes) -> str:
     It never fails, so that one damaged line does not hide the others. `check_encoding` finds the bytes that are not
     UTF-8.
     """
-    for encoding, marks in _MARKS.items():
+    for encoding, marks in _BYTE_ORDER_MARKS.items():
         if content.startswith(marks):
             content = content.decode(encoding, "replace").encode()
             break

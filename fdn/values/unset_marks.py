@@ -56,7 +56,7 @@ def copy_marks(packed: Any, value: Any) -> None:
     start = reader.tell()
     last = start + data.rfind(_MARK)
 
-    def follow(item: Any) -> None:
+    def mark_keys(item: Any) -> None:
         if type(item) not in _CONTAINERS or reader.tell() > last:
             reader.skip()
         elif type(item) is dict:
@@ -66,7 +66,7 @@ def copy_marks(packed: Any, value: Any) -> None:
             for key, inner in item.items():
                 entries[_unset_key(key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
                 reader.skip()
-                follow(inner)
+                mark_keys(inner)
             item.clear()
             item.update(entries)
         elif _CONTAINERS.isdisjoint(map(type, item)):
@@ -74,10 +74,10 @@ def copy_marks(packed: Any, value: Any) -> None:
         else:
             reader.read_array_header()
             for inner in item:
-                follow(inner)
+                mark_keys(inner)
 
     try:
-        follow(value)
+        mark_keys(value)
     except (ValueError, RecursionError, msgpack.UnpackException):
         return  # the data is not an encoded model
     if reader.tell() - start == len(data) <= _BUFFER_BYTES:

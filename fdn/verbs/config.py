@@ -12,17 +12,17 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fdn.background import start_task
 from fdn.errors import Error
-from fdn.verbs.members import MemberVerbs
+from fdn.scopes.background import start_task
+from fdn.verbs.members import NodeMembershipMethods
 
 if TYPE_CHECKING:
-    from fdn.config_file import Loaded
     from fdn.services.config.api import LiveConfig
-    from fdn.services.config.declaring import Config
-    from fdn.services.config.holder import ConfigHolder
+    from fdn.services.config.declaration import Config
+    from fdn.services.config.local_config import LocalConfig
+    from fdn.settings.config_file import LoadedSettings
 
-__all__ = ("ConfigVerbs", "SectionHandles", "has_sections")
+__all__ = ("NodeConfigMethods", "SectionHandles", "has_sections")
 
 _log = logging.getLogger(__name__)
 _C = TypeVar("_C", bound="Config")
@@ -30,7 +30,7 @@ _C = TypeVar("_C", bound="Config")
 
 def has_sections() -> bool:
     """Return whether this program may have subclasses of `fdn.Config`."""
-    return "fdn.services.config.declaring" in sys.modules
+    return "fdn.services.config.declaration" in sys.modules
 
 
 class SectionHandles(dict[type, Any]):
@@ -46,7 +46,7 @@ class SectionHandles(dict[type, Any]):
         return self.setdefault(section, self._declare(section))
 
 
-class ConfigVerbs(MemberVerbs):
+class NodeConfigMethods(NodeMembershipMethods):
     """The methods of a node for the live configuration."""
 
     __slots__ = ("_configs", "_holders", "_is_joined", "_loaded")
@@ -72,35 +72,35 @@ class ConfigVerbs(MemberVerbs):
             raise self._misuse_error()
         handle = self._config_holder().declare(section, self._port)
         if self._is_joined:
-            self._tell_config("refresh")
+            self._notify_config_part("refresh")
             self._warn_of_defaults()
         return handle
 
-    def _open_config(self) -> None:
+    def _load_stored_config(self) -> None:
         """Apply the settings of the release that the data directory stores, before anything reads `settings`."""
         self._configs = SectionHandles(self._declare_config)
-        self._holders: list[ConfigHolder] = []  # created lazily; if two threads append one, only the first is used
-        self._loaded: Loaded | None = None  # set by the command line
+        self._holders: list[LocalConfig] = []  # created lazily; if two threads append one, only the first is used
+        self._loaded: LoadedSettings | None = None  # set by the command line
         self._is_joined = False
         self._closers.append(self._close_config)
         if (file := self._config_file()) is not None and os.path.exists(file):
-            self.settings = self._config_holder().tree.own.in_force
+            self.settings = self._config_holder().tree.own_settings.in_force
 
     def _config_file(self) -> Path | None:
         return Path(self.settings.data_dir, "config.json") if self.settings.data_dir else None
 
-    def _config_holder(self) -> "ConfigHolder":
+    def _config_holder(self) -> "LocalConfig":
         """Return the local state of the live configuration, and create it at the first use."""
         if not self._holders:
-            from fdn.services.config.holder import ConfigHolder
+            from fdn.services.config.local_config import LocalConfig
 
-            self._holders.append(ConfigHolder(self._config_file(), self.settings, self._wall))
+            self._holders.append(LocalConfig(self._config_file(), self.settings, self._wall))
         holder = self._holders[0]
         if self._loaded is not None:
-            holder.loaded, holder.tree.own.origins = self._loaded, self._loaded.origins
+            holder.loaded, holder.tree.own_settings.origins = self._loaded, self._loaded.origins
         return holder
 
-    async def _join_config(self) -> None:
+    async def _fetch_release(self) -> None:
         """Fetch the cluster's current release, before lifespans and handlers run."""
         if has_sections() and not (self._holders and self._holders[0].tree.release):
             await self._events.gate.redialled()
@@ -120,18 +120,19 @@ class ConfigVerbs(MemberVerbs):
             instances = (it for it in self._registry.instances(service) if not (it.external or it.beyond))
             others = {it.node_name: it.version for it in instances if it.version not in ("", version)}
             if others and self.settings.section("config").deployment_watch_s:
-                self._tell_config("watch_deployment", service, version, others)
+                self._notify_config_part("watch_deployment", service, version, others)
 
-    def _tell_config(self, method: str, *arguments: Any) -> None:
+    def _notify_config_part(self, method: str, *arguments: Any) -> None:
         """Call a method of the config part on the control plane's loop, without waiting.
 
         The part is loaded if necessary.
         """
-        async def tell() -> None:
+
+        async def notify() -> None:
             with contextlib.suppress(Error):  # the node is stopping
                 getattr(await self._parts.load("config"), method)(*arguments)
 
-        self._host.post(lambda: self._consensus.keep(start_task(tell())))
+        self._host.post(lambda: self._consensus.keep(start_task(notify())))
 
     async def _close_config(self) -> None:
         for holder in self._holders:

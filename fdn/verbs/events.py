@@ -5,13 +5,13 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from fdn.errors import ConfigError
-from fdn.events.delivery.classes import DeliveryClass, Promise, promise
+from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, delivery_guarantees
 from fdn.events.handler_options import SubscribeOptions, limited_handler
-from fdn.events.handlers import OrderedBy
+from fdn.events.handler_subscriptions import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
-from fdn.handlers.injection import given
-from fdn.handlers.pools import handler_pool
+from fdn.handlers.injection import inject
+from fdn.handlers.pool_options import subscription_pool_limits
 from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for, signature_of
@@ -19,10 +19,10 @@ from fdn.messages.published import Published
 from fdn.messages.subjects import valid_event_id
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.runtime.diagnostics.call_site import call_site
-from fdn.transports.borrowed import in_sockets
+from fdn.transports.buffer_ownership import in_sockets
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
-from fdn.verbs.work import WorkVerbs
+from fdn.verbs.worker_pools import NodeWorkerPoolMethods
 from fdn.warnings.messages import BUFFER_IN_USE, MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
 
-__all__ = ("EventVerbs",)
+__all__ = ("NodeEventMethods",)
 
-_SOCKET_PAUSE_S = 0.001
+_SOCKET_POLL_S = 0.001
 
 
 class _NodeSubscribeOptions(SubscribeOptions, total=False):
@@ -44,7 +44,7 @@ class _NodeSubscribeOptions(SubscribeOptions, total=False):
     recycle_after: int | None
 
 
-class EventVerbs(WorkVerbs):
+class NodeEventMethods(NodeWorkerPoolMethods):
     """The methods of a node that publish and subscribe."""
 
     __slots__ = ()
@@ -161,8 +161,8 @@ class EventVerbs(WorkVerbs):
             raise self._misuse_error()
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
-                return with_headers(headers, self._publish_as, subject, payload, **options)
-            return self._publish_as(subject, payload, **options)
+                return with_headers(headers, self._publish_by_options, subject, payload, **options)
+            return self._publish_by_options(subject, payload, **options)
         publish = self._publish  # CPython calls a local faster than a function that is an attribute
         return publish(subject, payload)
 
@@ -183,19 +183,19 @@ class EventVerbs(WorkVerbs):
         """
         timeout = check_timeout(timeout)
         self._check_running()
-        ends_at = self._courier.ends_at(self.settings.calls.timeout_s if timeout is None else timeout)
-        for link in self._data.links.every():
+        ends_at = self._acked_delivery.ends_at(self.settings.calls.timeout_s if timeout is None else timeout)
+        for link in self._data.links.all_links():
             link.copy_lent()  # a slow receiver must not make this sender wait
         lent = in_sockets()
-        given_up = await self._courier.flush(timeout)
+        abandoned = await self._acked_delivery.flush(timeout)
         while lent := [buffer for buffer in lent if buffer() is not None]:
             if self._loop.time() >= ends_at:
                 self._warnings.warn(
                     BUFFER_IN_USE, f"flush{call_site()}", f"{len(lent)} buffer(s) have not left in time"
                 )
                 break
-            await self._caller.pause(_SOCKET_PAUSE_S)
-        return given_up
+            await self._caller.sleep(_SOCKET_POLL_S)
+        return abandoned
 
     @overload
     async def subscribe(
@@ -297,18 +297,20 @@ class EventVerbs(WorkVerbs):
             NotFound: With `durable`, no stream stores `pattern`.
             Conflict: The durable group exists with another `pattern` or `ordered_by`.
         """
-        if pool := handler_pool(pattern, handler, processes, threads, handler_timeout, memory, recycle_after):
+        if pool := subscription_pool_limits(
+            pattern, handler, processes, threads, handler_timeout, memory, recycle_after
+        ):
             self._check_running()
             concurrency = pool.size if concurrency == 1 else concurrency
             pooled = self._pooled_handler(pattern, handler, pool, concurrency)
-            handler = given(pooled.front(), self._injected)
+            handler = inject(pooled.make_stub(), self._injected)
         elif (handler := limited_handler(pattern, handler, handler_timeout)) is not None:
-            handler = self._runner.on_loop("subscription", pattern, handler, has_node=False)
+            handler = self._runner.wrap_for_loop("subscription", pattern, handler, has_node=False)
         if handler is not None and payload is not None:
             self._check_payload_option(pattern, handler, payload)
-        made: Subscription[Any] | DurableSubscription[Any]
+        subscription: Subscription[Any] | DurableSubscription[Any]
         if durable or since is not None or backoff is not None:
-            made = await self._subscribe_durably(
+            subscription = await self._subscribe_durably(
                 pattern,
                 handler,
                 payload=payload,
@@ -326,7 +328,7 @@ class EventVerbs(WorkVerbs):
         else:
             timeout = to_seconds("timeout", timeout, error=ConfigError)
             self._check_running()
-            made = self._events.add(
+            subscription = self._events.add(
                 pattern,
                 handler,
                 queue=queue,
@@ -337,10 +339,10 @@ class EventVerbs(WorkVerbs):
                 retries=0 if retries is None else retries,
                 decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
             )
-            await self._events.announced(made, timeout)
+            await self._events.announced(subscription, timeout)
         if pool:
-            self._pools.close_with(made, pooled)
-        return made
+            self._pools.close_with(subscription, pooled)
+        return subscription
 
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
         """Warn, or refuse under `strict`, if `payload=` differs from the type in the handler's annotation."""
@@ -359,25 +361,25 @@ class EventVerbs(WorkVerbs):
 
     # -- the send path
 
-    def _open_events(self) -> None:
+    def _enable_publish(self) -> None:
         """Bind `publish` to the shortest code path that the settings, observers and interceptors allow."""
         publish = observed_eagerly(self._observer, "event.out", self._events.publisher.publish)
         publish_with = observed(self._observer, "event.out", self._events.publisher.publish_with)
-        self._publish_kept = observed(
-            self._observer, "event.out", self._recorder.timed("event.out", self._courier.publish)
+        self._send_acked_event = observed(
+            self._observer, "event.out", self._recorder.timed("event.out", self._acked_delivery.publish)
         )
         self._publish, self._publish_with = publish, publish_with
         if self.settings.events.parallelism > 1:
             self._publish = lambda subject, payload: publish_with(subject, payload, NO_OPTIONS)
         if self._interceptors:
             self._send_event = compose_one_way(self._interceptors, publish, publish_with)
-            self._publish = self._publish_with = self._send_publish
+            self._publish = self._publish_with = self._publish_intercepted
 
-    def _shut_events(self) -> None:
+    def _disable_publish(self) -> None:
         """Make `publish` raise, because the node is not running."""
         self._publish = self._publish_with = self._refuse_send
 
-    def _publish_as(
+    def _publish_by_options(
         self,
         subject: str,
         payload: Any,
@@ -397,24 +399,24 @@ class EventVerbs(WorkVerbs):
         id = valid_event_id(id) if id is not None else "" if durable else None
         if delivery is not None or causal is not None or confirm:
             options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)
-            asked = promise(delivery, causal, confirm, options if id is None else options.with_id(id))
-            if asked is not None:
-                return self._publish_surely(subject, payload, asked)
+            guarantees = delivery_guarantees(delivery, causal, confirm, options if id is None else options.with_id(id))
+            if guarantees is not None:
+                return self._publish_acked(subject, payload, guarantees)
         if key is None and priority is None and latest is None and when_full is None and id is None and copy:
             return self._publish(subject, payload)
         options = send_options(key, priority, latest, when_full, "wait", copy=copy)
         return self._publish_with(subject, payload, options if id is None else options.with_id(id))
 
-    async def _publish_surely(self, subject: str, payload: Any, asked: Promise) -> int:
+    async def _publish_acked(self, subject: str, payload: Any, guarantees: DeliveryGuarantees) -> int:
         """Publish an event with acknowledged delivery, through the interceptors if there are any."""
         self._check_running()
         if not self._interceptors:
-            return await self._publish_kept(subject, payload, asked)
-        send = compose_send(self._interceptors, lambda out: self._publish_kept(out.target, out.payload, asked))
+            return await self._send_acked_event(subject, payload, guarantees)
+        send = compose_send(self._interceptors, lambda out: self._send_acked_event(out.target, out.payload, guarantees))
         sent: int = await send(Outgoing(subject, payload, is_call=False, timeout_s=None, is_event=True))
         return sent
 
-    async def _send_publish(self, subject: str, payload: Any, options: SendOptions | None = None) -> int:
+    async def _publish_intercepted(self, subject: str, payload: Any, options: SendOptions | None = None) -> int:
         """Publish an at-most-once event through the interceptors."""
         if options is None and self.settings.events.parallelism > 1:
             options = NO_OPTIONS

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import fdn
 from fdn._dataclass import dataclass
-from fdn.assembly import Assembly
-from fdn.blobs.blobs import BlobsStats
+from fdn.assembly.builder import Assembly
+from fdn.blobs.blob_store import BlobsStats
 from fdn.calls.caller import CallerStats
 from fdn.errors import BadRequest, NotFound
 from fdn.handlers.dispatch import DispatchStats
@@ -27,16 +27,16 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.tables import TableTuple
 
 if TYPE_CHECKING:
-    import fdn.events.delivery.courier
-    import fdn.events.service
-    import fdn.registry.resilience.service
+    import fdn.events.delivery.acked_delivery
+    import fdn.events.pubsub
+    import fdn.registry.resilience.resilient_caller
     import fdn.runtime.control.control_interface
     from fdn.metrics.api import Metrics
     from fdn.metrics.query import MetricsQuery, MetricsResult
     from fdn.runtime.control.ask_all import ClusterAnswers, MemberSelection, Merge
     from fdn.verbs.port import NodePort
 
-__all__ = ("MemberVerbs", "NodeStats")
+__all__ = ("NodeMembershipMethods", "NodeStats")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,21 +48,21 @@ class NodeStats:
     data: DataPlaneStats
     calls: CallerStats
     dispatch: DispatchStats
-    events: "fdn.events.service.EventsStats"
+    events: "fdn.events.pubsub.EventsStats"
     timers: TimersStats
     blobs: BlobsStats
-    delivery: "fdn.events.delivery.courier.CourierStats"
+    delivery: "fdn.events.delivery.acked_delivery.AckedDeliveryStats"
     shared: PoolStats
-    services: "fdn.registry.resilience.service.ServicesStats"
+    services: "fdn.registry.resilience.resilient_caller.ServicesStats"
     outside: OutsideStats
     parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)  # counters of the loaded parts, by name
 
 
-class MemberVerbs(Assembly):
+class NodeMembershipMethods(Assembly):
     """The methods of a node that describe the cluster."""
 
     # the sorted members of the last view, cached because programs poll `members`
-    _sorted: tuple[View, tuple[Member, ...]] = EMPTY_VIEW, TableTuple()
+    _sorted_members: tuple[View, tuple[Member, ...]] = EMPTY_VIEW, TableTuple()
 
     __slots__ = ()
 
@@ -104,11 +104,11 @@ class MemberVerbs(Assembly):
 
     def members(self) -> tuple[Member, ...]:
         """Return all remembered members, including dead and departed members, sorted by name."""
-        view, (sorted_view, members) = self._view, self._sorted
+        view, (sorted_view, members) = self._view, self._sorted_members
         if view is not sorted_view:
             by_id = map(view.members.__getitem__, sorted(view.members))  # two sorts of strings beat one of pairs
             members = TableTuple(sorted(by_id, key=operator.attrgetter("name")))
-            self._sorted = view, members
+            self._sorted_members = view, members
         return members
 
     def reachable(self) -> tuple[Member, ...]:
@@ -204,7 +204,7 @@ class MemberVerbs(Assembly):
         if member is None:
             raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
         timeout_s = self.settings.calls.timeout_s if timeout is None else to_seconds("timeout", timeout)
-        return await self._host.run(self._control.ask(member.node, request, payload, timeout_s))
+        return await self._host.run(self._control.send_request(member.node, request, payload, timeout_s))
 
     async def ask_all(
         self,

@@ -28,11 +28,11 @@ def send_options(
     priority: int | None,
     latest: str | None,
     when_full: WhenFull | None,
-    otherwise: str,
+    default_when_full: str,
     match: str | None = None,
     copy: bool = True,
 ) -> SendOptions:
-    """Build the `SendOptions` of one message. `otherwise` applies when `when_full` is None.
+    """Build the `SendOptions` of one message. `default_when_full` applies when `when_full` is None.
 
     Raises:
         BadRequest: An option is invalid.
@@ -40,7 +40,7 @@ def send_options(
     if when_full not in (None, "wait", "refuse"):
         raise BadRequest(f"when_full={when_full!r}", hint="expected 'wait' or 'refuse'")
     return SendOptions(
-        key, priority or 0, latest or "", (when_full or otherwise) == "refuse", match or "", lends=not copy
+        key, priority or 0, latest or "", (when_full or default_when_full) == "refuse", match or "", lends=not copy
     )
 
 

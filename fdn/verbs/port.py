@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import DeadlineExceeded
 from fdn.parts import typed_request
-from fdn.port import Port, plain
+from fdn.system_requests.typed import Port, plain
 
 if TYPE_CHECKING:
-    from fdn.assembly import Assembly
+    from fdn.assembly.builder import Assembly
 
 __all__ = ("NodePort",)
 
@@ -32,7 +32,7 @@ class NodePort(Port):
         limit = asyncio.timeout(None if timeout_s is None else timeout_s + _GRACE_S)
         try:
             async with limit:
-                return await self._answer(name, payload, self.node_timeout_s(timeout_s))
+                return await self._handle_request(name, payload, self.node_timeout_s(timeout_s))
         except TimeoutError:
             if limit.expired():
                 raise DeadlineExceeded(f"{name} got no answer within {timeout_s:g} s", hint="allow more time") from None
@@ -58,13 +58,13 @@ class NodePort(Port):
     def timeout_s(self) -> float:
         return self._node.settings.calls.timeout_s
 
-    async def _answer(self, name: str, payload: Any, timeout_s: float) -> Any:
+    async def _handle_request(self, name: str, payload: Any, timeout_s: float) -> Any:
         """Pass a typed request to its part, after the permission check. The control plane handles untyped requests."""
         node = self._node
         if (found := typed_request(name)) is None:
-            return await node._host.run(node._control.requests.answer_here(name, payload))
+            return await node._host.run(node._control.requests.handle_locally(name, payload))
         part, kind = found
         is_checked = not kind.TRUSTS_OWN_NODE
-        if is_checked and node._access and (denied := node._access.permissions.objection_to(node.id, name, payload)):
+        if is_checked and node._access and (denied := node._access.permissions.request_denial(node.id, name, payload)):
             raise denied
         return plain(await node._parts.respond(part.name, kind.from_payload(payload), timeout_s))

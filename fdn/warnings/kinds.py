@@ -34,7 +34,7 @@ class WarningKind(NamedTuple):
     is_refused: bool = False
 
     @property
-    def in_doubt(self) -> "WarningKind":
+    def never_refused(self) -> "WarningKind":
         """A copy of this kind that `strict` does not refuse, for an occurrence that may be harmless."""
         return self._replace(is_refused=False)
 

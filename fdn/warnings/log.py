@@ -20,7 +20,7 @@ from fdn.values.text import indented
 from fdn.warnings.kinds import WarningKind
 
 if TYPE_CHECKING:
-    from fdn.problems import Problem
+    from fdn.warnings.problems import Problem
 
 __all__ = ("NOTICES_MAX", "NOTICE_S", "PLACES_MAX", "WarningLog")
 
@@ -33,7 +33,7 @@ _CHARACTERS_MAX: Final = 400
 _log = logging.getLogger("fdn.warnings")
 
 
-class _Sighting(NamedTuple):
+class _Occurrence(NamedTuple):
     """The latest occurrence of one kind of warning at one place, and the count of its occurrences."""
 
     at: float
@@ -57,7 +57,7 @@ class WarningLog:
         self._off = frozenset(off)
         self._clock = clock
         self._lock = threading.RLock()  # a finaliser may warn while its thread holds the lock
-        self._seen: dict[WarningKind, dict[str, _Sighting]] = {}
+        self._seen: dict[WarningKind, dict[str, _Occurrence]] = {}
 
     def is_on(self, kind: WarningKind) -> bool:
         """Return whether `warn` reports this kind."""
@@ -85,21 +85,21 @@ class WarningLog:
         if kind.id in self._off:
             return
         sentence = _sentence(place, detail)
-        place = _plain(place)
+        place = _sanitised(place)
         with self._lock:
-            places = self._seen.setdefault(kind.in_doubt, {})
+            places = self._seen.setdefault(kind.never_refused, {})
             if place not in places and len(places) >= PLACES_MAX:
                 place = _FURTHER_PLACES
                 sentence += f" (this warning has over {PLACES_MAX} places, and the log omits the others)"
             times = places[place].times + 1 if place in places else 1
-            places[place] = _Sighting(self._clock(), times, sentence)
+            places[place] = _Occurrence(self._clock(), times, sentence)
         if times == 1:
             _log.warning("%s", kind.line(sentence))
 
     def problems(self) -> "list[Problem]":
         """Return a notice for each of the newest warnings of the last hour."""
         # imported lazily, because a client has no notices and must start fast
-        from fdn.problems import CODE_WARNING, Problem
+        from fdn.warnings.problems import CODE_WARNING, Problem
 
         with self._lock:
             seen = [(last, kind, place) for kind, places in self._seen.items() for place, last in places.items()]
@@ -118,9 +118,9 @@ class WarningLog:
 
 
 def _sentence(place: str, detail: str) -> str:
-    return f"{_plain(place)}: {_plain(detail)}"
+    return f"{_sanitised(place)}: {_sanitised(detail)}"
 
 
-def _plain(text: str) -> str:
+def _sanitised(text: str) -> str:
     """Truncate and sanitise a text that a peer may have chosen, so that it is harmless in a log or terminal."""
     return indented(text[:_CHARACTERS_MAX])

@@ -4,8 +4,8 @@ The node sends the pool's function first, and then a `WorkerCall` for each call.
 `("result", value)` or `("error", exception)`. Meanwhile it may send:
 
 - `log`: a log record.
-- `tell`: a batch of one-way method calls on objects in the node's process, such as metrics.
-- `ask`: one such method call, whose result the worker waits for.
+- `notify`: a batch of one-way method calls on objects in the node's process, such as metrics.
+- `request`: one such method call, whose result the worker waits for.
 - `code`: the source of an application module that the worker has imported before the node.
 """
 
@@ -23,12 +23,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from fdn.errors import BadRequest, ConfigError, Error
-from fdn.failures import drop_own_frames, traceback_text
-from fdn.metrics.error_share import blame_handler, judge_fault
-from fdn.runner.lending import is_waiting_var
+from fdn.metrics.error_share import blame_handler, is_handler_fault
+from fdn.runner.slot_lending import is_waiting_var
 from fdn.runtime.diagnostics.loaded_code import ModuleSource
 from fdn.scopes.context import Scope, clock_var, plain_scope, scope_var
 from fdn.transports.offload import offload
+from fdn.values.exception_reports import drop_own_frames, traceback_text
 from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pinned_code import PINNED
 from fdn.workers.pipe import WorkerPipe
@@ -74,9 +74,9 @@ class _NodeLink(logging.Handler):
         self.pid = os.getpid()
         self.is_working = False
         self.node: Any = None
-        self.asking = threading.Lock()
-        self._told: list[tuple[Any, ...]] = []
-        self._told_at = 0.0
+        self.request_lock = threading.Lock()
+        self._notifications: list[tuple[Any, ...]] = []
+        self._flushed_at = 0.0
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -93,25 +93,25 @@ class _NodeLink(logging.Handler):
         except Exception:
             self.handleError(record)
 
-    def tell(self, key: int, method: str, arguments: Sequence[Any], *, at_once: bool = False) -> None:
+    def notify(self, key: int, method: str, arguments: Sequence[Any], *, at_once: bool = False) -> None:
         """Call a method of an object in the node's process, without waiting. Calls are batched unless `at_once`."""
-        self._told.append((key, method, arguments))
-        if at_once or len(self._told) >= _BATCH_MAX or time.monotonic() - self._told_at > _BATCH_S:
+        self._notifications.append((key, method, arguments))
+        if at_once or len(self._notifications) >= _BATCH_MAX or time.monotonic() - self._flushed_at > _BATCH_S:
             self.flush()
 
     def flush(self) -> None:
-        told, self._told = self._told, []
-        if told and os.getpid() == self.pid:
-            self._told_at = time.monotonic()
-            self.pipe.send(dumps(("tell", told)))
+        notifications, self._notifications = self._notifications, []
+        if notifications and os.getpid() == self.pid:
+            self._flushed_at = time.monotonic()
+            self.pipe.send(dumps(("tell", notifications)))
 
     def report_import(self, source: ModuleSource) -> None:
         if os.getpid() == self.pid:
             self.pipe.send(dumps(("code", source)))
 
-    def ask(self, key: int, method: str, /, *arguments: Any, **keywords: Any) -> Any:
+    def request(self, key: int, method: str, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a method of an object in the node's process, and return its result."""
-        with self.asking:
+        with self.request_lock:
             if not self.is_working or os.getpid() != self.pid:
                 raise Error(f"a worker can use {method} only during a call", hint="finish that work before returning")
             self.flush()
@@ -135,7 +135,7 @@ class CallbackProxy:
 
     def __call__(self, *arguments: Any) -> None:
         """Run the callback on the node's loop, without waiting."""
-        _link.tell(self._key, "function", arguments, at_once=True)
+        _link.notify(self._key, "function", arguments, at_once=True)
 
 
 class MetricProxy:
@@ -147,14 +147,14 @@ class MetricProxy:
 
     def __getattr__(self, name: str) -> Any:
         if name in ("inc", "dec", "set", "observe"):
-            return lambda *values, **named: _link.tell(self._key, name, (*values, *named.values()))
+            return lambda *values, **named: _link.notify(self._key, name, (*values, *named.values()))
         if name in ("counter", "gauge", "histogram", "labels"):
             return functools.partial(self._handle, name)
         raise AttributeError(f"a metric in a worker process has no {name!r}")
 
     def read(self) -> Any:
         """Return the metric's value from the node."""
-        return _link.ask(self._key, "read")
+        return _link.request(self._key, "read")
 
     @contextlib.contextmanager
     def time(self) -> Iterator[None]:
@@ -167,7 +167,7 @@ class MetricProxy:
 
     def _handle(self, method: str, /, *arguments: Any, **keywords: Any) -> Any:
         if (key := repr((method, arguments, keywords))) not in self._handles:
-            self._handles[key] = _link.ask(self._key, method, *arguments, **keywords)
+            self._handles[key] = _link.request(self._key, method, *arguments, **keywords)
         return self._handles[key]
 
 
@@ -176,7 +176,7 @@ class NodeProxy:
 
     def __init__(self, key: int, name: str, id: str, metrics: MetricProxy) -> None:
         self._key, self.name, self.id, self.metrics = key, name, id, metrics
-        self.config = functools.cache(functools.partial(_link.ask, key, "config"))
+        self.config = functools.cache(functools.partial(_link.request, key, "config"))
 
     def __getattr__(self, name: str) -> Any:
         if name in ("call", "cast", "publish"):
@@ -188,15 +188,17 @@ class NodeProxy:
 
     def _act(self, path: str, /, *arguments: Any, **keywords: Any) -> Any:
         """Let the node call an API method such as `kv.get`, with this worker's trace, deadline and headers."""
-        return _link.ask(self._key, "_act_for_worker", plain_scope(), is_waiting_var.get(), path, arguments, keywords)
+        return _link.request(
+            self._key, "_act_for_worker", plain_scope(), is_waiting_var.get(), path, arguments, keywords
+        )
 
-    def _send(self, verb: str, /, *arguments: Any, **keywords: Any) -> Any:
-        ask = functools.partial(self._act, verb, *arguments, **keywords)
+    def _send(self, method: str, /, *arguments: Any, **keywords: Any) -> Any:
+        request = functools.partial(self._act, method, *arguments, **keywords)
 
         async def on_thread() -> Any:
-            return await offload(contextvars.copy_context().run, ask)
+            return await offload(contextvars.copy_context().run, request)
 
-        return ask() if asyncio._get_running_loop() is None else on_thread()
+        return request() if asyncio._get_running_loop() is None else on_thread()
 
 
 class _CallRunner:
@@ -243,16 +245,16 @@ def work(pipe: WorkerPipe) -> None:
     step: Callable[[Sequence[bytes | memoryview]], Any] = runner.load
     while (message := pipe.receive()) is not None:
         _link.is_working = True
-        answer = contextvars.Context().run(_answer, step, message.buffers)
+        reply = contextvars.Context().run(_make_reply, step, message.buffers)
         if os.getpid() != _link.pid:  # the function has forked, and its child has returned
             flush_output()
             os._exit(0)
-        with _link.asking:
+        with _link.request_lock:
             _link.is_working = False
         _link.flush()
         flush_output()
-        pipe.send(answer)
-        del message, answer  # the shared memory returns to the node
+        pipe.send(reply)
+        del message, reply  # the shared memory returns to the node
         step = runner.call
 
 
@@ -260,7 +262,7 @@ def parent_node() -> Any:
     """Return the `fdn.sync.Node` whose call this worker process runs now. Return None in any other situation."""
     if "_link" not in globals() or not _link.is_working or _link.pid != os.getpid():
         return None
-    _link.node = _link.node or _link.ask(PARENT_KEY, "blocking_node")
+    _link.node = _link.node or _link.request(PARENT_KEY, "blocking_node")
     return _link.node
 
 
@@ -271,12 +273,12 @@ def flush_output() -> None:
             stream.flush()
 
 
-def _answer(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> list[bytes | memoryview]:
+def _make_reply(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> list[bytes | memoryview]:
     """Run one step, and return the pickled reply with its result or error."""
     try:
         result = step(buffers)
     except BaseException as error:
-        return _error_answer(error)
+        return _error_reply(error)
     try:
         return dumps(("result", result))
     except Exception as error:
@@ -285,8 +287,8 @@ def _answer(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> 
         return dumps(("error", blame_handler(refusal)))
 
 
-def _error_answer(error: BaseException) -> list[bytes | memoryview]:
-    judge_fault(error)  # its traceback stays in this process
+def _error_reply(error: BaseException) -> list[bytes | memoryview]:
+    is_handler_fault(error)  # its traceback stays in this process
     drop_own_frames(error)
     text = traceback_text(error).rstrip()
     if not isinstance(error, Exception) or isinstance(error, StopIteration):  # either would break the node's task

@@ -10,10 +10,10 @@ import threading
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from fdn.background import start_task
 from fdn.errors import Cancelled, Error
-from fdn.workers.limits import PoolLimits, cores
-from fdn.workers.spreading import FunctionRoute, ItemFailure, RegisteredFunction, registered
+from fdn.scopes.background import start_task
+from fdn.workers.chunk_scheduler import ChunkScheduler, ItemFailure, RegisteredFunction, registered
+from fdn.workers.pool_limits import PoolLimits, cores
 from fdn.workers.task_options import ignored_options, warn_of_options
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class NodeExecutor(concurrent.futures.Executor):
         self._node, self._pool = node, pool
         self._loop, self._thread = node._loop, node._thread
         self._local_slots = asyncio.Semaphore(pool.size if pool else 1)
-        self._routes: dict[str, FunctionRoute] = {}
+        self._schedulers: dict[str, ChunkScheduler] = {}
         self._tasks: dict[concurrent.futures.Future[Any], asyncio.Task[None] | None] = {}
         self._lock = threading.Lock()
         self._is_shut = False
@@ -76,18 +76,18 @@ class NodeExecutor(concurrent.futures.Executor):
         """
         if self._pool is not None:
             self._check_local(fn)
-            return self._schedule(functools.partial(self._run_here, (fn, args, kwargs)))
+            return self._schedule(functools.partial(self._run_locally, (fn, args, kwargs)))
         function = registered(fn)
 
         async def work(begin: Callable[[], bool]) -> Any:
-            return next(iter(await self._run_anywhere([(function, args, kwargs)], begin)), None)
+            return next(iter(await self._run_on_cluster([(function, args, kwargs)], begin)), None)
 
         return self._schedule(work)
 
     def submit_batch(self, jobs: Sequence[Job]) -> concurrent.futures.Future[list[Any]]:
         """Schedule calls of registered functions that share chunks. The future gets all results, or the first error."""
         calls = [(registered(function), args, kwargs) for function, args, kwargs in jobs]
-        return self._schedule(functools.partial(self._run_anywhere, calls))
+        return self._schedule(functools.partial(self._run_on_cluster, calls))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Refuse further calls. `cancel_futures` cancels the calls that have not begun, and `wait` awaits the rest."""
@@ -179,21 +179,23 @@ class NodeExecutor(concurrent.futures.Executor):
         with self._lock:
             self._tasks[future] = task
         task.add_done_callback(settle)
-        self._node._own_work(task)
+        self._node._track_task(task)
 
-    async def _run_here(self, job: Job, begin: Callable[[], bool]) -> Any:
+    async def _run_locally(self, job: Job, begin: Callable[[], bool]) -> Any:
         assert self._pool is not None
         async with self._local_slots:
             return await self._pool.apply(*job) if begin() else None
 
-    async def _run_anywhere(
+    async def _run_on_cluster(
         self, calls: Sequence[tuple[RegisteredFunction, Sequence[Any], Mapping[str, Any]]], begin: Callable[[], bool]
     ) -> list[Any]:
         results: list[Any] = [None] * len(calls)
         for name, first in {function.name: function for function, _, _ in calls}.items():
-            route = self._routes.get(name) or self._routes.setdefault(name, FunctionRoute(self._node, first))
+            scheduler = self._schedulers.get(name) or self._schedulers.setdefault(
+                name, ChunkScheduler(self._node, first)
+            )
             chunk = {at: it.call(args, kwargs) for at, (it, args, kwargs) in enumerate(calls) if it.name == name}
-            for at, outcome in zip(chunk, await route.run(list(chunk.values()), begin), strict=False):
+            for at, outcome in zip(chunk, await scheduler.run(list(chunk.values()), begin), strict=False):
                 if type(outcome) is ItemFailure:
                     raise outcome.error
                 results[at] = outcome

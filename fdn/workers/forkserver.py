@@ -16,14 +16,14 @@ import sys
 from collections.abc import Callable, Collection
 from typing import Final
 
-from fdn.background import settle
 from fdn.errors import Cancelled
 from fdn.runtime.diagnostics.loaded_code import LOADED, ModuleSource
 from fdn.runtime.loops.fork import ForkGuard
+from fdn.scopes.background import settle
+from fdn.workers.loop_state import loop_pool_state
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe
-from fdn.workers.server import ForkOrder, ServerRestart, UnsafeImport
-from fdn.workers.site import worker_site
+from fdn.workers.server import ForkRequest, ServerRestart, UnsafeImport
 
 __all__ = ("ForkServer",)
 
@@ -54,10 +54,10 @@ class ForkServer:
         self._running: tuple[subprocess.Popen[bytes], WorkerPipe] | None = None
         self._numbers = itertools.count()
         self._reports: dict[int, Callable[[int, int | None], None]] = {}
-        self._ordering = asyncio.Lock()
+        self._request_lock = asyncio.Lock()
         self._forked: asyncio.Future[None] | None = None
         # the outstanding request, and the worker's end of its socket
-        self._order: tuple[ForkOrder, socket.socket] | None = None
+        self._request: tuple[ForkRequest, socket.socket] | None = None
         self._unsafe: dict[str, UnsafeImport] = {}
         self._code: dict[str, ModuleSource] = {}  # replaced at each change, so that identity tells its version
         self._sent_code: object = None
@@ -90,7 +90,7 @@ class ForkServer:
                 self._code = code
         return self._code
 
-    def keep(self, source: ModuleSource) -> None:
+    def pin_source(self, source: ModuleSource) -> None:
         """Pin the version of a module that one worker has imported for all workers, unless a version is known."""
         if source.name not in self._code:
             self._code = self._code | {source.name: source}
@@ -103,7 +103,7 @@ class ForkServer:
             report: Gets the worker's pid and None at its start, and its pid and exit code at its end.
         """
         self._guard.check()
-        async with self._ordering:
+        async with self._request_lock:
             if self._forked is not None and not self._forked.done():  # the socket's buffer holds only one request
                 await asyncio.shield(self._forked)
             if not self._users:
@@ -111,15 +111,15 @@ class ForkServer:
             if self._running is not None and self._running[0].poll() is not None:
                 self._stop()
             self._running = self._running or self._start()
-            order = self._make_order(modules)
+            request = self._make_request(modules)
             ours, theirs = socket.socketpair()
-            self._order = order, theirs
-            self._reports[order.number] = report
+            self._request = request, theirs
+            self._reports[request.number] = report
             self._forked = self._loop.create_future()
-            self._send_order()
+            self._send_request()
             return WorkerPipe(ours)
 
-    def _make_order(self, modules: Collection[str]) -> ForkOrder:
+    def _make_request(self, modules: Collection[str]) -> ForkRequest:
         for name in LOADED.changed_libraries() - self._changed_libraries - self.code().keys():
             self._changed_libraries.add(name)
             _log.warning("the installed package %s has changed since the node started; restart the node", name)
@@ -127,10 +127,10 @@ class ForkServer:
             directory = os.getcwd()
         except OSError:
             directory = ""
-        settings = worker_site(self._loop).settings
+        settings = loop_pool_state(self._loop).settings
         if _DJANGO_PROJECT in sys.modules:
             modules = [_DJANGO_PROJECT, *modules]
-        return ForkOrder(
+        return ForkRequest(
             number=next(self._numbers),
             modules={it: getattr(sys.modules.get(it), "__file__", None) for it in modules if it and it != "__main__"},
             path=LOADED.search_path(),
@@ -142,17 +142,17 @@ class ForkServer:
             exit_timeout_s=settings.exit_timeout_s,
         )
 
-    def _send_order(self) -> None:
+    def _send_request(self) -> None:
         """Send the outstanding request, after the application's sources if those have changed."""
         assert self._running is not None
-        assert self._order is not None
+        assert self._request is not None
         pipe = self._running[1]
-        order, theirs = self._order
+        request, theirs = self._request
         try:
             if self._sent_code is not (code := self.code()):
                 pipe.send(dumps((code, self._unsafe)))
                 self._sent_code = code
-            pipe.send(dumps(order), theirs.fileno())
+            pipe.send(dumps(request), theirs.fileno())
         except OSError:
             self._loop.call_soon(self._stop)
 
@@ -182,7 +182,7 @@ class ForkServer:
                 continue
             number, pid, code = report
             if code is None or not pid:
-                self._end_order()
+                self._end_request()
             (self._reports[number] if code is None else self._reports.pop(number))(pid, code)
         if pipe.is_ended:
             self._stop()
@@ -198,12 +198,12 @@ class ForkServer:
                 _log.info("%s", text)
         self._unsafe |= restart.unsafe
         self._sent_code = None
-        self._send_order()
+        self._send_request()
 
-    def _end_order(self) -> None:
-        if self._order is not None:
-            self._order[1].close()
-            self._order = None
+    def _end_request(self) -> None:
+        if self._request is not None:
+            self._request[1].close()
+            self._request = None
         settle(self._forked)
 
     def _stop(self) -> None:
@@ -215,7 +215,7 @@ class ForkServer:
         pipe.close()
         process.kill()
         code = process.wait() or -signal.SIGKILL
-        self._end_order()
+        self._end_request()
         while self._reports:
             self._reports.popitem()[1](0, code)
 

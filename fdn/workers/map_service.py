@@ -2,7 +2,7 @@
 
 A request is `{name, calls}`, and each call is `[arguments, keywords]`. The function's annotations decode the arguments,
 as they decode a call's payload. A request without calls only queries the number of the function's workers.
-`fdn.workers.spreading` sends the requests.
+`fdn.workers.chunk_scheduler` sends the requests.
 """
 
 import collections
@@ -15,15 +15,15 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Denied, NotFound
-from fdn.messages.completion import judging
-from fdn.messages.models import decodable
 from fdn.messages.payloads import decode, decoder_of
+from fdn.messages.post_decode import with_validators
+from fdn.messages.pydantic_models import decodable
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values import annotations
-from fdn.workers.handlers import PooledTarget
-from fdn.workers.limits import cores
+from fdn.workers.pool_limits import cores
+from fdn.workers.pooled_handlers import PooledTarget
 
 __all__ = ("MapService", "MappedFunction")
 
@@ -31,20 +31,20 @@ _UNSET: Final = msgspec.UNSET
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
-class _Named(msgspec.Struct):
+class _MapRequestName(msgspec.Struct):
     """A request, decoded only as far as the function's name."""
 
     name: str
 
 
-class _Shapes(msgspec.Struct):
+class _RawMapCalls(msgspec.Struct):
     """A request with undecoded arguments, to count and name them."""
 
     calls: list[tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]]
 
 
-_read_name: Final = decoder_of(_Named)
-_read_shapes: Final = decoder_of(_Shapes)
+_read_name: Final = decoder_of(_MapRequestName)
+_read_raw_calls: Final = decoder_of(_RawMapCalls)
 
 
 class MappedFunction:
@@ -119,14 +119,14 @@ class MappedFunction:
             parameters=[it for it in self._signature.parameters.values() if it.name not in supplied]
         )
         kinds = {name: kind for name, kind, *_ in (*self._fields, *self._rest.values())}
-        places = [kinds[it.name] for it in given.parameters.values() if it.kind <= it.POSITIONAL_OR_KEYWORD]
+        positional = [kinds[it.name] for it in given.parameters.values() if it.kind <= it.POSITIONAL_OR_KEYWORD]
         further, named = (self._rest.get(it, ("", Any))[1] for it in _VARIADIC)
-        shapes = decode(body, _read_shapes).calls
-        places += [further] * (max((len(args) for args, _ in shapes), default=0) - len(places))
+        shapes = decode(body, _read_raw_calls).calls
+        positional += [further] * (max((len(args) for args, _ in shapes), default=0) - len(positional))
         names = sorted({name for _, keywords in shapes for name in keywords})
         own = {name: kind for name, kind, _ in self._fields}
         calls = []
-        for args, keywords in decode(body, _chunk_decoder(places, {it: own.get(it, named) for it in names})).calls:
+        for args, keywords in decode(body, _chunk_decoder(positional, {it: own.get(it, named) for it in names})).calls:
             by_name = zip(names, msgspec.structs.astuple(keywords), strict=True)
             bound = given.bind(
                 *(it for it in msgspec.structs.astuple(args) if it is not _UNSET),
@@ -138,17 +138,17 @@ class MappedFunction:
         return calls
 
 
-def _chunk_decoder(places: list[Any], named: dict[str, Any]) -> Any:
+def _chunk_decoder(positional: list[Any], named: dict[str, Any]) -> Any:
     """Return the decoder of calls whose arguments have these types, by position and by name. Each may be absent."""
 
     def fields(kinds: Iterable[Any]) -> list[tuple[str, Any, Any]]:
         return [(f"f{at}", kind, _UNSET) for at, kind in enumerate(kinds)]
 
-    by_place = msgspec.defstruct("arguments", fields(places), array_like=True, forbid_unknown_fields=True)
+    by_position = msgspec.defstruct("arguments", fields(positional), array_like=True, forbid_unknown_fields=True)
     names = {f"f{at}": name for at, name in enumerate(named)}
     by_name = msgspec.defstruct("keywords", fields(named.values()), rename=names, forbid_unknown_fields=True)
-    chunk = msgspec.defstruct("chunk", [("calls", list[tuple[by_place, by_name]])])  # type: ignore[valid-type]
-    return judging(decoder_of(chunk, checks=True), warn_in_process, "a mapped function")
+    chunk = msgspec.defstruct("chunk", [("calls", list[tuple[by_position, by_name]])])  # type: ignore[valid-type]
+    return with_validators(decoder_of(chunk, checks=True), warn_in_process, "a mapped function")
 
 
 class MapService:
@@ -164,7 +164,7 @@ class MapService:
     ) -> None:
         self._find, self._allows = find, allows
 
-    async def answer(self, body: Any, context: Context) -> dict[str, Any]:
+    async def handle(self, body: Any, context: Context) -> dict[str, Any]:
         """Run a chunk, and return its results, its errors by index, its seconds, and the number of workers."""
         name = decode(body, _read_name).name
         if (function := self._find(name)) is None:

@@ -23,7 +23,7 @@ from typing import Any, Final
 import cloudpickle
 import msgspec
 
-from fdn.failures import message_of
+from fdn.values.exception_reports import message_of
 from fdn.workers.pipe import INLINE_BYTES_MAX
 
 __all__ = ("PortableError", "adopt_script", "dumps", "loads")
@@ -255,6 +255,7 @@ def _load_error(
     It tries the exception's own pickle, then its class, and then a substitute class on each base. The first copy with
     the original class name and text wins.
     """
+
     def rebuilt(base: list[bytes], *, is_stand_in: bool) -> BaseException:
         kind = loads(base)
         if is_stand_in:

@@ -23,7 +23,7 @@ _MAPPED_BYTES_MIN: Final = 1024 * 1024  # copying a smaller message is cheaper t
 _MAPPINGS_MAX: Final = 64  # each mapping holds a descriptor; further messages are copied
 _SPARES_MAX: Final = 2
 _SPARE_BYTES_MAX: Final = 65 * 1024 * 1024
-_PIECE_BYTES: Final = 1024 * 1024  # copied at a time, because a copy holds the GIL
+_COPY_CHUNK_BYTES: Final = 1024 * 1024  # copied at a time, because a copy holds the GIL
 _ALIGNMENT: Final = 64
 _HEADER: Final = struct.Struct("=IB")  # the length of the data that follows, and its kind
 _INLINE, _SHARED, _WITH_DESCRIPTOR = range(3)
@@ -46,14 +46,14 @@ class _Mapping(mmap.mmap):
             self[0] = 0
 
 
-class _Spare(NamedTuple):
+class _SharedFile(NamedTuple):
     """A shared-memory file that its sender keeps mapped for reuse, so that the next message causes no page faults."""
 
     file: int
     memory: mmap.mmap
 
     @classmethod
-    def allocate(cls, size: int) -> "_Spare":
+    def allocate(cls, size: int) -> "_SharedFile":
         if hasattr(os, "memfd_create"):
             file = os.memfd_create("fdn-worker")
         else:
@@ -90,7 +90,7 @@ class WorkerPipe:
         self.is_ended = False
         self._received = bytearray()
         self._descriptors: collections.deque[int] = collections.deque()
-        self._spares: list[_Spare] = []
+        self._spares: list[_SharedFile] = []
         self._sending = threading.RLock()
 
     def send(self, buffers: Sequence[bytes | memoryview], descriptor: int = -1) -> None:
@@ -151,23 +151,23 @@ class WorkerPipe:
     def _send_shared(self, buffers: Sequence[bytes | memoryview]) -> None:
         """Copy the buffers into a free shared-memory file, and send its descriptor with their sizes."""
         sizes = [len(each) for each in buffers]
-        places = list(_places(sizes))
-        size = places[-1][1]
+        ranges = list(_buffer_ranges(sizes))
+        size = ranges[-1][1]
         spare = next((it for it in self._spares if len(it.memory) >= size and not it.memory[0]), None)
         is_new = spare is None
         if spare is None:
-            spare = _Spare.allocate(size)
+            spare = _SharedFile.allocate(size)
         else:
             self._spares.remove(spare)
         try:
             spare.memory[0] = 1
-            for buffer, (start, end) in zip(buffers, places, strict=True):
+            for buffer, (start, end) in zip(buffers, ranges, strict=True):
                 view = memoryview(buffer)
-                for at in range(0, end - start, _PIECE_BYTES):
-                    piece = view[at : at + _PIECE_BYTES]
+                for at in range(0, end - start, _COPY_CHUNK_BYTES):
+                    chunk = view[at : at + _COPY_CHUNK_BYTES]
                     # The kernel allocates pages faster for a write than for page faults.
-                    if not is_new or os.pwrite(spare.file, piece, start + at) < len(piece):
-                        spare.memory[start + at : start + at + len(piece)] = piece
+                    if not is_new or os.pwrite(spare.file, chunk, start + at) < len(chunk):
+                        spare.memory[start + at : start + at + len(chunk)] = chunk
             self._write(_SHARED, struct.pack(f"={len(sizes)}Q", *sizes), spare.file)
         finally:
             if size > _SPARE_BYTES_MAX:
@@ -198,7 +198,7 @@ class WorkerPipe:
             os.close(descriptor)
 
 
-def _places(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
+def _buffer_ranges(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Yield the aligned start and the end of each buffer in a shared file. The first block holds the in-use flag."""
     start = _ALIGNMENT
     for size in sizes:
@@ -208,11 +208,11 @@ def _places(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
 
 def _read_shared(file: int, sizes: Sequence[int]) -> list[memoryview]:
     """Return the buffers of a shared file: views into its mapping if they are large, and otherwise copies."""
-    places = list(_places(sizes))
-    mapping = _Mapping(file, places[-1][1])
+    ranges = list(_buffer_ranges(sizes))
+    mapping = _Mapping(file, ranges[-1][1])
     mapping.owner = os.getpid()
     view = memoryview(mapping)
     if sum(sizes) < _MAPPED_BYTES_MIN or len(_mappings) >= _MAPPINGS_MAX:
-        return [memoryview(bytearray(view[start:end])) for start, end in places]
+        return [memoryview(bytearray(view[start:end])) for start, end in ranges]
     _mappings.add(mapping)
-    return [view[start:end] for start, end in places]
+    return [view[start:end] for start, end in ranges]

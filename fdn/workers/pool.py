@@ -14,23 +14,23 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from fdn.background import cancel, start_task
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
-from fdn.failures import message_of
-from fdn.runner.clock import outside_the_loop
-from fdn.runner.slots import Holding, RunTimeout
+from fdn.runner.slots import HeldSlots, RunTimeout
+from fdn.runner.virtual_time import hold_virtual_clock
+from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import plain_scope
 from fdn.settings.workers import WorkerSettings
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration
+from fdn.values.exception_reports import message_of
 from fdn.values.units import format_duration, format_size
 from fdn.workers.child import WorkerCall
 from fdn.workers.forkserver import ForkServer
-from fdn.workers.limits import pool_limits
+from fdn.workers.loop_state import loop_pool_state
 from fdn.workers.pickling import dumps
 from fdn.workers.pinned_code import pin
-from fdn.workers.process import Callback, LentObjects, WorkerProcess
-from fdn.workers.site import worker_site
+from fdn.workers.pool_limits import pool_limits
+from fdn.workers.worker_process import Callback, ProxiedObjects, WorkerProcess
 
 __all__ = ("Callback", "WorkerPool")
 
@@ -80,7 +80,7 @@ class WorkerPool:
         if processes_min is not None:
             self.limits = self.limits._replace(processes_min=processes_min)
         self.size = self.limits.size
-        self._kept = self.limits.processes if self.limits.processes_min is None else self.limits.processes_min
+        self._size_min = self.limits.processes if self.limits.processes_min is None else self.limits.processes_min
         self._shrinking: asyncio.TimerHandle | None = None
         self._busy_max = 0  # the peak of concurrent calls since the last check for idle processes
         if not self.size:
@@ -90,12 +90,12 @@ class WorkerPool:
         self._workers: set[WorkerProcess] = set()
         self._idle: list[WorkerProcess] = []
         self._modules: set[str] = set()
-        self._lent = LentObjects()
+        self._proxied = ProxiedObjects()
         self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         self.start_failure = ""
         self._starts: set[asyncio.Task[None]] = set()
-        self._takers = 0  # calls that have a slot, and wait for a worker
+        self._worker_waiters = 0  # calls that have a slot, and wait for a worker
         self._changed = asyncio.Event()  # a worker has become idle, or `start_failure` has begun or ended
 
     @property
@@ -127,7 +127,7 @@ class WorkerPool:
         arguments: Sequence[Any] = (),
         keywords: Mapping[str, Any] | None = None,
         timeout_s: float | None = None,
-        holding: Holding | None = None,
+        holding: HeldSlots | None = None,
     ) -> Any:
         """Like `run`, for a function that is sent with each call. None means the pool's function.
 
@@ -157,9 +157,9 @@ class WorkerPool:
 
     async def warm(self) -> None:
         """Start the processes now, up to the lower bound of a range. Unlike `run`, it raises if one cannot start."""
-        for _ in range(self._kept):
+        for _ in range(self._size_min):
             async with self._slots:
-                if sum(worker.is_usable for worker in self._workers) < self._kept:
+                if sum(worker.is_usable for worker in self._workers) < self._size_min:
                     self._idle.append(await self._start_worker(self._pack_function()))
                     self._set_start_failure("")
 
@@ -185,7 +185,7 @@ class WorkerPool:
                 if worker.is_usable:
                     self._stop(worker) if worker in self._idle else worker.kill(self._closed_error())
             if ends := [worker.ended for worker in self._workers if worker.pid]:
-                with outside_the_loop(is_timed=True):
+                with hold_virtual_clock(is_timed=True):
                     await asyncio.wait(ends, timeout=_settings().exit_timeout_s + _CLOSE_S)
         finally:
             if server is not None:
@@ -204,44 +204,44 @@ class WorkerPool:
         arguments: Sequence[Any],
         keywords: Mapping[str, Any],
         timeout_s: float | None,
-        holding: Holding | None,
+        holding: HeldSlots | None,
     ) -> Any:
         """Run a call on a worker, within the time and memory limits. It releases the slot that `apply` has acquired."""
-        loop, lent, worker = asyncio.get_running_loop(), LentObjects(), None
+        loop, proxied, worker = asyncio.get_running_loop(), ProxiedObjects(), None
         timers: _Timers = {}
         try:
             call = WorkerCall(function, arguments, keywords, plain_scope(), 0.0, _log_levels())
             if not self._idle:
-                self._pack(call, LentObjects())  # only to collect the modules to preload
+                self._pack(call, ProxiedObjects())  # only to collect the modules to preload
             worker = await self._take_worker(holding)
-            buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), lent)
-            self._lent.update(lent)
+            buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), proxied)
+            self._proxied.update(proxied)
             if timeout_s is not None:
                 timers["time"] = RunTimeout(timeout_s, holding, lambda: worker.kill(self._timeout_error(timeout_s)))
             if self.limits.memory is not None:
                 timers["memory"] = loop.call_later(_MEMORY_CHECK_S, self._check_memory, worker, timers)
             worker.runs += 1
-            with outside_the_loop(is_timed=True):
+            with hold_virtual_clock(is_timed=True):
                 return await worker.exchange(buffers)
         finally:
             for timer in timers.values():
                 timer.cancel()
-            for key in (key for key, it in lent.items() if isinstance(it, Callback)):
-                self._lent.pop(key, None)
+            for key in (key for key, it in proxied.items() if isinstance(it, Callback)):
+                self._proxied.pop(key, None)
             if worker is not None and worker.is_usable:
                 self._put_back(worker)
             self._slots.release()
 
-    def _pack(self, call: WorkerCall, lent: LentObjects) -> list[bytes | memoryview]:
+    def _pack(self, call: WorkerCall, proxied: ProxiedObjects) -> list[bytes | memoryview]:
         try:
-            return dumps(tuple(call), lent.replace, self._modules)
+            return dumps(tuple(call), proxied.replace, self._modules)
         except Exception as error:
             raise BadRequest(
                 f"a call of {self.name} cannot be sent to a worker process: {error}",
                 hint="pass plain data, and open connections, files and locks inside the function",
             ) from error
 
-    async def _take_worker(self, holding: Holding | None) -> WorkerProcess:
+    async def _take_worker(self, holding: HeldSlots | None) -> WorkerProcess:
         """Return an idle or a new worker with the node's present code. Wait while none can start."""
         while not self._is_closed:
             if self._idle:
@@ -250,15 +250,15 @@ class WorkerPool:
                 if worker.is_usable and (worker.code is self._server.code() or await self._update(worker)):
                     return worker
                 continue
-            if not self.start_failure and len(self._starts) <= self._takers:
+            if not self.start_failure and len(self._starts) <= self._worker_waiters:
                 starting = self._start_for_calls(self._pack_function())
                 self._starts.add(start_task(starting, context=contextvars.Context()))
-            self._takers += 1
+            self._worker_waiters += 1
             try:
                 async with holding.lend() if holding and self.start_failure else contextlib.nullcontext():
                     await self._next_change()
             finally:
-                self._takers -= 1
+                self._worker_waiters -= 1
         raise self._closed_error()
 
     async def _next_change(self) -> None:
@@ -274,7 +274,7 @@ class WorkerPool:
         assert self._server is not None
         worker.code = self._server.code()
         call = WorkerCall(pin, [worker.code], {}, None, 0.0, _log_levels())
-        with contextlib.suppress(Error), outside_the_loop(is_timed=False):
+        with contextlib.suppress(Error), hold_virtual_clock(is_timed=False):
             if await worker.exchange(dumps(tuple(call))):
                 return True
         self._stop(worker)
@@ -286,7 +286,7 @@ class WorkerPool:
         The start outlives a caller that gives up. If several concurrent starts fail, only the last one retries, with
         backoff.
         """
-        pause_s = _RETRY_MIN_S
+        backoff_s = _RETRY_MIN_S
         try:
             while sum(worker.is_usable for worker in self._workers) < self.size:
                 try:
@@ -297,8 +297,8 @@ class WorkerPool:
                     self._set_start_failure(error.message if isinstance(error, Error) else message_of(error))
                 if len(self._starts) > 1:
                     return
-                await asyncio.sleep(pause_s)
-                pause_s = Backoff(_RETRY_MIN_S, _settings().retry_max_s).after(pause_s)
+                await asyncio.sleep(backoff_s)
+                backoff_s = Backoff(_RETRY_MIN_S, _settings().retry_max_s).after(backoff_s)
             if self.start_failure:
                 _log.info("worker processes of %s start again", self.name)
             self._set_start_failure("")
@@ -316,7 +316,7 @@ class WorkerPool:
 
     def _set_start_failure(self, reason: str) -> None:
         """Set or clear the reason why no worker can start, publish it as a problem, and wake the waiting calls."""
-        failures = worker_site(asyncio.get_running_loop()).failures
+        failures = loop_pool_state(asyncio.get_running_loop()).failures
         if not reason or self._is_closed:
             reason = ""
             failures.pop(self, None)
@@ -331,7 +331,7 @@ class WorkerPool:
 
     def _pack_function(self) -> list[bytes | memoryview]:
         try:
-            return dumps(self.function, self._lent.replace, self._modules)
+            return dumps(self.function, self._proxied.replace, self._modules)
         except Exception as error:
             raise ConfigError(
                 f"{self.name} cannot be sent to a worker process, because of an object that it refers to: {error}",
@@ -340,17 +340,17 @@ class WorkerPool:
 
     async def _start_worker(self, function: Sequence[bytes | memoryview]) -> WorkerProcess:
         if len(self._workers) >= self.size + _EXITING_MAX:
-            with outside_the_loop(is_timed=True):
+            with hold_virtual_clock(is_timed=True):
                 await asyncio.wait([it.ended for it in self._workers], return_when=asyncio.FIRST_COMPLETED)
         if self._is_closed:
             raise self._closed_error()
         self._server = self._server or ForkServer.acquire()
-        worker = WorkerProcess(self.name, self._lent, self._server)
+        worker = WorkerProcess(self.name, self._proxied, self._server)
         self._workers.add(worker)
         worker.ended.add_done_callback(lambda _: self._workers.discard(worker), context=contextvars.Context())
         watch = start_task(self._report_slow_start(), context=contextvars.Context())
         try:
-            with outside_the_loop(is_timed=False):
+            with hold_virtual_clock(is_timed=False):
                 await worker.fork(self._modules)
                 await worker.exchange(function)
         except BaseException:
@@ -386,12 +386,12 @@ class WorkerPool:
     def _stop(self, worker: WorkerProcess) -> None:
         if not worker.ended.done():
             held = contextlib.ExitStack()
-            held.enter_context(outside_the_loop(is_timed=True))
+            held.enter_context(hold_virtual_clock(is_timed=True))
             worker.ended.add_done_callback(lambda _: held.close(), context=contextvars.Context())
             worker.stop(_settings().exit_timeout_s)
 
     def _shrink_later(self) -> None:
-        if self._shrinking is None and len(self._workers) > self._kept and self._kept < self.size:
+        if self._shrinking is None and len(self._workers) > self._size_min and self._size_min < self.size:
             self._busy_max = self._counts["running"]
             loop = asyncio.get_running_loop()
             self._shrinking = loop.call_later(_IDLE_S, self._shrink, context=contextvars.Context())
@@ -400,14 +400,14 @@ class WorkerPool:
         """End the idle processes that the last period did not need, the longest idle first."""
         self._shrinking = None
         self._idle = [worker for worker in self._idle if worker.is_usable]
-        spare = sum(worker.is_usable for worker in self._workers) - max(self._kept, self._busy_max)
-        for _ in range(min(spare, len(self._idle))):
+        surplus = sum(worker.is_usable for worker in self._workers) - max(self._size_min, self._busy_max)
+        for _ in range(min(surplus, len(self._idle))):
             self._stop(self._idle.pop(0))
         self._shrink_later()
 
 
 def _settings() -> WorkerSettings:
-    return worker_site(asyncio.get_running_loop()).settings
+    return loop_pool_state(asyncio.get_running_loop()).settings
 
 
 def _log_levels() -> dict[str, int]:

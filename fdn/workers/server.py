@@ -25,13 +25,13 @@ from typing import Final, NamedTuple, NoReturn
 from fdn.runtime.diagnostics.loaded_code import is_library_name
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.workers import child, pickling
-from fdn.workers.exiting import WorkerExit, guard_deletions
-from fdn.workers.imports import ImportWatch, Leftover
+from fdn.workers.fork_safety import ForkUnsafeObject, ImportWatch
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pinned_code import PINNED, pin
 from fdn.workers.pipe import WorkerPipe
+from fdn.workers.worker_exit import WorkerExit, guard_deletions
 
-__all__ = ("ForkOrder", "ServerRestart", "UnsafeImport", "serve")
+__all__ = ("ForkRequest", "ServerRestart", "UnsafeImport", "serve")
 
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
 _LINE_BUFFERED: Final = 1  # setvbuf(3)
@@ -47,12 +47,12 @@ class UnsafeImport(NamedTuple):
         libraries: The libraries that the module imports, which the server may still preload.
     """
 
-    leftover: Leftover
+    leftover: ForkUnsafeObject
     libraries: list[str]
     shared: str  # the name of an object that the module has made for all workers, or empty
 
 
-class ForkOrder(NamedTuple):
+class ForkRequest(NamedTuple):
     """The request for one worker, with the state of the node's process that the worker inherits."""
 
     number: int
@@ -72,7 +72,7 @@ class ServerRestart(NamedTuple):
     unsafe: dict[str, UnsafeImport]
 
 
-class _Server:
+class _ForkServerProcess:
     """The state of the forkserver. A forked worker continues in the same object, with `work`."""
 
     def __init__(self, descriptor: int, workers: dict[int, int]) -> None:
@@ -88,7 +88,7 @@ class _Server:
         self._exit = WorkerExit()
         self._woken, self._wake = os.pipe()
 
-    def run(self, parent: int) -> tuple[ForkOrder, int]:
+    def run(self, parent: int) -> tuple[ForkRequest, int]:
         """Serve until the node is gone. Only a newly forked worker returns, with its request and its socket."""
         os.set_blocking(self._wake, False)
         signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
@@ -105,15 +105,15 @@ class _Server:
                     if message.descriptor < 0:
                         sources, self._unsafe = loads(message.buffers)
                         self._is_current = pin(sources)
-                    elif self._fork(order := loads(message.buffers), message.descriptor):
-                        return order, message.descriptor
+                    elif self._fork(request := loads(message.buffers), message.descriptor):
+                        return request, message.descriptor
         return self._end()
 
-    def work(self, order: ForkOrder, descriptor: int) -> NoReturn:
+    def work(self, request: ForkRequest, descriptor: int) -> NoReturn:
         """In a new worker: import the modules that are not preloaded, serve the node, and exit normally."""
         gc.enable()
         made: set[str] = set()
-        if missing := {name: file for name, file in order.modules.items() if name not in sys.modules}:
+        if missing := {name: file for name, file in request.modules.items() if name not in sys.modules}:
             watch = ImportWatch(is_worker=True)
             watch.run(missing)
             made = watch.made
@@ -125,40 +125,40 @@ class _Server:
         pipe = WorkerPipe(socket.socket(fileno=descriptor))
         with contextlib.suppress(ConnectionError):  # the node is gone
             child.work(pipe)
-        self._exit.begin(descriptor, order.exit_timeout_s)
+        self._exit.begin(descriptor, request.exit_timeout_s)
 
-    def _fork(self, order: ForkOrder, descriptor: int) -> bool:
+    def _fork(self, request: ForkRequest, descriptor: int) -> bool:
         """Start a worker. Return True in that worker."""
         if not self._is_current:
             self._restart({})
-        if self._holds_shared and not self._can_preload(order):
+        if self._holds_shared and not self._can_preload(request):
             os.close(descriptor)
             return False
-        self._preload(order)
+        self._preload(request)
         server = os.getpid()
         try:
             pid = os.fork()
         except OSError as error:
             with contextlib.closing(WorkerPipe(socket.socket(fileno=descriptor))) as pipe, contextlib.suppress(OSError):
                 pipe.send(dumps(("error", error)))
-            self._pipe.send(dumps((order.number, 0, 1)))
+            self._pipe.send(dumps((request.number, 0, 1)))
             return False
         if not pid:
-            self._leave(server)
+            self._become_worker(server)
             return True
         with contextlib.suppress(OSError):
             os.setpgid(pid, pid)
         os.close(descriptor)
-        self._workers[pid] = order.number
-        self._pipe.send(dumps((order.number, pid, None)))
+        self._workers[pid] = request.number
+        self._pipe.send(dumps((request.number, pid, None)))
         return False
 
-    def _can_preload(self, order: ForkOrder) -> bool:
+    def _can_preload(self, request: ForkRequest) -> bool:
         """Test the new imports in a forked copy, and return whether they are safe.
 
         This avoids a restart of the server itself. After an unsafe import, the copy makes the node resend its request.
         """
-        if self._tried >= order.modules.keys() - sys.modules.keys():
+        if self._tried >= request.modules.keys() - sys.modules.keys():
             return True
         try:
             pid = os.fork()
@@ -168,48 +168,48 @@ class _Server:
             self._is_copy = True
             atexit._clear()
             try:
-                self._preload(order)
+                self._preload(request)
             finally:
                 os._exit(0)
         if os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == _EXIT_UNSAFE:
             return False
-        self._tried |= order.modules.keys()
+        self._tried |= request.modules.keys()
         return True
 
-    def _preload(self, order: ForkOrder) -> None:
+    def _preload(self, request: ForkRequest) -> None:
         """Adopt the node's path, environment and directory, and import the modules that workers can share."""
-        sys.path[:] = order.path
-        sys.argv[:] = order.argv
-        os.environ.update(order.environment)
-        PINNED.started_at = order.started_at
+        sys.path[:] = request.path
+        sys.argv[:] = request.argv
+        os.environ.update(request.environment)
+        PINNED.started_at = request.started_at
         with contextlib.suppress(OSError):
-            os.chdir(order.directory)
+            os.chdir(request.directory)
         gc.freeze()
-        for name, file in order.modules.items() if order.imports != "each" else ():
+        for name, file in request.modules.items() if request.imports != "each" else ():
             if name not in self._unsafe:
-                self._share(name, file, order)
+                self._preload_module(name, file, request)
                 continue
             for library in self._unsafe[name].libraries:
                 if library in self._unsafe:  # the later libraries may import it
                     break
-                self._share(library, None, order)
+                self._preload_module(library, None, request)
         child.flush_output()
 
-    def _share(self, name: str, file: str | None, order: ForkOrder) -> None:
+    def _preload_module(self, name: str, file: str | None, request: ForkRequest) -> None:
         """Preload one module for all workers. Restart the server if the import is unsafe."""
         if name in sys.modules:
             return
         known = set(sys.modules)
         watch = ImportWatch()
         watch.run({name: file})
-        if order.imports == "auto" and (leftover := watch.leftover()):
+        if request.imports == "auto" and (leftover := watch.leftover()):
             # A library's submodule may need the application's set-up first, as Django's models do.
             new = [it for it in list(sys.modules) if it not in known and it != name and it not in PINNED.sources]
             libraries = [it for it in new if is_library_name(it)]
             libraries += [it for it in new if "." not in it and not is_library_name(it)]
             atexit.register(guard_deletions, watch.made)
             self._restart({name: UnsafeImport(leftover, libraries, watch.shared())})
-        self._holds_shared |= order.imports == "auto" and bool(watch.shared())
+        self._holds_shared |= request.imports == "auto" and bool(watch.shared())
         gc.freeze()
 
     def _restart(self, unsafe: Mapping[str, UnsafeImport]) -> NoReturn:
@@ -224,7 +224,7 @@ class _Server:
         workers = ",".join(f"{pid}:{number}" for pid, number in self._workers.items())
         os.execve(sys.executable, [*sys.orig_argv[:5], workers, *sys.orig_argv[6:]], self._environment)
 
-    def _leave(self, server: int) -> None:
+    def _become_worker(self, server: int) -> None:
         """In a new worker: close the server's descriptors, and reset its signal handlers."""
         signal.set_wakeup_fd(-1)
         self._pipe.close()
@@ -235,7 +235,7 @@ class _Server:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         _signal_at_end_of(server, signal.SIGKILL)
         self._guard = ForkGuard("this worker")
-        self._guard.on_fork = _hand_back_sigterm
+        self._guard.on_fork = _restore_sigterm
 
     def _reap(self) -> None:
         while self._workers and (ended := os.waitpid(-1, os.WNOHANG))[0]:
@@ -250,7 +250,7 @@ class _Server:
 
 
 def serve(descriptor: str, parent: str, workers: str) -> NoReturn:
-    """Fork a worker for each `ForkOrder`. Report `(number, pid, None)`, and later `(number, pid, exit code)`.
+    """Fork a worker for each `ForkRequest`. Report `(number, pid, None)`, and later `(number, pid, exit code)`.
 
     Args:
         descriptor: The socket to the node.
@@ -261,7 +261,7 @@ def serve(descriptor: str, parent: str, workers: str) -> NoReturn:
     sys.meta_path.insert(0, PINNED)
     pickling.adopt_script(sys.modules["__main__"])
     pairs = (it.split(":") for it in workers.split(",") if it)
-    server = _Server(int(descriptor), {int(pid): int(number) for pid, number in pairs})
+    server = _ForkServerProcess(int(descriptor), {int(pid): int(number) for pid, number in pairs})
     server.work(*server.run(int(parent)))
 
 
@@ -278,7 +278,7 @@ def _ignore(number: int, frame: types.FrameType | None) -> None:
     """Ignore a signal. Unlike `SIG_IGN`, a handler is not inherited by the programs that a worker starts."""
 
 
-def _hand_back_sigterm() -> None:
+def _restore_sigterm() -> None:
     if signal.getsignal(signal.SIGTERM) is _ignore:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

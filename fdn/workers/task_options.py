@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from fdn.warnings.log import WarningLog
 from fdn.warnings.state import MAP_IGNORES_OPTIONS
-from fdn.workers.limits import PoolLimits
+from fdn.workers.pool_limits import PoolLimits
 
 __all__ = ("ignored_options", "warn_of_options")
 
@@ -40,5 +40,5 @@ def warn_of_options(warnings: WarningLog, name: str, ignored: Sequence[str]) -> 
     """
     if ignored:
         options = ", ".join(f"{it}=" for it in ignored)
-        kind = MAP_IGNORES_OPTIONS.in_doubt if _IN_DOUBT.issuperset(ignored) else MAP_IGNORES_OPTIONS
+        kind = MAP_IGNORES_OPTIONS.never_refused if _IN_DOUBT.issuperset(ignored) else MAP_IGNORES_OPTIONS
         warnings.warn_or_refuse(kind, f"task {name}", f"a map or executor ignores {options}")

@@ -872,7 +872,7 @@ def test_ecosystem_counts_its_living_pids(ecosystem):
     assert BEAM.Processes.ecosystem_info(ecosystem).value["total_processes"] == 0
 
 
-def test_built_in_worker_answers_a_ping(ecosystem):
+def test_built_in_worker_replies_to_a_ping(ecosystem):
     ecosystem["workers"][0].send(("ping", current_pid()))
     assert receive(WAIT_MS) == "pong"
 

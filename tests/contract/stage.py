@@ -58,7 +58,7 @@ async def opened(kind, cluster, node):
     if kind == "Node":
         yield node
     elif kind == "sync.Node":
-        yield fdn.sync.Node._around(node)  # as a handler on a thread receives its node
+        yield fdn.sync.Node._wrap(node)  # as a handler on a thread receives its node
     else:
         client = CLASSES[kind](node.endpoint, timeout=forms.PATIENCE_S)
         cluster.network.clients[client.id] = cluster.network.clients[cluster.client(name=client.id).id]

@@ -6,7 +6,7 @@ import click
 import pytest
 
 import fdn.sync
-from fdn.cli.guesses import find_command
+from fdn.cli.command_aliases import find_command
 from fdn.cli.root import root, run
 from tests.contract.app import app
 
@@ -16,7 +16,7 @@ from tests.contract.app import app
     "call, publish, subscribe, members, lock, semaphore, election, barrier, queue put, "  # noqa: SIM905
     "kv get, kv put, kv list, kv delete, kv txn, kv watch".split(", "),
 )
-def test_the_command_line_takes_the_verbs_of_the_api(words):
+def test_the_command_line_covers_the_methods_of_the_api(words):
     assert find_command(click.Context(root), words.split())[2] == []
 
 

@@ -143,7 +143,7 @@ def stage():
 
 @pytest.mark.parametrize("kind", CLASSES)
 @pytest.mark.parametrize("fault", [lost_request, lost_answer, new_leader])
-def test_each_verb_acts_once(stage, fault, kind):
+def test_each_method_acts_once(stage, fault, kind):
     cluster, run = stage
     # A verb may send several requests. Only the virtual clock can aim at the second one.
     for round_trips in (0,) if blocks(kind) else (0, 1.25):

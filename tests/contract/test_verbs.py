@@ -52,7 +52,7 @@ def test_each_listed_behaviour_differs_and_has_a_case():
     assert [subject for subject, cells in BEHAVIOUR.items() if len(set(cells)) == 1] == []
 
 
-def test_each_shared_verb_has_a_case():
+def test_each_shared_method_has_a_case():
     shared = set.intersection(*map(public_names, CLASSES.values()))
     assert shared - set(re.findall(r"\bapi\.(\w+)", SOURCE)) == set()
     assert public_names(fdn.Kv) - set(re.findall(r"\bapi\.kv\.(\w+)", SOURCE)) == set()

@@ -38,7 +38,7 @@ def test_figures_that_there_are_not_are_an_error() -> None:
         performance.filled("<!-- figures: pigeons -->\n<!-- end -->", {})
 
 
-def test_what_lost_something_says_so() -> None:
+def test_a_figure_with_lost_messages_is_marked() -> None:
     row = {"figure": "cast", "size": 100, "median": 5.0, "lowest": 1.0, "highest": 9.0, "received": 7}
     rows = [{**row, "who": "a", "sent": 7}, {**row, "who": "b", "sent": 8}]
     head, _, whole, lossy = performance.FIGURES["cast"]({"messages": {"rows": rows}})

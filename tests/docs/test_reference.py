@@ -13,7 +13,7 @@ def test_pages_are_up_to_date():
     assert not differences, f"`python3 -m tools docs --write` brings them up to date:\n{differences}"
 
 
-def test_there_is_no_page_too_many():
+def test_no_stale_generated_page_remains():
     held = {str(path.relative_to(ROOT)) for path in (ROOT / reference.FOLDER).iterdir()}
     generated = {path for path in held if (ROOT / path).read_text(encoding="utf-8").startswith("<!-- Made from")}
     assert generated == {path for path in reference.pages() if path.startswith(reference.FOLDER)}

@@ -6,7 +6,7 @@ from typing import Any, assert_type
 
 import fdn
 import fdn.sync
-from fdn.kernel import KernelNode
+from fdn.assembly.kernel import KernelNode
 
 
 async def types_of_subscriptions(node: fdn.Node) -> None:

@@ -62,7 +62,7 @@ class ConsulAgent:
         index: Of the last change.
         rights: The rights of each token, such as `service:read`; the anonymous token is "". None turns ACLs off.
         marks_filtered: Whether an answer says that ACLs have filtered it. Consul 1.7 does not.
-        trouble: A status that every request gets, if it is not 0.
+        unhealthy_reason: A status that every request gets, if it is not 0.
         keys: The stored pairs, by key.
         asked: The query of each request for the health of a service, or for keys.
         sessions: The names of those that live, by their ids.
@@ -75,7 +75,7 @@ class ConsulAgent:
         self.index = 7
         self.rights: dict[str, set[str]] | None = None
         self.marks_filtered = False
-        self.trouble = 0
+        self.unhealthy_reason = 0
         self.asked: list[dict[str, str]] = []
         self.sessions: dict[str, str] = {}
 
@@ -95,10 +95,10 @@ class ConsulAgent:
         if self.rights is not None and request.headers.get("X-Consul-Token", "") not in ("", *self.rights):
             return web.Response(status=403, text="ACL not found")
         right = {"kv": "key:write", "session": "session:write"}.get(request.path.split("/")[2], "service:write")
-        if request.method == "PUT" and not self._may(request, right):
+        if request.method == "PUT" and not self._admit(request, right):
             return web.Response(status=403, text="Permission denied")
-        if self.trouble:
-            return web.Response(status=self.trouble, text="No cluster leader")
+        if self.unhealthy_reason:
+            return web.Response(status=self.unhealthy_reason, text="No cluster leader")
         for method, pattern, answer in self._ROUTES:
             match = re.fullmatch(pattern, request.path)
             if match and method == request.method:
@@ -106,7 +106,7 @@ class ConsulAgent:
                 return result
         return web.Response(status=404, text=f"Invalid URL path: {request.path}")
 
-    def _may(self, request: web.BaseRequest, *rights: str) -> bool:
+    def _admit(self, request: web.BaseRequest, *rights: str) -> bool:
         held = (self.rights or {}).get(request.headers.get("X-Consul-Token", ""), ())
         return self.rights is None or all(it in held or it.replace("read", "write") in held for it in rights)
 
@@ -148,7 +148,7 @@ class ConsulAgent:
     async def _read(self, request: web.BaseRequest, read: Callable[[], Any]) -> web.Response:
         query = request.query
         needs = ("key:read",) if request.path.startswith("/v1/kv/") else ("service:read", "node:read")
-        may_read = self._may(request, *needs)  # as of the request's arrival
+        may_read = self._admit(request, *needs)  # as of the request's arrival
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_seconds(query.get("wait", "")) or _WAIT_S), self._news:
                 while int(query.get("index", "0")) == self.index:

@@ -33,9 +33,9 @@ from fdn.topologies.relay import messages as relay
 from fdn.topologies.swim import messages as swim
 from fdn.topologies.switching import messages as switching
 from fdn.transports import errors as transports
-from fdn.transports.intake import Intake
+from fdn.transports.batch_intake import Intake
+from fdn.transports.compression import decompress_frame
 from fdn.transports.limits import Limits
-from fdn.transports.packing import unpack
 from fdn.transports.transport import Batch
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.handshake import Bye, Hello, Refused, Welcome
@@ -77,7 +77,7 @@ def _typed(kind: Any) -> Callable[[bytes], object]:
 DECODERS: Final[Mapping[str, tuple[Callable[[bytes], object], tuple[type[Exception], ...]]]] = {
     "intake": (_intake, ()),
     "batch": (decode_batch, (transports.RemoteProtocolError,)),
-    "packed": (unpack, (transports.RemoteProtocolError,)),
+    "packed": (decompress_frame, (transports.RemoteProtocolError,)),
     "client": (codec.decode, ()),
     "error": (_error, ()),
     **{kind.__name__: (_typed(kind), (ValueError, RecursionError)) for kind in (Hello, Welcome, Refused, Bye)},

@@ -5,10 +5,10 @@ import urllib.parse
 import pytest
 
 import fdn
-from fdn.services.gateway.bodies import read_json, typed, write_json
+from fdn.services.gateway.bodies import from_json, read_json, write_json
 from fdn.services.gateway.routes import find_route, read_query
 from fdn.services.gateway.tokens import parse_tokens
-from fdn.services.schema.document import describe_apps
+from fdn.services.schema.signature_document import describe_apps
 from tests.fuzz.test_parsers import ROUNDS, fuzz, mutated_text
 from tests.integration.gateway.shop import app
 
@@ -19,7 +19,7 @@ def body(text):
     value = read_json(text.encode(errors="surrogatepass"), 32)
     for signature in (*DOCUMENT["tasks"].values(), *DOCUMENT["services"].values()):
         if isinstance(value, dict) or "x-array" in signature["input"]:
-            write_json(typed(value, signature["input"], DOCUMENT["$defs"]))
+            write_json(from_json(value, signature["input"], DOCUMENT["$defs"]))
 
 
 def request_line(text):

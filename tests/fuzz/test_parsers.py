@@ -18,22 +18,22 @@ import pytest
 import fdn
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import Corrupt
-from fdn.events.patterns.files import named_sentence
 from fdn.events.patterns.pattern import Pattern
+from fdn.events.patterns.pattern_file import named_sentence
 from fdn.keys.authorized import Authorized
-from fdn.keys.sealed import seal
+from fdn.keys.sealed_secrets import seal
 from fdn.registry.instance import Instance
-from fdn.registry.matching import match_of
+from fdn.registry.matching import parse_match
 from fdn.runtime.clocks.cron import Cron
 from fdn.runtime.diagnostics.journal import Journal, JournalEntry
 from fdn.services.actors.messages import ActorRecord
 from fdn.services.alerts.rules import MetricRule
-from fdn.services.config.holder import ConfigHolder
+from fdn.services.config.config_tree import SavedTree
+from fdn.services.config.local_config import LocalConfig
 from fdn.services.config.model import Authorship, ConfigHead, ConfigOverride, ConfigState, next_release
-from fdn.services.config.tree import SavedTree
-from fdn.services.journal.file import JournalFile
+from fdn.services.journal.journal_file import JournalFile
 from fdn.services.log import checksums
-from fdn.services.log.records import EventBatch, NewEvent, StreamRow, events_of
+from fdn.services.log.records import EventBatch, LogMetadata, NewEvent, events_of
 from fdn.services.partitions.store import RowReader
 from fdn.services.tasks.records import TaskRecord
 from fdn.settings import Settings
@@ -123,17 +123,17 @@ def fuzz(make, parse, is_refusal, rounds=ROUNDS):
 
 
 def alert_rule(text):
-    MetricRule(named_sentence("a", text)).judge([])
+    MetricRule(named_sentence("a", text)).evaluate([])
 
 
 def permissions(text):
     authorized = Authorized.parse(text)
-    authorized.judge("shop", "read", "a/b")
-    authorized.written_over(text)
+    authorized.deciding_rule("shop", "read", "a/b")
+    authorized.merged_into(text)
 
 
 def match(text):
-    match_of(text).test(Instance("shop", "n1-1", "n1", version="1.2", labels={"zone": "eu", "cores": "8"}))
+    parse_match(text).test(Instance("shop", "n1-1", "n1", version="1.2", labels={"zone": "eu", "cores": "8"}))
 
 
 def cron(text):
@@ -179,7 +179,7 @@ def test_mutated_text_is_accepted_or_refused_with_the_documented_error(parse):
 BATCH = EventBatch(index=3, epoch=1, last=7)
 EVENTS = msgspec.msgpack.encode([("n1", [NewEvent("orders.a", msgspec.Raw(b"\x01"))])])
 STREAM_RECORDS = {
-    "row": (checksums.encode_row(StreamRow("orders")), lambda data: checksums.decode_row("orders", data)),
+    "row": (checksums.encode_metadata(LogMetadata("orders")), lambda data: checksums.decode_metadata("orders", data)),
     "log": (
         checksums.encode_log(checksums.LogRecord(1, "orders", "u", BATCH, 2)),
         lambda data: checksums.decode_log(1, "orders", "u", data, 2),
@@ -230,7 +230,7 @@ def mutated_json(rng, data):
 def test_no_mutated_file_of_the_configuration_keeps_a_node_from_starting(tmp_path, caplog):
     def start(data):
         (tmp_path / "config.json").write_bytes(data)
-        holder = ConfigHolder(tmp_path / "config.json", settings, lambda: 0.0)
+        holder = LocalConfig(tmp_path / "config.json", settings, lambda: 0.0)
         with contextlib.closing(holder):
             now = holder.declare(Shop, None).now
             holder.tree.describe("")

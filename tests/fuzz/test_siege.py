@@ -8,7 +8,7 @@ KEPT = kept()
 
 
 @pytest.mark.parametrize("messages", KEPT.values(), ids=KEPT.keys())
-def test_what_once_did_harm_does_none(messages: tuple[Message, ...]):
+def test_formerly_harmful_messages_are_harmless(messages: tuple[Message, ...]):
     assert besiege(messages) == []
 
 

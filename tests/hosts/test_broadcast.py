@@ -12,7 +12,7 @@ MEMBERS = """
 import asyncio, random
 from fdn.discovery.gossip import MulticastDiscovery
 from fdn.discovery.strategy import Surroundings
-from fdn.values.sources import parse_source
+from fdn.values.discovery_sources import parse_source
 async def main():
     source = parse_source("gossip://255.255.255.255?interface=10.77.0.1")
     one, two = (MulticastDiscovery(source, Surroundings("fdn", f"tcp://{name}:1", random.Random())) for name in "ab")

@@ -62,7 +62,7 @@ def test_everything_passes_in_order_and_later() -> None:
     on_select(main)
 
 
-def test_no_more_than_a_window_is_on_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_at_most_one_window_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delay_proxy, "WINDOW_BYTES", 100_000)
     held: list[int] = []
 
@@ -84,7 +84,7 @@ def test_no_more_than_a_window_is_on_the_way(monkeypatch: pytest.MonkeyPatch) ->
     assert max(held) < 100_000 + 300_000  # one read more than the window
 
 
-def test_whoever_is_not_there_is_gone() -> None:
+def test_the_proxy_closes_a_connection_whose_target_does_not_listen() -> None:
     async def main() -> None:
         proxy = DelayProxy()
         port = await proxy.listen(1)  # where nobody listens
@@ -102,7 +102,7 @@ def cell(who: str, per_s: float, senders: int = 1) -> dict[str, Any]:
     return {"round_trip_ms": 20.0, "size": 524_288, "senders": senders, "who": who, **figures}
 
 
-def test_cells_below_one_are_told_too() -> None:
+def test_ratios_below_one_are_shown_too() -> None:
     cells = [cell("fdn", 10.0), cell("fdn, 4 lanes", 40.0), cell("b0", 20.0), cell("erlang", 80.0)]
     cells += [cell("fdn", 90.0, 8), cell("fdn, 4 lanes", 40.0, 8), cell("b0", 20.0, 8), cell("erlang", 10.0, 8)]
     result = {"cells": cells, "skipped": {"erlang": "not installed"}}
@@ -134,14 +134,14 @@ def test_the_command(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.long
 def test_every_cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(environment, "ensure_all", lambda root, names: (None, {"erlang": erlang.missing()}))
-    if not erlang.missing():
+    monkeypatch.setattr(environment, "ensure_all", lambda root, names: (None, {"erlang": erlang.skip_reason()}))
+    if not erlang.skip_reason():
         monkeypatch.setattr(environment, "ensure_all", lambda root, names: (None, {}))
     out = tmp_path / "grid.json"
     plan = GridPlan(round_trips_s=(0.004,), sizes=(1024, 524_288), senders=(1, 4), seconds=0.1, rounds=1)
     assert grid.run(ROOT, plan, out) == 0
     result = json.loads(out.read_text())
-    names = {"fdn", "fdn, 4 lanes", "b0"} | (set() if erlang.missing() else {"erlang"})
+    names = {"fdn", "fdn, 4 lanes", "b0"} | (set() if erlang.skip_reason() else {"erlang"})
     assert len(result["cells"]) == 2 * 2 * len(names)
     for one in result["cells"]:
         assert one["who"] in names
@@ -150,7 +150,7 @@ def test_every_cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pyt
     assert capsys.readouterr().out.count("x") >= 4
 
 
-def test_a_machine_says_how_busy_it_was() -> None:
+def test_the_load_of_the_machine_is_reported() -> None:
     with machine.watched() as found:
         assert found["cores"] >= 1
     assert found["others_cores"] >= 0

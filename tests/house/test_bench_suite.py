@@ -28,7 +28,9 @@ PEERS_PYTHON = ROOT / ".venv" / "peers" / "bin" / "python"
 # -- the command
 
 
-def test_what_there_is_to_measure(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_peers_and_conflicting_options_are_usage_errors(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert bench._PEERS == contestants.PEERS
     assert bench._PARTS == suite.PARTS
     for arguments in (["--peers", "pigeons"], ["--peers", "pyzmq", "cast"], ["--peers", "pyzmq", "--parts", "all"]):
@@ -50,7 +52,7 @@ def test_what_there_is_to_measure(capsys: pytest.CaptureFixture[str], monkeypatc
     assert plans[0].long_s < plans[1].long_s
 
 
-def test_a_folder_that_is_not_there_is_said_before_anything_is_measured(tmp_path: Path) -> None:
+def test_a_missing_folder_is_reported_before_anything_is_measured(tmp_path: Path) -> None:
     with pytest.raises(StepFailedError, match="there is no folder"):
         suite.run(ROOT, SuitePlan(), tmp_path / "none" / "results.json")
 
@@ -217,7 +219,7 @@ def test_a_promise_is_kept_broken_or_not_shown(result: dict[str, Any]) -> None:
             assert "fail" in verdicts(broken).values(), one
 
 
-def test_what_was_not_measured_or_lost_something_is_not_shown(result: dict[str, Any]) -> None:
+def test_unmeasured_and_lossy_results_are_not_shown(result: dict[str, Any]) -> None:
     empty = {name: result[name] for name in ("skipped", "versions", "machine")}
     empty |= {"kv": {"p50_ms": 1.0, "etcd": None}, "cluster": {"nodes": 12, "formed_s": 1.0, "agreed_s": 1.0}}
     assert set(verdicts(empty).values()) == {"not shown"}
@@ -226,7 +228,7 @@ def test_what_was_not_measured_or_lost_something_is_not_shown(result: dict[str, 
     assert len(lossy) == 2
 
 
-def test_the_table_says_all_of_it(result: dict[str, Any]) -> None:
+def test_the_table_shows_scenarios_losses_and_contestants(result: dict[str, Any]) -> None:
     result["contestants"] = {"fdn def": {"awaits": "each", "reads": "bytes"}}
     result["rows"][0]["received"] = 4
     result["budgets"] = [dataclasses.asdict(one) for one in budgets.judge(result)]
@@ -249,7 +251,7 @@ def test_a_worker_counts_and_does_not_wait_for_ever() -> None:
     assert count.wait(4)["bytes"] == 30
 
 
-def test_its_programs_need_nothing_of_fdn() -> None:
+def test_the_peer_programs_do_not_depend_on_fdn() -> None:
     program = (
         "import sys, tools.benches.peers.nats_pair, tools.benches.peers.redis_pair, tools.benches.peers.zenoh_pair;"
         "print([name for name in sys.modules if name.partition('.')[0] in ('fdn', 'zmq', 'msgspec')])"
@@ -293,7 +295,7 @@ def test_a_peer_counts_what_arrives(peer: Contestant) -> None:
 
 @pytest.mark.long
 def test_ours_count_what_arrives() -> None:
-    peers = ["pyzmq"] if erlang.missing() else ["pyzmq", "erlang"]
+    peers = ["pyzmq"] if erlang.skip_reason() else ["pyzmq", "erlang"]
     with contestants.everyone(peers, None, 8) as found:
         assert set(found) == {f"fdn {it}" for it in ("def", "async", "many", "call", "tcp", "spin")} | {
             "pyzmq-asyncio",

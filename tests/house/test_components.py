@@ -80,7 +80,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     return fresh
 
 
-def test_what_is_there_is_not_installed(machine: Machine) -> None:
+def test_present_components_are_not_installed(machine: Machine) -> None:
     said = components.ensure(machine.root, install_system=True)
     assert said.startswith(
         "components: Node.js with zeromq found; C with libzmq found; dnsmasq found; dig found; etcd found"
@@ -89,7 +89,7 @@ def test_what_is_there_is_not_installed(machine: Machine) -> None:
     assert machine.installs == []
 
 
-def test_what_is_missing_is_installed(machine: Machine) -> None:
+def test_missing_components_are_installed(machine: Machine) -> None:
     machine.libzmq = False
     machine.programs.remove("make")
     machine.put_zeromq("6.0.0")

@@ -68,8 +68,8 @@ def test_a_class_name_has_one_meaning():
 def test_every_task_starts_lazily():
     """A plain `create_task` obeys a program's eager factory. A `TaskGroup` may, because its block awaits the tasks."""
     own_loops = ("fdn/bench/", "fdn/demo/", "fdn/testing/")
-    own_scheduler = ("fdn/services/workflows/flow.py", "fdn/services/workflows/scheduler.py")
+    own_scheduler = ("fdn/services/workflows/flow.py", "fdn/services/workflows/deterministic_scheduler.py")
     plain_start = re.compile(r"(?<!group)(?<!tasks)\.(create_task|ensure_future)\b(?!`)")
     checked = [it for it in FILES if not str(it).startswith((*own_loops, *own_scheduler, "transports/task_start.py"))]
     found = [str(path) for path in checked if plain_start.search((ROOT / path).read_text(encoding="utf-8"))]
-    assert not found, "use start_task or as_future of fdn.background"
+    assert not found, "use start_task or as_future of fdn.scopes.background"

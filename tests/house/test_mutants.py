@@ -14,7 +14,7 @@ PATCHES = sorted((ROOT / "tests" / "mutants").rglob("*.patch"))
 
 
 @pytest.mark.parametrize("path", PATCHES, ids=lambda path: path.stem)
-def test_a_planted_bug_fits_and_says_what_it_is(path: Path):
+def test_a_mutant_patch_applies_and_has_a_description(path: Path):
     mutant = mutants.read(path)
     assert mutant.what.endswith(".")
     assert mutant.scenario.split()[0] in {*SCENARIOS, "cluster", "options", "healing", "values"}
@@ -22,7 +22,7 @@ def test_a_planted_bug_fits_and_says_what_it_is(path: Path):
     assert done.returncode == 0, done.stderr
 
 
-def test_there_are_a_dozen():
+def test_at_least_twelve_mutants_exist():
     assert len(PATCHES) >= 12
 
 
@@ -32,7 +32,7 @@ def test_a_planted_bug_is_seen(capfd: pytest.CaptureFixture[str]):
     assert "its disk ends at" in capfd.readouterr().err
 
 
-def test_a_patch_that_does_not_fit_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_patch_that_does_not_apply_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     patch = tmp_path / "wrong.patch"
     patch.write_text("--- a/fdn/errors.py\n+++ b/fdn/errors.py\n@@ -1 +1 @@\n-nothing of that\n+anything\n")
     assert play(["raft", f"--patch={patch}"]) == 2

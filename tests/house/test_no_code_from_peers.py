@@ -35,7 +35,7 @@ BY_NAME = {
     "fdn/django/project.py": "a module of the project, from its settings",
     "fdn/django/results.py": "a module of Django",
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
-    "fdn/hosting/loading.py": "the user's, on the command line",
+    "fdn/hosting/app_loader.py": "the user's, on the command line",
     "fdn/hosting/processes/leash.py": "the one that we were started with",
     "fdn/hosting/processes/prefork.py": "modules of ours, before the first fork",
     "fdn/sync/__init__.py": "a name of ours",
@@ -43,7 +43,7 @@ BY_NAME = {
     "fdn/types.py": "a name of ours",
     "fdn/values/deferred_imports.py": "an import under `if TYPE_CHECKING:` in the source of a local handler",
     "fdn/warnings/kinds.py": "a module of ours, from its constant AREAS",
-    "fdn/workers/imports.py": "the modules of the node's own functions, named over a private socket",
+    "fdn/workers/fork_safety.py": "the modules of the node's own functions, named over a private socket",
     "fdn/workers/pinned_code.py": "the source of the node's own modules, sent over a private socket",
 }
 # A node pickles only for its own worker processes, over a socket pair.

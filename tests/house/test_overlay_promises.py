@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.long
-def test_a_thousand_nodes_stay_together_whoever_dies() -> None:
+def test_a_thousand_nodes_stay_connected_whichever_nodes_die() -> None:
     command = [sys.executable, "-m", "tools", "sim", "hyparview", "--nodes", "1000", "--seed", "7", "--json"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600, check=True)
     result = json.loads(done.stdout)

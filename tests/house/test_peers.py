@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from fdn.bench.events import EventPlan, Figure
+from fdn.bench.events import EventPlan, EventRound
 from fdn.bench.plan import ROUNDS
 from tools.benches import bench
 from tools.benches.peers import environment, events, nats_worker, servers
 from tools.progress import StepFailedError
 
 ROOT = Path(__file__).parents[2]
-FIGURE = Figure(10, 50, 1000.0, 1.0, 2.0)
+FIGURE = EventRound(10, 50, 1000.0, 1.0, 2.0)
 
 
 # -- the measuring side
@@ -28,9 +28,9 @@ FIGURE = Figure(10, 50, 1000.0, 1.0, 2.0)
 def test_every_library_takes_its_turn_with_as_much_as_fits_a_round() -> None:
     rounds: list[tuple[str, int, str, int]] = []
 
-    def one_round(who: Any, n: int, form: str, amount: dict[str, Any]) -> Figure:
+    def one_round(who: Any, n: int, form: str, amount: dict[str, Any]) -> EventRound:
         rounds.append((who, n, form, amount["count"]))
-        return Figure(1, 1, 5000.0 if who == "quick" else 100.0, 1.0, 1.0)
+        return EventRound(1, 1, 5000.0 if who == "quick" else 100.0, 1.0, 1.0)
 
     plan = EventPlan(duration_s=10.0, subscribers=(1, 50), forms=("iterator",))
     contestants: Any = {"fdn": "quick", "other": "slow"}
@@ -46,11 +46,11 @@ def test_every_library_takes_its_turn_with_as_much_as_fits_a_round() -> None:
 
 
 def test_a_round_has_one_event_at_least_and_not_too_many() -> None:
-    assert events.calibrated(Figure(1, 1, 0.1, 1.0, 1.0), 50, 0.6) == 1
-    assert events.calibrated(Figure(1, 1, 1e9, 1.0, 1.0), 1, 60.0) == 200_000
+    assert events.calibrated(EventRound(1, 1, 0.1, 1.0, 1.0), 50, 0.6) == 1
+    assert events.calibrated(EventRound(1, 1, 1e9, 1.0, 1.0), 1, 60.0) == 200_000
 
 
-def test_the_table_says_what_was_measured_and_how() -> None:
+def test_the_table_shows_the_measurements_and_their_method() -> None:
     row = {"subscribers": 5, "form": "iterator", "lowest": 900, "highest": 1100, "lost": 0}
     result = {
         "size": 100,
@@ -76,7 +76,7 @@ def test_the_table_says_what_was_measured_and_how() -> None:
     assert "fdn 1.0; nats-py 2.0; 2 cores" in foot
 
 
-def test_what_there_is_to_measure(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_scenarios_and_bad_counts_are_usage_errors(capsys: pytest.CaptureFixture[str]) -> None:
     for arguments in (["pigeons"], ["events", "--subscribers", "0"], ["events", "--subscribers", "many"]):
         with pytest.raises(SystemExit) as usage:
             bench.bench(ROOT, arguments)
@@ -132,7 +132,7 @@ def test_each_peer_is_installed_once(tmp_path: Path, installer: Installer) -> No
         environment.ensure(tmp_path, "redis")
 
 
-def test_whoever_cannot_be_had_is_left_out_by_name(tmp_path: Path, installer: Installer) -> None:
+def test_an_unavailable_peer_is_skipped_and_named(tmp_path: Path, installer: Installer) -> None:
     installer.missing |= {"eclipse-zenoh", "erlang-base"}
     python, reasons = environment.ensure_all(tmp_path, ("pyzmq", "erlang", "zenoh", "redis"))
     assert python == tmp_path / ".venv" / "peers" / "bin" / "python"
@@ -191,7 +191,7 @@ class Client:
 
 
 @pytest.mark.parametrize("form", events.FORMS)
-def test_its_worker_counts_as_ours_does(form: str) -> None:
+def test_the_nats_worker_counts_like_the_fdn_worker(form: str) -> None:
     async def work() -> None:
         client = Client()
         readers, source = nats_worker._Readers(client), nats_worker._Source(client)
@@ -206,14 +206,14 @@ def test_its_worker_counts_as_ours_does(form: str) -> None:
     asyncio.run(work())
 
 
-def test_its_worker_needs_nothing_of_fdn() -> None:
+def test_the_peer_worker_does_not_depend_on_fdn() -> None:
     program = f"import runpy, sys; sys.path[:] = [p for p in sys.path if p]; runpy.run_path({nats_worker.__file__!r})"
     loaded = f"{program}; print([name for name in sys.modules if name.partition('.')[0] in ('fdn', 'tools')])"
     done = subprocess.run([sys.executable, "-I", "-c", loaded], stdout=subprocess.PIPE, text=True, check=True)
     assert done.stdout.strip() == "[]"
 
 
-def test_a_server_that_does_not_start_says_why(tmp_path: Path) -> None:
+def test_a_server_that_does_not_start_reports_why(tmp_path: Path) -> None:
     broken = tmp_path / "nats-server"
     broken.write_text("#!/bin/sh\necho no port today\nexit 1\n")
     broken.chmod(0o755)

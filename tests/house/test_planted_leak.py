@@ -15,7 +15,7 @@ import asyncio, json
 from pathlib import Path
 
 import fdn
-from fdn.config_file import load
+from fdn.settings.config_file import load
 from fdn.testing import Cluster, virtual
 from tools.soaks.everything import census
 from tools.soaks.everything.command import verdict

@@ -14,6 +14,6 @@ def test_simulated_nodes_hear_of_a_service_after_one_message(capsys: pytest.Capt
     assert [found[step]["worst_ms"] for step in ("new", "health", "drain")] == [5.0] * 3
 
 
-def test_the_table_says_what_is_simulated(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_table_marks_simulated_figures(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--virtual", "3", "--real", "0", "--rounds", "1"]) == 0
     assert ["virtual.simulated", "True"] in map(str.split, capsys.readouterr().out.splitlines())

@@ -16,7 +16,7 @@ DECORATORS = {"tasks": "task", "workflows": "workflow", "actors": "actor", "mode
 PROGRAM = """
 import asyncio, contextlib, fdn, hello
 from fdn.cli.root import COMMANDS, run
-from fdn.services.dashboard.pages import browser_files
+from fdn.services.dashboard.feed_registry import browser_files
 
 async def double(number: int) -> int:
     return 2 * number

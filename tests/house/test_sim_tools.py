@@ -34,7 +34,7 @@ def test_seeds_that_go_well_are_a_table(capsys):
     assert said.err == ""
 
 
-def test_a_failure_is_told_with_its_replay_and_ends_the_run(capsys):
+def test_a_failure_is_reported_with_its_replay_and_ends_the_run(capsys):
     assert sim.play(["odd", "--json"]) == 1
     said = capsys.readouterr()
     assert "python3 -m tools sim odd --seed 2 --faults 1" in said.err
@@ -52,7 +52,7 @@ def test_the_replay_fails_alike_and_without_its_fault_it_goes_well(capsys):
     assert "two is odd" in capsys.readouterr().err
 
 
-def test_a_study_says_that_it_is_simulated(capsys, monkeypatch):
+def test_a_study_is_marked_as_simulated(capsys, monkeypatch):
     study = Study(
         name="size", summary="?", nodes=5, messages=2, cycles=3,
         measure=lambda it: {"figure": it.nodes * it.messages}, table=lambda it: [f"figure {it['figure']}"],
@@ -75,7 +75,7 @@ def test_other_seeds_are_played_too_if_wanted(capsys):
     assert len(summary["runs"]) == 10
 
 
-def test_places_in_a_schedule_are_those_of_one_seed(capsys):
+def test_selecting_faults_by_position_needs_a_single_seed(capsys):
     with pytest.raises(SystemExit) as ended:
         sim.play(["odd", "--seeds", "2", "--faults", "1"])
     assert ended.value.code == 2

@@ -23,18 +23,18 @@ ROOT = Path(__file__).parents[2]
 WANTED = Stamp(root="/somewhere/fdn", python="3.11.7", digest="new", extras=("dev",), ready=True)
 
 
-def test_usage_names_every_verb(capsys: pytest.CaptureFixture[str]):
+def test_usage_names_every_command(capsys: pytest.CaptureFixture[str]):
     assert door.main(["--help"]) == 0
     out = capsys.readouterr().out
     assert [line.split()[0] for line in out.splitlines() if line.startswith("  ")] == list(door.VERBS)
 
 
-def test_no_verb_is_a_usage_error(capsys: pytest.CaptureFixture[str]):
+def test_a_missing_command_is_a_usage_error(capsys: pytest.CaptureFixture[str]):
     assert door.main([]) == 2
     assert "usage:" in capsys.readouterr().err
 
 
-def test_unknown_verb_lists_the_known(capsys: pytest.CaptureFixture[str]):
+def test_an_unknown_command_lists_the_known_commands(capsys: pytest.CaptureFixture[str]):
     assert door.main(["tset"]) == 2
     error = capsys.readouterr().err
     assert "no verb 'tset'" in error
@@ -66,7 +66,7 @@ def test_entry_is_readable_by_an_old_python():
     ast.parse((ROOT / "tools" / "__main__.py").read_text(encoding="utf-8"), feature_version=(3, 6))
 
 
-def test_the_door_needs_only_the_standard_library():
+def test_the_entry_script_needs_only_the_standard_library():
     code = "import sys, tools.door; print(*{name.partition('.')[0] for name in sys.modules})"
     loaded = subprocess.check_output([sys.executable, "-S", "-c", code], cwd=ROOT, text=True, timeout=50)
     assert {*loaded.split()} - sys.stdlib_module_names == {"__main__", "tools"}
@@ -98,7 +98,7 @@ def test_plan(held: Stamp | None, exists: bool, works: bool, expected: Plan):
 @pytest.mark.parametrize("works", [True, False])
 @pytest.mark.parametrize("ready", [True, False])
 @pytest.mark.parametrize("digest", ["old", "new"])
-def test_what_is_not_ours_is_never_deleted(digest: str, ready: bool, works: bool):
+def test_a_foreign_environment_is_never_deleted(digest: str, ready: bool, works: bool):
     theirs = Stamp("/before/it/moved", "3.12.1", digest, ours=False, ready=ready)
     for held in (None, theirs):
         assert environment.plan(held, WANTED, exists=True, works=works) is not Plan.MAKE
@@ -176,7 +176,7 @@ def test_extras_are_added_and_kept(checkout: Path, commands: Commands):
 
 
 @pytest.mark.parametrize("step", ["venv", "pip"])
-def test_interrupted_making_never_looks_finished(step: str, checkout: Path, commands: Commands):
+def test_an_interrupted_setup_never_appears_finished(step: str, checkout: Path, commands: Commands):
     commands.outcomes[step] = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
         environment.ensure(checkout, ())
@@ -187,7 +187,7 @@ def test_interrupted_making_never_looks_finished(step: str, checkout: Path, comm
     assert not (checkout / ".venv" / "half-written").exists()
 
 
-def test_failed_step_says_what_the_command_said(checkout: Path, commands: Commands):
+def test_a_failed_step_shows_the_output_of_its_command(checkout: Path, commands: Commands):
     commands.outcomes["pip"] = False
     with pytest.raises(progress.StepFailedError, match=r"(?s)-m pip install .* said\nwhat the command said"):
         environment.ensure(checkout, {"dev"})
@@ -278,7 +278,7 @@ def test_checks_run_beside_the_installation_and_end_with_it(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("verb", ["check", "release"])
-def test_verb_without_arguments_refuses_them(verb: str, capsys: pytest.CaptureFixture[str]):
+def test_a_command_without_arguments_refuses_them(verb: str, capsys: pytest.CaptureFixture[str]):
     assert door.VERBS[verb].run(ROOT, ["--fast"]) == 2
     assert "takes no arguments" in capsys.readouterr().err
 
@@ -315,7 +315,7 @@ def test_interruption_is_130(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     assert capsys.readouterr().err == "\ntools: interrupted\n"
 
 
-def test_door_becomes_the_interpreter_of_the_environment(monkeypatch: pytest.MonkeyPatch):
+def test_the_entry_script_execs_the_interpreter_of_the_environment(monkeypatch: pytest.MonkeyPatch):
     class BecameError(Exception):
         pass
 
@@ -342,7 +342,7 @@ def test_bench_table_puts_raw_beside():
 
 
 @pytest.mark.parametrize(("verb", "folder"), [("sim", "sim"), ("soak", "soaks"), ("fuzz", "fuzzing")])
-def test_verb_installs_what_it_imports(verb, folder):
+def test_a_command_installs_its_imports(verb, folder):
     setup = configparser.ConfigParser()
     setup.read(ROOT / "setup.cfg")
     for_developers = set(re.findall(r"^[\w-]+", setup["options.extras_require"]["dev"], re.MULTILINE))

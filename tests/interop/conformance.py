@@ -13,7 +13,7 @@ import pytest
 
 import fdn.sync
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import NodeProcess, ProcessCluster, eventually, first_line
 from fdn.transports.zmq.keypair import new_keypair
@@ -109,7 +109,7 @@ class Keyed:
         key_file = folder.issue(AuthorizedKey("node", "k1", self.node), secret)
         self.public, self.secret = new_keypair()
         folder.issue(AuthorizedKey("client", "shop", self.public), self.secret)
-        folder.rule(Rule("allow", "shop", "call", "math.*"))
+        folder.set_rule(Rule("allow", "shop", "call", "math.*"))
         arguments = (
             "--key-file",
             str(key_file),

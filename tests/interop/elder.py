@@ -109,7 +109,7 @@ class Elder:
                 what, channel = self._orders.get()
                 for (_, of), socket in list(self._links.items()):
                     if of == channel:
-                        socket.send(self._frame(what))
+                        socket.send(self._read_frame(what))
 
     def _meet(self, identity: dict[str, Any]) -> None:
         """Dial whoever we have heard of, on all channels that we have something to say on."""
@@ -120,19 +120,19 @@ class Elder:
         for channel in ("gossip", "data"):
             self._links[node, channel] = self._dial(channel, identity["endpoints"][channel])
         for what in ("push and pull", "record"):
-            self._links[node, "gossip"].send(self._frame(what))
+            self._links[node, "gossip"].send(self._read_frame(what))
 
     def _dial(self, channel: str, endpoint: str) -> "zmq.Socket[bytes]":
         socket = self._context.socket(zmq.DEALER)
         socket.connect(endpoint)
-        socket.send(self._frame(f"hello on {channel}"))
+        socket.send(self._read_frame(f"hello on {channel}"))
         return socket
 
     def _on_said(self, routing_id: bytes, kind: int, to: str = "", id_: int = 0, *rest: Any) -> None:
         body: Any = rest[2] if len(rest) > 2 else None
         if kind == _HELLO:
             self._senders[routing_id] = body["identity"]["node"]
-            self._listener.send_multipart([routing_id, self._frame("welcome", body["epoch"])])
+            self._listener.send_multipart([routing_id, self._read_frame("welcome", body["epoch"])])
             self._meet(body["identity"])
             return
         gossip = self._links[self._senders[routing_id], "gossip"]
@@ -140,16 +140,16 @@ class Elder:
             self._refute(body, gossip)
         match kind, to, body:
             case (5, _, _):
-                self._links[self._senders[routing_id], "data"].send(self._frame("reply", id_))
+                self._links[self._senders[routing_id], "data"].send(self._read_frame("reply", id_))
             case (6, _, _):
                 self.replies.put(body)
             case (18, "fdn.swim", ["Ping", seq, *_]):
                 if not self._sleeps:
-                    gossip.send(self._frame("ack", seq))
+                    gossip.send(self._read_frame("ack", seq))
             case (18, "fdn.swim", ["PushPull", _, True, *_]):
-                gossip.send(self._frame("push and pull"))
+                gossip.send(self._read_frame("push and pull"))
             case (18, "fdn.records", ["Compare" | "Listing" | "Want", *_]):
-                gossip.send(self._frame("record"))
+                gossip.send(self._read_frame("record"))
 
     def _refute(self, message: list[Any], gossip: "zmq.Socket[bytes]") -> None:
         """Say that it lives if the message holds it suspect or dead. SWIM section 4.2."""
@@ -159,9 +159,9 @@ class Elder:
         self._sleeps = self._sleeps and "dead" not in doubted
         if doubted and not self._sleeps:
             self.refutations = max(self.refutations, max(doubted.values()) + 1)
-            gossip.send(self._frame("push and pull"))
+            gossip.send(self._read_frame("push and pull"))
 
-    def _frame(self, what: str, number: int = 77) -> bytes:
+    def _read_frame(self, what: str, number: int = 77) -> bytes:
         frame = bytes.fromhex(FRAMES[what]).replace(msgpack.packb(77), msgpack.packb(number))
         frame = frame.replace(_FIRST_LIFE, _FIRST_LIFE[:-1] + msgpack.packb(self.refutations))
         for index, port in enumerate(self._ports):

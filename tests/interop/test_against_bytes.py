@@ -19,7 +19,7 @@ def greeted(start: StartPeer, listener: Listener) -> Peer:
 
 
 @pytest.mark.long(keep_one_in=2)
-def test_says_who_it_is(greeted: Peer, listener: Listener) -> None:
+def test_the_hello_identifies_the_client(greeted: Peer, listener: Listener) -> None:
     greeted.tell("call", to="a.b")
     listener.read()
     first, second = listener.hellos["coordination"], listener.hellos["data"]

@@ -13,10 +13,10 @@ import pytest
 from fdn.messages.offers import decode_offers
 from fdn.runtime.membership.view import NodeRecord
 from fdn.topologies import records
-from fdn.topologies.anti_entropy.tree import MerkleTree, digest_of
+from fdn.topologies.anti_entropy.merkle_tree import MerkleTree, digest_of
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import messages as swim
-from fdn.topologies.swim.membership import Membership
+from fdn.topologies.swim.member_table import MemberTable
 from fdn.topologies.swim.settings import SwimSettings
 from fdn.transports.wire.batch import decode_batch
 
@@ -47,7 +47,7 @@ def test_no_message_is_missing() -> None:
     assert {name for to, name in names if to == "fdn.swim"} == {type_.__name__ for type_ in swim.Message.__args__}
 
 
-def test_digests_are_those_of_the_text() -> None:
+def test_digests_match_the_specification() -> None:
     """Computed here from what the text says, and by the tree."""
 
     def digest(octets: bytes) -> bytes:
@@ -77,13 +77,13 @@ def test_a_digest_of_what_is_believed_is_that_of_the_text() -> None:
         swim.MemberClaim(NodeId(node), (3, life), swim.Status.ALIVE, name="whatever")
         for life, node in enumerate(("n2-1123456789abcdef", "n1-0123456789abcdef"))
     )
-    members = Membership(me, SwimSettings())
+    members = MemberTable(me, SwimSettings())
     members.on_claim(other, 0.0)
     believed = [["n1-0123456789abcdef", [3, 1], "alive"], ["n2-1123456789abcdef", [3, 0], "alive"]]
     assert members.summary() == hashlib.blake2b(msgpack.packb(believed), digest_size=8).digest()
 
 
-def test_a_record_says_what_the_text_says() -> None:
+def test_a_record_matches_the_specification() -> None:
     first, second, third = (msgspec.msgpack.decode(value, type=NodeRecord) for _, _, value in ENTRIES)
     [service], [interest] = (getattr(decode_offers(bytes(first.offers)), name) for name in ("services", "interests"))
     assert (service.name, service.methods, service.version, service.capabilities) == (

@@ -157,11 +157,11 @@ def test_receives_a_streamed_reply(peer: Peer) -> None:
     assert peer.items(peer.tell("stream", to="count", body={"n": 0})) == []
 
 
-def test_one_answer_is_a_stream_of_one(peer: Peer) -> None:
+def test_a_single_reply_is_a_stream_of_one_item(peer: Peer) -> None:
     assert peer.items(peer.tell("stream", to="math.add", body={"a": 2, "b": 3})) == [5]
 
 
-def test_one_answer_is_wanted_and_a_stream_comes(peer: Peer, script: fdn.sync.Client) -> None:
+def test_a_plain_call_to_a_streaming_service_is_a_bad_request(peer: Peer, script: fdn.sync.Client) -> None:
     name = peer.name("surprise")
     with pytest.raises(Failure) as failed:
         peer.ask("call", to="count@n1", body={"n": MANY, "name": name})
@@ -228,7 +228,7 @@ def test_serves_a_call(peer: Peer, script: fdn.sync.Client) -> None:
     assert peer.ask("call", to=name, body=7) == 7
 
 
-def test_its_error_has_code_and_hint(peer: Peer, script: fdn.sync.Client) -> None:
+def test_a_peers_error_has_code_and_hint(peer: Peer, script: fdn.sync.Client) -> None:
     name = serve(peer, script, "fail")
     with pytest.raises(fdn.Error, match="no bread left") as failed:
         script.call(name, "bread")
@@ -375,7 +375,7 @@ def test_a_queue_group_shares_the_work(peer: Peer, start: StartPeer, town: list[
 
 
 @pytest.mark.long
-def test_is_told_how_many_it_missed(peer: Peer, script: fdn.sync.Client) -> None:
+def test_a_peer_is_notified_of_how_many_events_it_missed(peer: Peer, script: fdn.sync.Client) -> None:
     subject = peer.name("flood")
     heard = peer.tell("subscribe", to=subject)
     assert peer.result(heard) == []
@@ -438,7 +438,7 @@ def test_a_goodbye_of_its_node_sends_it_to_another(start: StartPeer, cluster: Pr
     assert peer.ask("call", to="math.add", body={"a": 2, "b": 3}) == 5
 
 
-def test_says_goodbye(peer: Peer, script: fdn.sync.Client) -> None:
+def test_a_peer_sends_goodbye(peer: Peer, script: fdn.sync.Client) -> None:
     name = serve(peer, script, "echo")
     peer.ask("bye")
     assert peer.process.wait(10) == 0
@@ -446,7 +446,7 @@ def test_says_goodbye(peer: Peer, script: fdn.sync.Client) -> None:
 
 
 @pytest.mark.long(keep_one_in=2)
-def test_its_service_goes_with_it_when_it_is_killed(peer: Peer, script: fdn.sync.Client) -> None:
+def test_the_service_of_a_killed_peer_is_withdrawn(peer: Peer, script: fdn.sync.Client) -> None:
     name = serve(peer, script, "forever")
     peer.process.kill()
     eventually("its service is withdrawn", lambda: not offered(script, name))

@@ -44,7 +44,7 @@ def dial(socket: "zmq.Socket[bytes]", endpoint: str, channel: str = "coordinatio
 @pytest.fixture
 def context() -> "Iterator[zmq.Context[zmq.Socket[bytes]]]":
     opened: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    opened.linger = 0
+    opened.before_race_decision = 0
     yield opened
     opened.term()
 
@@ -65,7 +65,7 @@ def check(shown: Any, found: Any, numbers: dict[str, int]) -> None:
 
 
 @pytest.mark.parametrize("recipe", RECIPES, ids=["watch", "lock", "barrier"])
-def test_a_recipe_gets_the_printed_answers(recipe: str, town: list[NodeProcess], context: Any) -> None:
+def test_a_recipe_gets_the_documented_replies(recipe: str, town: list[NodeProcess], context: Any) -> None:
     numbers: dict[str, int] = {}
     with context.socket(zmq.DEALER) as first, context.socket(zmq.DEALER) as second:
         ask = dial(first, town[0].endpoint)

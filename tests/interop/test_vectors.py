@@ -12,11 +12,11 @@ import pytest
 
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
 from fdn.messages.payloads import decode, encode
-from fdn.transports.assembly import Assembled, BufferPool, Reassembly
-from fdn.transports.bulk import Bulk
+from fdn.transports.chunked_transfers import TransferScheduler
 from fdn.transports.errors import MalformedBatch, UnknownWireVersion
 from fdn.transports.limits import Limits
-from fdn.transports.parcel import encode_alone, whole
+from fdn.transports.parcel import encode_alone, resolve_attachments
+from fdn.transports.reassembly import Assembled, BufferPool, Reassembly
 from fdn.transports.wire.batch import decode_batch, encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.handshake import Bye, Hello, Refused, Role, Welcome
@@ -108,7 +108,7 @@ def test_handshake_bodies_are_read_and_written_as_structs(vector: dict[str, Any]
     assert msgspec.msgpack.encode(struct) == bytes(envelope.body)
 
 
-def test_the_client_hello_means_what_the_specification_says():
+def test_the_client_hello_matches_the_specification():
     [vector] = [vector for vector in VECTORS["batches"] if vector["name"] == "hello client"]
     [envelope], _ = decode_batch(bytes.fromhex(vector["hex"]))
     hello = msgspec.msgpack.decode(envelope.body, type=Hello)
@@ -140,7 +140,7 @@ def take(vector: dict[str, Any]) -> list[Envelope]:
     frame, *attachments = (bytes.fromhex(digits) for digits in vector["frames"])
     envelopes, malformed = decode_batch(frame)
     assert malformed == 0
-    return whole(envelopes, [memoryview(part) for part in attachments])[0]
+    return resolve_attachments(envelopes, [memoryview(part) for part in attachments])[0]
 
 
 @pytest.mark.parametrize("vector", PARCELS)
@@ -160,7 +160,7 @@ def test_our_codec_refuses_attachments_that_are_not_there(vector: dict[str, Any]
     assert take(vector) == []
 
 
-def test_our_codec_writes_attachments_as_the_specification_says():
+def test_our_codec_writes_attachments_as_specified():
     array = numpy.arange(10_000, dtype="<f8").reshape(100, 100)
     frame, [attachment] = encode_alone(Envelope(Kind.REPLY, "", 7, 0, None, encode(array)), 1 << 20)
     extension = msgpack.ExtType(2, msgpack.packb(["<f8", [100, 100], "C", 0]))
@@ -169,7 +169,7 @@ def test_our_codec_writes_attachments_as_the_specification_says():
 
 
 @pytest.mark.parametrize("vector", BLOBS)
-def test_a_reference_to_a_blob_is_what_it_says(vector: dict[str, Any]):
+def test_a_blob_reference_matches_its_vector(vector: dict[str, Any]):
     data = bytes.fromhex(vector["hex"])
     assert msgpack.unpackb(data) == value(vector["reference"])
     reference = unpack_reference(data)
@@ -186,7 +186,7 @@ def test_our_codec_reads_transfers(vector: dict[str, Any]):
     result = None
     for frames in vector["messages"]:
         frame, *attachments = (bytes.fromhex(digits) for digits in frames)
-        [chunk] = whole(decode_batch(frame)[0], [memoryview(part) for part in attachments])[0]
+        [chunk] = resolve_attachments(decode_batch(frame)[0], [memoryview(part) for part in attachments])[0]
         assert result is None
         result = assembly.on_chunk(chunk.id, chunk.body)
     expected = vector["envelope"]
@@ -201,15 +201,15 @@ def test_our_codec_reads_transfers(vector: dict[str, Any]):
     ]
 
 
-def test_our_codec_writes_transfers_as_the_specification_says():
+def test_our_codec_writes_transfers_as_specified():
     limits = Limits(chunk_bytes=5)
-    bulk = Bulk(limits)
+    bulk = TransferScheduler(limits)
     bulk.grant(0)
     parcel = encode({"a": bytes(70_000), "b": 1})
     parcel.attachments = [b"abcdefgh"]
-    bulk.put(Envelope(Kind.CALL, "t.f", 7, 0, None, parcel), 0.0, None, is_answer=False)
+    bulk.put(Envelope(Kind.CALL, "t.f", 7, 0, None, parcel), 0.0, None, is_reply=False)
     sent = []
-    while (piece := bulk.next_piece(0.0, 0)) is not None:
+    while (piece := bulk.next_chunk(0.0, 0)) is not None:
         sent.append([msgpack.unpackb(piece.frame[1:], strict_map_key=False), *map(bytes, piece.attachments)])
     total = len(parcel) - len(parcel.body)
     inner = msgpack.packb([5, "t.f", 7, 0, {6: [0]}, {"a": msgpack.ExtType(1, b"\0\0"), "b": 1}])

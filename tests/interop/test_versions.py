@@ -21,7 +21,7 @@ READERS = {
 
 
 @pytest.mark.parametrize("name", FRAMES)
-def test_what_the_first_version_said_is_read(name: str) -> None:
+def test_messages_of_the_first_version_are_readable(name: str) -> None:
     [envelope], malformed = decode_batch(bytes.fromhex(FRAMES[name]))
     assert malformed == 0
     if envelope.kind == Kind.CORE:
@@ -55,6 +55,6 @@ def test_two_versions_are_one_cluster(town: list[NodeProcess], comes_later: bool
 
 
 @pytest.mark.slow
-def test_what_a_node_does_not_have_any_more_is_refused_by_name(town: list[NodeProcess]) -> None:
+def test_an_unknown_system_request_is_refused_by_name(town: list[NodeProcess]) -> None:
     with town[0].client(PATIENCE_S) as script, pytest.raises(fdn.NotFound, match=r"fdn\.node\.telepathy"):
         script.call("fdn.node.telepathy", channel="coordination")

@@ -19,10 +19,10 @@ from fdn.consensus.raft.lineage import UNKNOWN
 from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import Snapshot
 from fdn.consensus.storage.sqlite import SqliteStorage
-from fdn.services.log.checksums import decode_row
-from fdn.services.workflows.checking import read_export
-from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.timer_turns import TimerTurns
+from fdn.services.log.checksums import decode_metadata
+from fdn.services.workflows.history_check import read_export
+from fdn.services.workflows.history_cursor import FlowCursor
+from fdn.services.workflows.timer_replay import ReplayedTimers
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_the_raft_log_and_its_snapshot_name_their_leaderships(stored):
 
 def test_a_streams_row_names_its_leaderships(stored):
     with contextlib.closing(sqlite3.connect(stored / "stopped/n1/data/streams.db")) as database:
-        row, _ = decode_row(*database.execute("SELECT name, row FROM streams WHERE name = 'orders'").fetchone())
+        row, _ = decode_metadata(*database.execute("SELECT name, row FROM streams WHERE name = 'orders'").fetchone())
     assert [(it.uid, it.epoch, it.boot, it.sealed) for it in row.history.leaderships] == [
         ("", 0, 0, 0),
         ("66d47534d8e8e669", 1, 5921119704807905, 0),
@@ -68,7 +68,7 @@ def test_a_history_marks_its_cancelled_step(stored, name, step):
     packed = (stored / f"histories/{name}.history").read_bytes()
     assert f"cancelled {step}".encode() in packed
     history = read_export(packed)
-    assert TimerTurns(FlowCursor(history.head, history.steps, "test"), lambda: None).is_cancelled(step)
+    assert ReplayedTimers(FlowCursor(history.head, history.steps, "test"), lambda: None).is_cancelled(step)
 
 
 def test_a_replay_keeps_a_step_cancelled_after_a_threads_end(stored):

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import fdn
-from fdn.runtime.membership.view import rank
+from fdn.runtime.membership.view import version_key
 
 HERE = Path(__file__).parent
 RELEASES = {
@@ -20,7 +20,9 @@ RELEASES = {
 def test_the_version_exceeds_every_recorded_release():
     recorded = {"30fc6cd", *(it.parent.name for it in HERE.glob("*/api.txt"))}
     assert recorded == {*RELEASES}, "add the new release to RELEASES"
-    assert rank(fdn.__version__) > max(map(rank, RELEASES.values())), "raise `__version__` in fdn/__init__.py"
+    assert version_key(fdn.__version__) > max(map(version_key, RELEASES.values())), (
+        "raise `__version__` in fdn/__init__.py"
+    )
 
 
 def test_the_typescript_package_and_its_page_have_the_version():

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.bench.plan import ANSWER_S, in_turn
+from fdn.bench.plan import REPLY_TIMEOUT_S, rotated
 from fdn.bench.worker import BenchProcess
 from fdn.errors import Error
 from tools.progress import StepFailedError
@@ -105,10 +105,10 @@ def _round(title: str, group: _Group, trees: Mapping[str, Path], number: int) ->
         with concurrent.futures.ThreadPoolExecutor() as pool:  # much of a cluster's start is waiting
             sides = {
                 side: pool.submit(group, stack.enter_context(contextlib.ExitStack()), _interpreter(trees[side]))
-                for side in in_turn(trees, number)
+                for side in rotated(trees, number)
             }
         turn_of = {side: started.result() for side, started in sides.items()}
-        turns = [{side: turn_of[side]() for side in in_turn(turn_of, turn)} for turn in range(_TURNS)]
+        turns = [{side: turn_of[side]() for side in rotated(turn_of, turn)} for turn in range(_TURNS)]
     return {
         name: {side: statistics.median(turn[side][name] for turn in turns) for side in trees}
         for name in turns[0]["new"]
@@ -128,12 +128,12 @@ def _messages(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
 
     def turn() -> dict[str, float]:
         amount = {"handler": "def", "size": 64, "seconds": _TURN_S, "count": None}
-        casts = sender.ask("cast", ANSWER_S, **amount)
-        calls = sender.ask("calls", ANSWER_S, in_flight=256, **amount)
+        casts = sender.request("cast", REPLY_TIMEOUT_S, **amount)
+        calls = sender.request("calls", REPLY_TIMEOUT_S, in_flight=256, **amount)
         return {
             "cast": casts["elapsed_s"] / casts["received"] * 1e6,
             "call": calls["elapsed_s"] / calls["calls"] * 1e6,
-            "lone_call": sender.ask("latency", ANSWER_S, **amount)["p50_us"],
+            "lone_call": sender.request("latency", REPLY_TIMEOUT_S, **amount)["p50_us"],
         }
 
     return turn
@@ -144,7 +144,9 @@ def _large_messages(path: str, stack: contextlib.ExitStack, python: Sequence[str
     program = (*python, str(Path(__file__).with_name("against_large.py")))
     join = stack.enter_context(BenchProcess("receiver", program, bind=_ANY_PORT)).ready["endpoint"]
     sender = stack.enter_context(BenchProcess("sender", program, bind=_ANY_PORT, join=join, shares=path == "shm"))
-    return lambda: {f"{path}_{name}": us for name, us in sender.ask("measure", ANSWER_S, seconds=_TURN_S).items()}
+    return lambda: {
+        f"{path}_{name}": us for name, us in sender.request("measure", REPLY_TIMEOUT_S, seconds=_TURN_S).items()
+    }
 
 
 def _stored_work(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
@@ -156,7 +158,7 @@ def _stored_work(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
         voter = BenchProcess("voter", program, name=name, bind=_ANY_PORT, join=join, data_dir=f"{folder}/{name}")
         join.append(stack.enter_context(voter).ready["endpoint"])
     caller = stack.enter_context(BenchProcess("caller", program, name="caller", bind=_ANY_PORT, join=join))
-    return functools.partial(caller.ask, "measure", ANSWER_S, seconds=_TURN_S)
+    return functools.partial(caller.request, "measure", REPLY_TIMEOUT_S, seconds=_TURN_S)
 
 
 def _imports(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
@@ -164,7 +166,7 @@ def _imports(stack: contextlib.ExitStack, python: Sequence[str]) -> _Turn:
 
     def used_us(arguments: Sequence[str]) -> float:
         before_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-        subprocess.run([*python, *arguments], stdout=subprocess.DEVNULL, check=True, timeout=ANSWER_S)
+        subprocess.run([*python, *arguments], stdout=subprocess.DEVNULL, check=True, timeout=REPLY_TIMEOUT_S)
         return (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s) * 1e6
 
     def turn() -> dict[str, float]:

@@ -49,9 +49,9 @@ def verdict(results: Mapping[str, Any]) -> Misses:
 
 def bench(root: Path, arguments: Sequence[str]) -> int:
     """Run `fdn bench` for casts, calls and streams, and events beside nats-py; print tables."""
-    from fdn.cli.benching import name_ignored_settings  # here, because fdn is only in .venv
+    from fdn.cli.bench_options import note_ignored_settings  # here, because fdn is only in .venv
 
-    name_ignored_settings()
+    note_ignored_settings()
     if arguments and arguments[0] in BENCHES:
         return int(importlib.import_module(f"tools.benches.{BENCHES[arguments[0]]}").run(arguments[1:]))
     parser = RunParser("bench", __doc__, json_file=True)

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from fdn.bench.plan import in_turn
+from fdn.bench.plan import rotated
 from fdn.hosting.processes.ports import free_port
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import first_line
@@ -56,7 +56,7 @@ def measure_typed(root: Path, commit: str, names: Sequence[str], calls: int, rou
         figures = {}
         for name in names:
             count = max(LOADS[name].window, int(calls * LOADS[name].share))
-            turns = [{side: sides[side].turn(name, count) for side in in_turn(sides, it)} for it in range(rounds)]
+            turns = [{side: sides[side].turn(name, count) for side in rotated(sides, it)} for it in range(rounds)]
             for part in ("bridge", "node", "both"):
                 figures[f"{name}_{part}"] = compare([{side: it[part] for side, it in turn.items()} for turn in turns])
     return figures

@@ -122,8 +122,8 @@ async def _observer_costs(observer: object) -> dict[str, float]:
                     for holder, name in holders:
                         setattr(holder, name, observer if variant == "observer" else None)
                     for node in nodes:
-                        node._open_requests()
-                        node._open_events()
+                        node._enable_calls()
+                        node._enable_publish()
                     await block_ns(verb, kind)  # warms the caches and the interpreter's call sites
                     turn[variant] = await block_ns(verb, kind)
                 turns.append(turn)

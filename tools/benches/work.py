@@ -25,7 +25,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.hosting.processes.launcher import launch
-from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
+from fdn.soak.keyed_cluster import OPERATOR_KEY, KeyedCluster
 from fdn.testing import ProcessCluster, eventually
 from tools.benches.peers import environment, machine, servers
 from tools.benches.peers.work_load import measure_async

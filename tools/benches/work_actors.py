@@ -73,7 +73,7 @@ async def _store(cluster: ProcessCluster, node: fdn.Node, count: int) -> dict[st
             raise AssertionError(f"the actor {key} has counted to {value}; expected {expected}")
 
     async def commit(key: int) -> None:
-        ask = functools.partial(partitions.ask, partition_of(actor := f"brief/{key}"), "actors", timeout=60)
+        ask = functools.partial(partitions.request_tenant, partition_of(actor := f"brief/{key}"), "actors", timeout=60)
         token = msgspec.msgpack.decode(await ask(pack(ClaimActor(actor, 1))), type=ActorGrant).record.token
         await ask(pack(CommitActor(actor, token, 1, 1, pack(1), successor="")))
 

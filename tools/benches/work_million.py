@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.cli.connection import ask
+from fdn.cli.connection import send_request
 from fdn.services.partitions.requests import ListPartitions
 from fdn.services.partitions.store import FILE
 from fdn.services.partitions.tenant import partition_of
@@ -33,7 +33,7 @@ def measure(quick: bool = False, tasks: int = _TASKS) -> dict[str, Any]:
         nodes = cluster.start(3, "--expect", "3")
         with nodes[0].client() as client:
             client.submit(_NAME, "first", 0)
-            leader = ask(client, ListPartitions())[partition_of(_NAME)].leader
+            leader = send_request(client, ListPartitions())[partition_of(_NAME)].leader
         before = {node.name: _memory_mb(node, "VmRSS") for node in nodes}
         with next(node for node in nodes if node.name != leader).client() as client:
             began = time.monotonic()
@@ -44,7 +44,7 @@ def measure(quick: bool = False, tasks: int = _TASKS) -> dict[str, Any]:
             time.sleep(_SETTLE_S)
             peaks = {node.name: _memory_mb(node, "VmHWM") for node in nodes}
             disk_bytes = (cluster.folder / f"{leader}.data" / FILE).stat().st_size
-            if ask(client, ListPartitions())[partition_of(_NAME)].leader != leader:
+            if send_request(client, ListPartitions())[partition_of(_NAME)].leader != leader:
                 raise AssertionError("the leader has changed without a fault")
             began = time.monotonic()
             cluster[leader].kill()

@@ -20,15 +20,15 @@ from typing import Any, Final
 import fdn
 import fdn.sync
 import fdn.types
-from fdn.client.agreement import ClientVerbs
-from fdn.handle import Handle
+from fdn.client.client_methods import ClientMethods
+from fdn.system_requests.handle import Handle
 
 __all__ = ("PATH", "TYPES_PATH", "bound_variables", "stub", "types_stub")
 
 PATH: Final = "fdn/face_types.pyi"
 TYPES_PATH: Final = "fdn/types.pyi"
 _HEAD: Final = '''# mypy: disable-error-code="overload-overlap"
-"""The types of the members that `fdn.faces` and `fdn.sync.blocking` add at run time.
+"""The types of the members that `fdn.system_requests.api_variants` and `fdn.sync.blocking` add at run time.
 
 `python3 -m tools docs --write` generates this file. Change the asyncio classes instead.
 """'''
@@ -54,7 +54,7 @@ def stub() -> str:
         *writer.options(),
         writer.face("AppDecorators", fdn.App, blocks=False),
         writer.face("NodeHandles", fdn.Node, blocks=False),
-        writer.face("ClientHandles", ClientVerbs, blocks=False),
+        writer.face("ClientHandles", ClientMethods, blocks=False),
         writer.face("BlockingNodeVerbs", fdn.sync.Node, blocks=True),
         writer.face("BlockingClientVerbs", fdn.sync.Client, blocks=True),
     ]
@@ -218,7 +218,9 @@ class _StubWriter:
         is_data = hasattr(value, "__struct_fields__") or value is fdn.Blob  # a blob travels in messages
         waits = any(key[0] != "_" for key, _ in inspect.getmembers(value, inspect.iscoroutinefunction))
         if blocks and inspect.isclass(value) and waits and not is_data:
-            raise TypeError(f"{module} returns {name}, which has coroutines; derive it from fdn.handle.Handle")
+            raise TypeError(
+                f"{module} returns {name}, which has coroutines; derive it from fdn.system_requests.handle.Handle"
+            )
         return self._name(module, name)
 
     def _generator(self, item: str) -> str:

@@ -21,16 +21,17 @@ from typing import Any, Final
 import click
 
 import fdn
-import fdn.events.delivery.courier
-import fdn.registry.resilience.service
+import fdn.events.delivery.acked_delivery
+import fdn.registry.resilience.resilient_caller
 import fdn.runtime.control.control_interface
-from fdn import config_file, errors, settings
+from fdn import errors, settings
 from fdn.cli import exit_codes
 from fdn.cli.examples import examples_of
 from fdn.cli.root import root as command_root
 from fdn.node import NodeStats
 from fdn.parts import resolve
 from fdn.runtime.diagnostics import facts
+from fdn.settings import config_file
 from fdn.settings.node import part_sections
 from fdn.values import units
 from fdn.warnings.kinds import AREAS, kinds_of

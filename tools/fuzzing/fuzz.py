@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 import psutil
 
-from fdn.bench.figures import percentile
+from fdn.bench.round_statistics import percentile
 from fdn.errors import Error
 from fdn.hosting.processes.launcher import launch
 from fdn.sync import Client

@@ -53,7 +53,7 @@ _FLOOD: Final = 5000  # messages at once
 
 
 class _Said(msgspec.Struct, array_like=True, tag="Said"):
-    """`switching.Said`, with the messages that there are."""
+    """`switching.LayerEnvelope`, with the messages that there are."""
 
     layer: switching.Layer
     message: hyparview.Message | client_server.Message
@@ -69,10 +69,10 @@ _CORES: Final[
     "fdn.raft": (raft.Message, 0),
     "fdn.broadcast": (plumtree.Message, plumtree.VERSION),
     "fdn.overlay": (
-        _Said | switching.Prepare | switching.Ready | switching.Settle | switching.Agreed,
+        _Said | switching.PrepareSwitch | switching.SwitchReady | switching.AnnounceDecision | switching.DecisionAck,
         switching.VERSION,
     ),
-    "fdn.consensus": (questions.Questions | questions.Answers, 0),
+    "fdn.consensus": (questions.ConsensusRequestBatch | questions.ConsensusReplyBatch, 0),
 }
 # Any admitted peer may ask a node to leave, and that is no fault.
 _SPOKEN: Final = tuple(kind for kind in Kind if kind not in (Kind.HELLO, Kind.BYE))  # they end a session

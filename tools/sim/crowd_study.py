@@ -2,7 +2,7 @@
 
 SWIM and HyParView are the production code. Links, processor time and the scheduler are a model. Records and Plumtree
 enter only as costs of a member change and of a new link. The variant `unguarded` turns off all that
-`topologies.swim.crowd` adds: batches, longer timeouts in a join storm, and the direct choice of neighbours.
+`topologies.swim.join_storm` adds: batches, longer timeouts in a join storm, and the direct choice of neighbours.
 """
 
 import collections
@@ -16,9 +16,9 @@ from typing import Any, Final
 
 from fdn.runtime.membership.machine_load import RUNNABLE_PER_CORE
 from fdn.topologies import overlay, swim
+from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
-from fdn.topologies.sizes import LARGE_MEMBERS
 from fdn.topologies.swim.messages import Gossip, PushPull
 from tools.sim.study import Study, StudyRequest
 
@@ -38,7 +38,7 @@ _RECORD_S: Final = 0.02e-3  # comparing one record with a new neighbour
 _NODES_PER_CORE: Final = 50  # as with 100 processes on two cores
 _SLICE_S: Final = 0.003  # of the round-robin scheduler
 _HANDSHAKE_S: Final = 2.0
-_CROWD_PATIENCE: Final = 8
+_STORM_TIMEOUT_FACTOR: Final = 8
 _LATE_S: Final = 0.05
 _LIMIT_S: Final = 120.0
 _CALM_S: Final = 10.0  # watched after the formation
@@ -142,14 +142,14 @@ class _Node:
 
     def join(self) -> None:
         self.swim.is_joining = self._is_guarded
-        self._look_at_load()
+        self._check_load()
         self._dial(_SEED)
 
     def notice_lag(self) -> None:
         lag_s = self._machine.now - self._due_at
         if lag_s >= _LATE_S:
             self._due_at = math.inf
-            self._feed(swim.Late(lag_s))
+            self._feed(swim.RanLate(lag_s))
 
     def set_timer(self) -> None:
         deadlines = (self.swim.next_deadline(), self._overlay.next_deadline())
@@ -166,14 +166,14 @@ class _Node:
         self._timer_at = self._due_at = math.inf
         self._feed(swim.Tick())
         self._feed_overlay(swim.Tick())
-        self._look_at_load()
+        self._check_load()
 
-    def _look_at_load(self) -> None:
+    def _check_load(self) -> None:
         if self._is_guarded and self._machine.is_overloaded:
-            self._feed(swim.Starved())
+            self._feed(swim.CpuStarved())
 
     def _is_crowded(self) -> bool:
-        return self.swim.is_crowded(self._machine.now)
+        return self.swim.is_join_storm(self._machine.now)
 
     # -- the cores
 
@@ -183,7 +183,7 @@ class _Node:
                 self._send(effect.peer, effect.message)
             elif isinstance(effect, swim.MemberChanged):
                 self._on_changed(effect)
-            elif isinstance(effect, swim.Admitted):
+            elif isinstance(effect, swim.JoinersAdmitted):
                 for change in effect.changes:
                     self._on_changed(change)
                 self._announce(effect.joiners)
@@ -251,17 +251,21 @@ class _Node:
         else:
             link.pending.append(message)
 
-    def _dial(self, peer: NodeId, patience: int = 1) -> _Link:
+    def _dial(self, peer: NodeId, timeout_factor: int = 1) -> _Link:
         if peer not in self._links:
             link = self._links[peer] = _Link()
             self._machine.counts["dials"] += 1
             self.owed_s += _DIAL_S
-            self._emit(peer, self._machine.nodes[peer]._on_hello, swim.Met(self.swim.me, self.swim.is_joining), link)
-            timeout_s = _HANDSHAKE_S * (_CROWD_PATIENCE if self.swim.is_patient(self._machine.now) else patience)
+            self._emit(
+                peer, self._machine.nodes[peer]._on_hello, swim.PeerMet(self.swim.me, self.swim.is_joining), link
+            )
+            timeout_s = _HANDSHAKE_S * (
+                _STORM_TIMEOUT_FACTOR if self.swim.is_cluster_slow(self._machine.now) else timeout_factor
+            )
             self._machine.at(self._machine.now + self.owed_s + timeout_s, self._on_handshake_due, peer, link)
         return self._links[peer]
 
-    def _on_hello(self, met: swim.Met, link: _Link) -> None:
+    def _on_hello(self, met: swim.PeerMet, link: _Link) -> None:
         self.owed_s += _ACCEPT_S
         self._emit(met.claim.subject, self._machine.nodes[met.claim.subject]._on_welcome, self.swim.me, link)
         self._feed(met)
@@ -270,7 +274,7 @@ class _Node:
         peer = claim.subject
         if self._links.get(peer) is link:
             link.is_open = True
-            self._feed(swim.Met(claim))
+            self._feed(swim.PeerMet(claim))
             while link.pending:
                 self._send(peer, link.pending.pop(0))
             if peer in self._wanted:
@@ -286,9 +290,9 @@ class _Node:
         del self._links[peer]
         if peer in self._wanted:
             self._feed_overlay(overlay.LinkDown(peer, "no WELCOME"))
-            self._feed(swim.Evidence(peer, swim.EvidenceKind.UNREACHABLE))
+            self._feed(swim.LinkEvidence(peer, swim.EvidenceKind.UNREACHABLE))
         if not self.swim.stats().members:
-            self._dial(_SEED, _CROWD_PATIENCE if self._is_guarded else 1)
+            self._dial(_SEED, _STORM_TIMEOUT_FACTOR if self._is_guarded else 1)
 
 
 def play(count: int, seed: int, *, is_guarded: bool, progress: Callable[[str], object] = str) -> dict[str, Any]:

@@ -13,14 +13,14 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
-from fdn.coordination.leaderless.replica import Make, Replica, ReplicaEffect, RestoreEntry
+from fdn.coordination.leaderless.crdt_replica import ApplyUpdate, CrdtReplica, ReplicaEffect, RestoreEntry
+from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
 from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
     EntryChanged,
-    Peers,
+    SetSyncPeers,
     VersionedEntry,
 )
 from fdn.topologies.anti_entropy.messages import Entries
@@ -60,14 +60,14 @@ class Changer:
         self._number = 0
         self._changes_at = process.now
         settings = AntiEntropySettings(interval_s=1.0)
-        self.replica = Replica(NodeId(process.name), settings, random.Random(process.rng.random()))
+        self.replica = CrdtReplica(NodeId(process.name), settings, random.Random(process.rng.random()))
         for record in process.disk.records():
             if zlib.crc32(record[_CHECK_BYTES:]) == int.from_bytes(record[:_CHECK_BYTES]):  # else it was torn
                 self.replica.handle(RestoreEntry(_decoder.decode(record[_CHECK_BYTES:])), process.now)
 
     def on_start(self) -> None:
         """Begin periodic anti-entropy with all other replicas."""
-        self._feed(Peers(frozenset(map(NodeId, self._others))))
+        self._feed(SetSyncPeers(frozenset(map(NodeId, self._others))))
 
     def on_message(self, sender: str, message: Any) -> None:
         """Handle an anti-entropy message from another replica."""
@@ -91,7 +91,7 @@ class Changer:
             ObjectUpdate(CrdtKind.MAP, "m", process.rng.choice("abc"), element.encode()),
         )
         change = process.rng.choice(changes)
-        effects = self._feed(Make(change, _WALL_MS + int(1000 * process.now)))
+        effects = self._feed(ApplyUpdate(change, _WALL_MS + int(1000 * process.now)))
         records = [_record(effect.entry) for effect in effects if isinstance(effect, EntryChanged)]
 
         def done(outcome: DiskOutcome) -> None:
@@ -159,7 +159,7 @@ def _play(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figu
     return {"converged_s": converged_s, "elements": len(elements), "counted": counted, "faults": len(schedule)}
 
 
-def _replica(process: Process) -> Replica:
+def _replica(process: Process) -> CrdtReplica:
     assert isinstance(process.program, Changer)
     return process.program.replica
 

@@ -131,7 +131,7 @@ def write_gap_s(operations: Iterable[Operation], until_s: float | None = None) -
         operations: Everything but a "get" is a write.
         until_s: Virtual time at which the last gap ends; the last answer if None.
     """
-    told = sorted(it.return_ns for it in operations if it.op != "get" and it.outcome is Outcome.OK and it.return_ns)
+    acked_ns = sorted(it.return_ns for it in operations if it.op != "get" and it.outcome is Outcome.OK and it.return_ns)
     if until_s is not None:
-        told.append(round((STARTS_AT + until_s) * 1e9))
-    return max((after - before for before, after in itertools.pairwise(told)), default=0) / 1e9
+        acked_ns.append(round((STARTS_AT + until_s) * 1e9))
+    return max((after - before for before, after in itertools.pairwise(acked_ns)), default=0) / 1e9

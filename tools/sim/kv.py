@@ -186,7 +186,7 @@ class KvClient:
             if self._operation is None:
                 self._begin()
             if self._operation is not None:
-                self._ask()
+                self._send_request()
 
     def next_deadline(self) -> float | None:
         deadlines = [at for at in (self._act_at, self._gives_up_at if self._operation else None) if at is not None]
@@ -225,7 +225,7 @@ class KvClient:
         self._is_silent = False
         self._gives_up_at = self._process.now + self._settings.patience_s
 
-    def _ask(self) -> None:
+    def _send_request(self) -> None:
         assert self._request is not None
         if self._is_silent:
             self._server = self._another(self._server)

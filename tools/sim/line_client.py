@@ -11,17 +11,17 @@ import dataclasses
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
-from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, Push
+from fdn.consensus.claims import AddClaim, Claim, ClaimKind, PushItem, RemoveClaim
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
     CloseSession,
     Command,
-    Do,
     Failure,
     Guard,
     OpenSession,
     Operation,
     Put,
+    SessionCommand,
     Txn,
     TxnResult,
     encode_command,
@@ -41,9 +41,9 @@ SIZES: Final = {ClaimKind.SEMAPHORE: SEMAPHORE_SIZE, ClaimKind.BARRIER: BARRIER_
 # the history's names for acquiring and releasing
 VERBS: Final = {ClaimKind.QUEUE: ("take", "done"), ClaimKind.BARRIER: ("meet", "part")}
 _LONG_S: Final = 10_000.0
-_REPEAT_S: Final = 0.3  # without a reply, the request is resent after this long
-_LOOK_S: Final = 0.05  # between two polls of a waiting claim
-_PATIENCE_S: Final = (0.5, 2.0, _LONG_S)  # the choices for the request timeout of one wait
+_RESEND_S: Final = 0.3  # without a reply, the request is resent after this long
+_POLL_S: Final = 0.05  # between two polls of a waiting claim
+_TIMEOUTS_S: Final = (0.5, 2.0, _LONG_S)  # the choices for the request timeout of one wait
 _UNANSWERED: Final = object()
 
 Script = Generator["Request | tuple[Request, float] | float", Any, Any]
@@ -96,7 +96,7 @@ class LineClient:
         self._serial = 0
         self._server = settings.servers[number % len(settings.servers)]
         # by serial: request, resend time, callback
-        self._asked: dict[int, tuple[Request, float, Callable[[Any], None]]] = {}
+        self._in_flight: dict[int, tuple[Request, float, Callable[[Any], None]]] = {}
         self._script: Script = self._live()
         self._wakes_at: float | None = None
         self._session = 0
@@ -119,33 +119,33 @@ class LineClient:
         self._go_on(None)
 
     def on_message(self, sender: str, message: Reply) -> None:
-        asked = self._asked.get(message.serial)
+        asked = self._in_flight.get(message.serial)
         if asked is None:
             return  # a duplicate reply
         if message.refused or (message.output is None and asked[0].op == "renew"):
             self._server = message.leader or self._another()
-            self._asked[message.serial] = (asked[0], self._process.now + _LOOK_S, asked[2])
+            self._in_flight[message.serial] = (asked[0], self._process.now + _POLL_S, asked[2])
             return
-        del self._asked[message.serial]
+        del self._in_flight[message.serial]
         self.answered_at = self._process.world.now
         asked[2](message.output)
 
     def on_tick(self) -> None:
         now = self._process.now
-        for serial, (request, again_at, done) in list(self._asked.items()):
+        for serial, (request, again_at, done) in list(self._in_flight.items()):
             if again_at <= now:
-                self._asked[serial] = (request, now + _REPEAT_S, done)
+                self._in_flight[serial] = (request, now + _RESEND_S, done)
                 self._process.send(self._server, request)
                 self._server = self._another()
         if self._renews_at is not None and self._renews_at <= now:
             self._renew()
         if self._wakes_at is not None and self._wakes_at <= now:
             if self._abandons is not None:
-                del self._asked[self._abandons.serial]
+                del self._in_flight[self._abandons.serial]
             self._go_on(None if self._abandons is None else _UNANSWERED)
 
     def next_deadline(self) -> float | None:
-        times = [again_at for _, again_at, _ in self._asked.values()]
+        times = [again_at for _, again_at, _ in self._in_flight.values()]
         return min([at for at in (*times, self._wakes_at, self._renews_at) if at is not None], default=None)
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
@@ -165,16 +165,16 @@ class LineClient:
             self._renews_at = None
             return
         if isinstance(wanted, Request):
-            self._ask(wanted, self._go_on)
+            self._send_request(wanted, self._go_on)
         elif isinstance(wanted, tuple):
-            self._abandons, patience_s = wanted
-            self._wakes_at = self._process.now + patience_s
-            self._ask(self._abandons, self._go_on)
+            self._abandons, timeout_s = wanted
+            self._wakes_at = self._process.now + timeout_s
+            self._send_request(self._abandons, self._go_on)
         else:
             self._wakes_at = self._process.now + wanted
 
-    def _ask(self, request: Request, done: Callable[[Any], None]) -> None:
-        self._asked[request.serial] = (request, self._process.now + _REPEAT_S, done)
+    def _send_request(self, request: Request, done: Callable[[Any], None]) -> None:
+        self._in_flight[request.serial] = (request, self._process.now + _RESEND_S, done)
         self._process.send(self._server, request)
 
     def _request(self, op: str, key: str = "", input: Any = None) -> Request:
@@ -186,7 +186,7 @@ class LineClient:
 
     def _do(self, operation: Operation) -> Request:
         self._sequence += 1
-        return self._command(Do(LogIndex(self._session), self._sequence, self._sequence - 1, operation))
+        return self._command(SessionCommand(LogIndex(self._session), self._sequence, self._sequence - 1, operation))
 
     def _another(self) -> str:
         return self._process.rng.choice(self._settings.servers)
@@ -206,7 +206,7 @@ class LineClient:
             self._lease = self._lease.renewed(sent_at, self._process.now)
             self._lives_until(true_at + self._settings.ttl_s)
 
-        self._ask(self._request("renew", input=session), renewed)
+        self._send_request(self._request("renew", input=session), renewed)
 
     def _lives_until(self, true_at: float) -> None:
         if self._settings.clocks_hold:
@@ -241,7 +241,7 @@ class LineClient:
         for _ in range(rng.randint(0, 2) if kind is ClaimKind.QUEUE else 0):
             item = f"{self._process.name}-{self._process.life}-{self._serial}"
             push = self._history.invoke(self._number, "push", name, item)
-            self._history.ok(push, (yield self._do(Push(name, item.encode()))) and None)
+            self._history.ok(push, (yield self._do(PushItem(name, item.encode()))) and None)
         self._claims += 1
         me = f"{self._process.name}-{self._process.life}-{self._claims}"
         permits = rng.randint(1, SEMAPHORE_SIZE) if kind is ClaimKind.SEMAPHORE else 1
@@ -250,9 +250,9 @@ class LineClient:
         taken = self._history.invoke(self._number, verb, name, [me, permits] if kind not in VERBS else me)
         self._expiries[self._claims] = self._history.invoke(self._number, "expire", name, me)
         self._lives_until(self._lives_true)
-        patience_s = rng.choice(_PATIENCE_S)
-        enter = Enter(kind, name, size, permits, value=me.encode(), session=self._lease_session)
-        claim = yield self._do(enter), patience_s
+        timeout_s = rng.choice(_TIMEOUTS_S)
+        enter = AddClaim(kind, name, size, permits, value=me.encode(), session=self._lease_session)
+        claim = yield self._do(enter), timeout_s
         if claim is _UNANSWERED:
             return (yield from self._clean_up(kind, name, me, 0))
         if isinstance(claim, Failure):
@@ -261,8 +261,8 @@ class LineClient:
             return None
         number, gives_up_at = claim.number, self._process.now + 3.0 * rng.random()
         while claim is not None and not claim.token and self._is_safe and self._process.now < gives_up_at:
-            yield _LOOK_S
-            claim = yield self._request("claim", input=[kind, name, number]), patience_s
+            yield _POLL_S
+            claim = yield self._request("claim", input=[kind, name, number]), timeout_s
             if claim is _UNANSWERED:
                 return (yield from self._clean_up(kind, name, me, number))
         if claim is not None and claim.token:
@@ -305,7 +305,7 @@ class LineClient:
 
     def _let_go(self, kind: ClaimKind, name: str, me: str, number: int, taken: Noted) -> Script:
         release = self._history.invoke(self._number, VERBS.get(kind, ("acquire", "release"))[1], name, me)
-        left = yield self._do(Leave(kind, name, number))
+        left = yield self._do(RemoveClaim(kind, name, number))
         if taken.return_ns is None:  # it gave up waiting, and may have got it just then
             if left is None:
                 return  # its outcome is unknown

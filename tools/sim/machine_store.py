@@ -49,10 +49,10 @@ class MachineStore(StateMachine):
                 return rows[0].value if rows else None
             case "claim":
                 kind, name, number = request.input
-                line = self.machine.lines.get(ClaimKind(kind), name)
+                line = self.machine.wait_queues.get(ClaimKind(kind), name)
                 return None if line is None else line.find(number)
             case "line":
-                line = self.machine.lines.get(*request.input)
+                line = self.machine.wait_queues.get(*request.input)
                 return [] if line is None else [holder.value.decode() for holder in line.holders]
             case "renew":
                 return self._leases.renew(request.input, now) if self._leads else None
@@ -61,9 +61,9 @@ class MachineStore(StateMachine):
 
     def on_role(self, leads: bool, now: float) -> None:
         if leads and not self._leads:
-            self._leases.lead(self.machine.sessions, now)
+            self._leases.become_leader(self.machine.sessions, now)
         elif not leads:
-            self._leases.follow()
+            self._leases.become_follower()
         self._leads = leads
 
     def next_deadline(self) -> float | None:
@@ -74,7 +74,7 @@ class MachineStore(StateMachine):
         return encode_command(ExpireSessions(self._expiring)) if self._expiring else None
 
     def undone(self, now: float) -> None:
-        self._leases.undone(self._expiring, now)
+        self._leases.retry_expiry(self._expiring, now)
 
     def _on_session(self, number: LogIndex, ttl_s: float | None) -> None:
         if ttl_s is None:

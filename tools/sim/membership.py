@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, assert_never
 
 from fdn.topologies.full_mesh import FullMesh
-from fdn.topologies.healer import Dial, Healer, HealerInput, HealerSettings, SeedAnswered
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,
@@ -26,18 +25,19 @@ from fdn.topologies.overlay import (
     OverlayReceived,
     OverlaySend,
 )
+from fdn.topologies.partition_healer import Dial, HealerInput, HealerSettings, PartitionHealer, SeedReplied
 from fdn.topologies.swim import (
-    Admitted,
     Effect,
-    Evidence,
     EvidenceKind,
     Input,
-    Late,
+    JoinersAdmitted,
+    JoinersPreviewed,
+    LinkEvidence,
     MemberChanged,
     MemberClaim,
-    Met,
     Neighbours,
-    Previewed,
+    PeerMet,
+    RanLate,
     Received,
     Refuted,
     Send,
@@ -117,7 +117,9 @@ class Member:
         self.swim = settings.core(claim, settings.swim, process.rng)
         self.changes: list[MemberChanged] = []
         self.on_changed: Callable[[], object] = lambda: None
-        self._healer = Healer(me, [_SCHEME + seed for seed in settings.seeds], _CHANNEL, settings.healer, process.rng)
+        self._healer = PartitionHealer(
+            me, [_SCHEME + seed for seed in settings.seeds], _CHANNEL, settings.healer, process.rng
+        )
         self._overlay = settings.overlay(claim, process.rng) if settings.overlay is not None else None
         self._noticed = math.nan  # the last deadline whose lateness was reported
         self._due = math.inf  # the next deadline; infinite once its lateness was reported
@@ -147,7 +149,7 @@ class Member:
             for start in range(0, len(told), CLAIMS_MAX):
                 self._feed(Received(told[0].subject, PushPull(told[start : start + CLAIMS_MAX])))
             for subject in others:
-                self.swim._teller.news.forget(subject)
+                self.swim._gossiper.queue.forget(subject)
         self.swim._due_is_known = False
 
     def _remember(self, others: dict[NodeId, MemberClaim]) -> None:
@@ -190,7 +192,7 @@ class Member:
         self._notice_lag()
         if sender != self._process.name:
             self._believed.add(sender)
-            self._feed(Met(greeting))
+            self._feed(PeerMet(greeting))
         return self.swim.me
 
     def on_closed(self, peer: str) -> None:
@@ -238,7 +240,7 @@ class Member:
         lag_s = self._process.now - self._due
         if lag_s >= _LATE_S:
             self._noticed, self._due = self._due, math.inf
-            self._feed(Late(lag_s))
+            self._feed(RanLate(lag_s))
 
     def _feed(self, input: Input) -> None:
         self._carry_out(self.swim.handle(input, self._process.now))
@@ -250,7 +252,7 @@ class Member:
                     self._send(peer, message)
                 case MemberChanged():
                     self._on_changed(effect)
-                case Admitted() | Previewed():
+                case JoinersAdmitted() | JoinersPreviewed():
                     raise AssertionError("no node of this model greets as a newcomer")
                 case Refuted(me):
                     self._process.note("refutes", *me.incarnation)
@@ -321,9 +323,9 @@ class Member:
         def on_dialled(outcome: DialOutcome, reply: MemberClaim) -> None:
             if outcome is not DialOutcome.ANSWERED:
                 return
-            self._heal(SeedAnswered(endpoint, reply.subject))
+            self._heal(SeedReplied(endpoint, reply.subject))
             if reply.subject != self._process.name:
-                self._feed(Met(reply))
+                self._feed(PeerMet(reply))
 
         self._process.dial(endpoint.removeprefix(_SCHEME), self.swim.me, on_dialled)
 
@@ -341,7 +343,7 @@ class Member:
                 link.opened = True
                 link.attempts = 0
                 self._process.link(peer)
-                self._feed(Met(reply))
+                self._feed(PeerMet(reply))
                 pending, link.pending = link.pending, []
                 for message in pending:
                     self._send(peer, message)
@@ -361,4 +363,4 @@ class Member:
         self._links_due = None
         self._redials[peer] = self._process.now + pause_s * self._process.rng.uniform(0.5, 1.0)
         self._feed_overlay(LinkDown(peer, kind.value))
-        self._feed(Evidence(peer, kind))
+        self._feed(LinkEvidence(peer, kind))

@@ -206,14 +206,14 @@ class Network:
         links = self._links.get(target, {})
         if source in links:
             links[source] = _HUNG_UP
-            self._tell_closed(target, source)
+            self._notify_closed(target, source)
 
     def on_ended(self, name: str) -> None:
         """Handle the end of a process: its kernel closes its connections, and each reachable peer is told."""
         for links in self._links.values():
             links.pop(name, None)
         for source in self._links.get(name, {}):
-            self._tell_closed(name, source)
+            self._notify_closed(name, source)
 
     # -- in flight
 
@@ -225,7 +225,7 @@ class Network:
         if life is not None and (self._links[target].get(source) != life or life != process.life or not process.up):
             self._dropped += 1
             if process.up or source in self._links[target]:
-                self._tell_closed(target, source)
+                self._notify_closed(target, source)
             return
         if not process.up:
             self._dropped += 1
@@ -251,7 +251,7 @@ class Network:
         if latency_s is not None:
             self._world.after(latency_s, self._processes[source].on_dialled, life, attempt, outcome, reply)
 
-    def _tell_closed(self, target: str, source: str) -> None:
+    def _notify_closed(self, target: str, source: str) -> None:
         latency_s = self._one_way_s(target, source)
         if latency_s is not None:
             self._world.after(latency_s, self._on_fin, target, source)

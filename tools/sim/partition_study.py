@@ -41,7 +41,7 @@ _AWAKE_S: Final = 30.0
 _LIVES_THROUGH: Final = (5, "halves")  # the size and split that the first seed simulates without a pause
 _PROMISE_S: Final = 10.0
 _GIVES_UP_S: Final = 60.0
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 _LINKS: Final = ("contact", "views", "links")
 
 
@@ -193,7 +193,7 @@ class _Cluster:
         while not condition():
             if self._simulation.world.now >= ends_at:
                 return  # the reported time then exceeds the promised bound
-            self._simulation.run(_LOOK_S)
+            self._simulation.run(_POLL_S)
 
     def _member(self, name: str) -> Member:
         program = self._simulation.processes[name].program
@@ -203,7 +203,7 @@ class _Cluster:
     def _is_in_contact(self, split: _Split) -> bool:
         pairs = ((split.one, split.other), (split.other, split.one))
         return any(
-            (held := self._member(name).swim.held(NodeId(peer))) is not None and held.status is Status.ALIVE
+            (held := self._member(name).swim.claim_about(NodeId(peer))) is not None and held.status is Status.ALIVE
             for ours, theirs in pairs
             for name in ours
             for peer in theirs

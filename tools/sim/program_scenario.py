@@ -17,8 +17,8 @@ from typing import Any, Final
 import msgspec
 
 import fdn
-from fdn.services.tasks.records import BEFORE, FlowExport
-from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
+from fdn.services.tasks.records import BEFORE, WorkflowExport
+from fdn.services.workflows.history_check import HistoryVerdict, check_history, read_export
 from fdn.testing import Cluster, virtual
 from fdn.testing.trials import repeatable
 from tools.sim import program_effects
@@ -83,7 +83,7 @@ class _Story:
         self._builds = {f"worker{it}": "old" for it in range(1, nodes)}
         self._is_checked = world.rng("check").random() < 0.25
         self._verdicts: dict[str, HistoryVerdict] = {}  # of the workflows that were unfinished at the check
-        self._exports: dict[str, FlowExport] = {}
+        self._exports: dict[str, WorkflowExport] = {}
         self._down: set[str] = set()
         self._calm_from = math.inf
         self._is_rolled_out = False
@@ -160,7 +160,7 @@ class _Story:
                 if info.state == "failed" and not is_planned:
                     book.findings.append(f"stuck: it has failed with {info.error}")
                 # A checked workflow goes on only if it has failed before the place that the check has named.
-                goes_on = self._verdicts[name].misfit if name in self._verdicts else rng.random() < 0.7
+                goes_on = self._verdicts[name].mismatch if name in self._verdicts else rng.random() < 0.7
                 if info.state == "succeeded" or book.round or not goes_on:
                     break
                 book.round += 1
@@ -216,13 +216,13 @@ class _Story:
     async def _judge_check(self, name: str, has_misfit: bool) -> list[str]:
         verdict = self._verdicts[name]
         self.figures["checked"] += 1
-        self.figures["named"] += bool(verdict.misfit)
-        if bool(verdict.misfit) != has_misfit:
+        self.figures["named"] += bool(verdict.mismatch)
+        if bool(verdict.mismatch) != has_misfit:
             # No check knows which branch a future result selects. With those results, it must be right.
             results = {f"if-{label}": key for label, key in BOOKS[name].done.items()}
             verdict = await check_history(self._apps["new"].tasks[name], self._exports[name], results)
             self.figures["unforeseeable"] += 1
-        if bool(verdict.misfit) == has_misfit and not verdict.doubt:
+        if bool(verdict.mismatch) == has_misfit and not verdict.uncertainty:
             return []
         return [f"{'missed' if has_misfit else 'falsely_named'}: {verdict}"]
 

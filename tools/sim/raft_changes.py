@@ -28,7 +28,7 @@ class Change:
     def begin(self, simulation: Simulation) -> Callable[[], object]:
         voters = frozenset(map(NodeId, self.voters))
         learners = frozenset(map(NodeId, self.learners))
-        _ask_all(simulation, lambda request: ChangeMembers(request, voters, learners))
+        _submit_to_all(simulation, lambda request: ChangeMembers(request, voters, learners))
         return _nothing
 
 
@@ -42,7 +42,7 @@ class HandOver:
 
     def begin(self, simulation: Simulation) -> Callable[[], object]:
         target = None if self.target is None else NodeId(self.target)
-        _ask_all(simulation, lambda request: TransferLeadership(request, target))
+        _submit_to_all(simulation, lambda request: TransferLeadership(request, target))
         return _nothing
 
 
@@ -61,7 +61,7 @@ def changes(rng: random.Random, names: Sequence[str], seconds: float, per_minute
     return tuple(made)
 
 
-def _ask_all(simulation: Simulation, make: Callable[[int], ChangeMembers | TransferLeadership]) -> None:
+def _submit_to_all(simulation: Simulation, make: Callable[[int], ChangeMembers | TransferLeadership]) -> None:
     """Submit the request to every running member. All but the leader refuse it."""
     for process in simulation.processes.values():
         if process.up and isinstance(process.program, RaftMember):

@@ -18,7 +18,6 @@ from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import (
     Apply,
-    Changed,
     ChangeMembers,
     ChunkRead,
     ClockJumped,
@@ -44,6 +43,7 @@ from fdn.consensus.raft import (
     RequestResult,
     Restore,
     Restored,
+    RoleChanged,
     Send,
     Snapshot,
     SnapshotFailed,
@@ -121,7 +121,7 @@ class RaftMemberSettings:
     lease_reads: bool = False
     store: Callable[[bytes], StateMachine] = KvStore
 
-    def founding(self, name: str) -> Snapshot:
+    def bootstrap_snapshot(self, name: str) -> Snapshot:
         """Return a member's bootstrap snapshot: with the initial configuration, or without one for a spare."""
         if name in self.spares:
             return Snapshot(LogIndex(0), Term(0))
@@ -147,7 +147,7 @@ class RaftMember:
         self._watch = watch
         self._process = process
         self._journal = Journal()
-        self._base = _Base(settings.founding(process.name), b"", Term(0), None, ())
+        self._base = _Base(settings.bootstrap_snapshot(process.name), b"", Term(0), None, ())
         self._entries: list[Entry] = []  # the log on disk, once all pending writes have finished
         self._inputs: collections.deque[Input] = collections.deque()
         self._is_feeding = False
@@ -358,7 +358,7 @@ class RaftMember:
                 self._apply(effect)
             case RequestResult():
                 self._answer(effect)
-            case Changed():
+            case RoleChanged():
                 self._process.note(effect.role.value, effect.term, effect.leader, effect.cause.value, effect.detail)
                 self.store.on_role(effect.role is RaftRole.LEADER, self._process.now)
             case TakeSnapshot(index):

@@ -29,7 +29,7 @@ _KEY_LASTS_S: Final = 2.0
 _KEYS: Final = 4  # at a time
 _PAIR: Final = "ab"  # the two keys of a transaction
 _TIMEOUT_S: Final = 2.0
-_PAUSE_S: Final = 0.02  # a client's backoff after an error
+_BACKOFF_S: Final = 0.02  # a client's backoff after an error
 _READY_S: Final = 120.0
 _KINDS: Final = ("kill", "pause", "cut")
 
@@ -80,7 +80,7 @@ class Clients:
                     while await self._operate(client, number, rng) and not self._stopping:
                         pass
             except Error:
-                await asyncio.sleep(_PAUSE_S)  # this node does not answer; another may
+                await asyncio.sleep(_BACKOFF_S)  # this node does not answer; another may
 
     async def _operate(self, client: Client, number: int, rng: random.Random) -> bool:
         """Run one random operation. Return whether it got a reply."""
@@ -100,7 +100,7 @@ class Clients:
 
     async def _read(self, client: Client, number: int, key: str) -> Any:
         operation = self.history.invoke(number, "get", key)
-        answer = await self._answer(client, operation, "fdn.kv.get", {"key": key, "timeout_s": _TIMEOUT_S})
+        answer = await self._request(client, operation, "fdn.kv.get", {"key": key, "timeout_s": _TIMEOUT_S})
         if answer is None:
             return _UNANSWERED
         value = answer["rows"][0]["value"].decode() if answer["rows"] else None
@@ -114,7 +114,7 @@ class Clients:
             expected, value = input
             when = [_condition(key, expected)]
         wanted = {"when": when, "then": [{"op": "put", "key": key, "value": value}], "timeout_s": _TIMEOUT_S}
-        answer = await self._answer(client, operation, "fdn.kv.txn", wanted)
+        answer = await self._request(client, operation, "fdn.kv.txn", wanted)
         if answer is None:
             return False
         self.history.ok(operation, answer["succeeded"] if op == "cas" else None)
@@ -133,7 +133,7 @@ class Clients:
             "otherwise": reads,
             "timeout_s": _TIMEOUT_S,
         }
-        answer = await self._answer(client, operation, "fdn.kv.txn", wanted)
+        answer = await self._request(client, operation, "fdn.kv.txn", wanted)
         if answer is None:
             return False
         rows = answer["rows"][-len(_PAIR) :]
@@ -142,7 +142,7 @@ class Clients:
         self.history.ok(operation, [answer["succeeded"], now])
         return True
 
-    async def _answer(self, client: Client, operation: Operation, request: str, wanted: Any) -> Any:
+    async def _request(self, client: Client, operation: Operation, request: str, wanted: Any) -> Any:
         """Send the request, and return its reply, or None after any error."""
         try:
             return await client.call(request, wanted, channel="coordination")

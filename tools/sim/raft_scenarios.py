@@ -70,12 +70,12 @@ class _Group:
 
     def members(self, count: int) -> RaftMemberSettings:
         """Return the settings of all members, with `count` initial voters."""
-        founders = tuple(f"n{number}" for number in range(count))
+        voters = tuple(f"n{number}" for number in range(count))
         return RaftMemberSettings(
             raft=self.raft,
-            voters=founders,
+            voters=voters,
             spares=tuple(f"s{number}" for number in range(self.spares_count)),
-            witnesses=founders[-1:] if self.has_witness else (),
+            witnesses=voters[-1:] if self.has_witness else (),
             lease_reads=self.lease_reads,
         )
 

@@ -1,7 +1,7 @@
 """Simulated replicas of quorum registers, and clients that use them and record their history.
 
-The clients drive `fdn.consensus.registers.Operation` as a node does. They retry until a timeout, use stand-ins in a
-sloppy quorum, and continue read repair after an operation has returned.
+The clients drive `fdn.consensus.registers.QuorumOperation` as a node does. They retry until a timeout, use stand-ins in
+a sloppy quorum, and continue read repair after an operation has returned.
 """
 
 import dataclasses
@@ -11,7 +11,16 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.registers import Ask, Copies, Load, Operation, Quorum, Register, Stamp, StoreCopy
+from fdn.consensus.registers import (
+    LoadRegister,
+    Quorum,
+    QuorumOperation,
+    Register,
+    RegisterStore,
+    ReplicaRequest,
+    Stamp,
+    StoreRegister,
+)
 from tools.sim.disk import DiskOutcome
 from tools.sim.history import History
 from tools.sim.history import Operation as Noted
@@ -23,7 +32,7 @@ _KEYS_MAX: Final = 10_000
 _SERIALS_A_LIFE: Final = 1_000_000
 _CHECK_BYTES: Final = 4
 _HAND_OVER_S: Final = 0.5
-_REPEAT_S: Final = 0.2
+_RESEND_S: Final = 0.2
 _GIVE_UP_S: Final = 3.0
 _REPAIR_S: Final = 1.0  # the longest time for read repair after an operation has returned
 
@@ -44,7 +53,7 @@ class RegisterReplica:
     def __init__(self, process: Process) -> None:
         self._process = process
         self._hands_over_at = process.now + _HAND_OVER_S
-        self.copies = Copies(_KEYS_MAX, _KEYS_MAX)
+        self.copies = RegisterStore(_KEYS_MAX, _KEYS_MAX)
         for record in process.disk.records():
             if zlib.crc32(record[_CHECK_BYTES:]) == int.from_bytes(record[:_CHECK_BYTES]):  # else it was torn
                 kept = _decoder.decode(record[_CHECK_BYTES:])
@@ -68,13 +77,13 @@ class RegisterReplica:
 
                 self._process.persist([zlib.crc32(body).to_bytes(_CHECK_BYTES) + body], done)
             case ((key, stamp), None):
-                self.copies.handed_over(sender, key, stamp)
+                self.copies.drop_hint(sender, key, stamp)
 
     def on_tick(self) -> None:
         """Send the registers that are kept for other replicas to their owners (hinted handoff)."""
         self._hands_over_at = self._process.now + _HAND_OVER_S
         for owner in self.copies.owners():
-            for key, register in self.copies.owed(owner):
+            for key, register in self.copies.hints_for(owner):
                 self._process.send(owner, ((key, register.stamp), key, register, ""))
 
     def next_deadline(self) -> float | None:
@@ -124,8 +133,8 @@ class RegisterClient:
         self._number = number
         self._process = process
         self._serial = process.life * _SERIALS_A_LIFE  # a late reply to an earlier run must not match a request
-        self._asked: dict[int, tuple[Ask, float]] = {}  # by serial: the request and its resend time
-        self._operation = Operation(settings.quorum)
+        self._in_flight: dict[int, tuple[ReplicaRequest, float]] = {}  # by serial: the request and its resend time
+        self._operation = QuorumOperation(settings.quorum)
         self._key = ""
         self._noted: Noted | None = None
         self._next_at = process.now + 0.1 * process.rng.random()  # when to begin the next one, or to give this one up
@@ -138,8 +147,8 @@ class RegisterClient:
     def on_message(self, sender: str, message: Any) -> None:
         """Handle a replica's reply."""
         serial, register = message
-        ask, _ = self._asked.pop(serial, (None, 0.0))
-        if isinstance(ask, Load):
+        ask, _ = self._in_flight.pop(serial, (None, 0.0))
+        if isinstance(ask, LoadRegister):
             self._send(self._operation.loaded(ask, register))
         elif ask is not None:
             self._operation.stored(ask)
@@ -159,15 +168,15 @@ class RegisterClient:
         if now >= self._next_at:
             self._begin()
             return
-        for serial, (ask, again_at) in list(self._asked.items()):
+        for serial, (ask, again_at) in list(self._in_flight.items()):
             if again_at <= now:
                 other = self._operation.failed(ask)
                 if other is not None:
-                    del self._asked[serial]
+                    del self._in_flight[serial]
                 self._send([other or ask], None if other is not None else serial)
 
     def next_deadline(self) -> float | None:
-        times = [again_at for _, again_at in self._asked.values()]
+        times = [again_at for _, again_at in self._in_flight.values()]
         return min([*times, self._next_at])
 
     def on_greeting(self, sender: str, greeting: Any) -> None:
@@ -178,7 +187,7 @@ class RegisterClient:
 
     def _begin(self) -> None:
         settings, rng, now = self._settings, self._process.rng, self._process.now
-        self._asked.clear()
+        self._in_flight.clear()
         self._noted = None  # if the last operation is not over, its outcome is unknown
         if self._process.world.elapsed_s >= settings.ends_at_s:
             self._next_at = math.inf
@@ -191,7 +200,7 @@ class RegisterClient:
         self._noted = self._history.invoke(
             self._number, "get" if new is None else "put", self._key, None if new is None else new[0].decode()
         )
-        self._operation = Operation(
+        self._operation = QuorumOperation(
             settings.quorum,
             new,
             rng.getrandbits(60),
@@ -200,12 +209,12 @@ class RegisterClient:
         )
         self._send(self._operation.begin())
 
-    def _send(self, asks: list[Ask], serial: int | None = None) -> None:
+    def _send(self, asks: list[ReplicaRequest], serial: int | None = None) -> None:
         for ask in asks:
             if serial is None:
                 self._serial += 1
             number = serial or self._serial
-            self._asked[number] = (ask, self._process.now + _REPEAT_S)
-            register = ask.register if isinstance(ask, StoreCopy) else None
+            self._in_flight[number] = (ask, self._process.now + _RESEND_S)
+            register = ask.register if isinstance(ask, StoreRegister) else None
             owner = "" if ask.node == ask.replica else ask.replica
             self._process.send(ask.node, (number, self._key, register, owner))

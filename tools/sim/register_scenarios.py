@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Final
 
-from fdn.consensus.registers import NEVER, Copies, Quorum
+from fdn.consensus.registers import NEVER, Quorum, RegisterStore
 from tools.sim import faults, linearizability
 from tools.sim.faults import Fault
 from tools.sim.history import History, Operation, Outcome
@@ -92,7 +92,7 @@ def _check_reads(operations: Sequence[Operation]) -> None:
             raise Violation(f"nobody has written what was read: {it}")
 
 
-def _check_copies(nodes: Sequence[Copies], replicas: int, clients: Sequence[RegisterClient]) -> None:
+def _check_copies(nodes: Sequence[RegisterStore], replicas: int, clients: Sequence[RegisterClient]) -> None:
     """Check that all replicas are equal, that none is older than an acknowledged write, and that no hint is left."""
     for key in {key for client in clients for key in client.answered}:
         stamps = {copies.load(key).stamp for copies in nodes[:replicas]}
@@ -103,7 +103,7 @@ def _check_copies(nodes: Sequence[Copies], replicas: int, clients: Sequence[Regi
         raise Violation("copies for others were not handed over")
 
 
-def _copies(node: Process) -> Copies:
+def _copies(node: Process) -> RegisterStore:
     assert isinstance(node.program, RegisterReplica)
     return node.program.copies
 

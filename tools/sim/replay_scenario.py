@@ -18,16 +18,16 @@ from typing import Any, Final, Literal
 import msgspec
 
 import fdn
-from fdn.services.log.orders import OrderAnswers
-from fdn.services.partitions.tenant import ORDERS, OutboxEntry
+from fdn.services.log.reply_cache import LogReplyCache
+from fdn.services.partitions.tenant import REPLY_CACHE_PREFIX, OutboxEntry
 from fdn.services.tasks import messages
-from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.records import UPDATE, StepRow
 from fdn.services.tasks.requests import NewTask, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.values import pack_arguments
-from fdn.services.tasks.worker.runner import RunnerHost, TaskRunner
-from fdn.services.workflows.runner import WorkflowRunner
+from fdn.services.tasks.task_leader import TaskLeader
+from fdn.services.tasks.value_encoding import pack_arguments
+from fdn.services.tasks.worker.task_runner import RunnerHost, TaskRunner
+from fdn.services.workflows.workflow_runner import WorkflowRunner
 from fdn.testing.clock import VirtualLoop
 from tools.sim.faults import Fault
 from tools.sim.replay_programs import CONSTRUCTS, Interpreter, Tree, generate, with_habits
@@ -51,7 +51,7 @@ class _Table:
     number = epoch = 0
     is_durable = True
     refusal = None
-    orders = OrderAnswers(ORDERS, (), 0)
+    reply_cache = LogReplyCache(REPLY_CACHE_PREFIX, (), 0)
 
     def __init__(self) -> None:
         self.leader: TaskLeader
@@ -75,7 +75,7 @@ class _Table:
                 self._keys.remove(key)
         loop = asyncio.get_running_loop()
         for entry in outbox:
-            loop.call_soon(self.leader.answer, "outbox", entry.request)
+            loop.call_soon(self.leader.handle_request, "outbox", entry.request)
         (commit := loop.create_future()).set_result(None)
         return commit
 
@@ -132,7 +132,7 @@ class _Run:
         self._leader.on_members(frozenset({"main", "child"}))
         children, self._runner = self._start(TaskRunner, "child"), self._start(WorkflowRunner, "main")
         try:
-            await self._ask(messages.AddTasks("main", [NewTask("one", packed=pack_arguments("main", (), {}))]))
+            await self._send_request(messages.AddTasks("main", [NewTask("one", packed=pack_arguments("main", (), {}))]))
             await self._rest(None)
             for number in range(_ACTIONS_MAX if script is None else len(script)):
                 if (action := self._draw() if script is None else script[number]) is None:
@@ -158,7 +158,7 @@ class _Run:
         return runner
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float = 0.0) -> bytes:
-        answer: bytes = await asyncio.shield(self._leader.answer(message.name, _encode(message)))
+        answer: bytes = await asyncio.shield(self._leader.handle_request(message.name, _encode(message)))
         if isinstance(message, messages.RecordSteps):
             self._awaited = message.awaited or self._awaited
             rows = msgspec.msgpack.decode(answer, type=list[StepRow] | None) or []
@@ -167,11 +167,13 @@ class _Run:
                 return _encode(None)  # the outcome is stored, and the grant is revoked
         return answer
 
-    async def _ask(self, message: messages.ToTaskLeader) -> bytes:
-        return await self._leader.answer("user", _encode(message))
+    async def _send_request(self, message: messages.ToTaskLeader) -> bytes:
+        return await self._leader.handle_request("user", _encode(message))
 
     async def _end(self) -> Any:
-        ends = msgspec.msgpack.decode(await self._ask(messages.AwaitEnds("main", ["one"], 0.0)), type=list[TaskEnd])
+        ends = msgspec.msgpack.decode(
+            await self._send_request(messages.AwaitEnds("main", ["one"], 0.0)), type=list[TaskEnd]
+        )
         return [(it.state, msgspec.msgpack.decode(it.packed) if it.packed else it.error) for it in ends]
 
     def _draw(self) -> _Action | None:
@@ -189,7 +191,7 @@ class _Run:
         elif kind == "signal":
             packed = _encode([str(number), number] if what.startswith(UPDATE) else number)
             with contextlib.suppress(fdn.Conflict):
-                await self._ask(messages.DeliverSignal("main", "one", what, str(number), packed))
+                await self._send_request(messages.DeliverSignal("main", "one", what, str(number), packed))
         elif what in self._running:
             self._running[what][1].set_result(number)
 

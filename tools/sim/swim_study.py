@@ -57,7 +57,7 @@ class _PaperSwim(Swim):
         super().__init__(me, settings, rng)
         self._prober.is_plain = True
 
-    def _allow_for_pause(self, now: float) -> None:
+    def _compensate_for_stall(self, now: float) -> None:
         self._last_now = now
 
     def _next_reminder_at(self, now: float) -> float:
@@ -66,7 +66,7 @@ class _PaperSwim(Swim):
     def _spared(self, now: float) -> set[NodeId]:
         return set()
 
-    def _accuses_a_past_life(self, message: Message) -> bool:
+    def _accuses_old_incarnation(self, message: Message) -> bool:
         return False
 
 
@@ -197,7 +197,7 @@ def _with_kills(settings: MemberSettings, request: StudyRequest) -> dict[str, An
 def _is_held_dead(simulation: Simulation, name: str, quantifier: Any) -> bool:
     return bool(
         quantifier(
-            (held := _member(process).swim.held(NodeId(name))) is not None and held.status is Status.DEAD
+            (held := _member(process).swim.claim_about(NodeId(name))) is not None and held.status is Status.DEAD
             for process in simulation.running()
         )
     )

@@ -217,7 +217,7 @@ class ValueCase:
             _, task = borders.ask("GET", f"/v1/tasks/keep{self.seed}/{self._task_id}")
             if not oracle.is_shown(self._values[1], task.get("result")):
                 self._fault("changed", "reload", f"{self._values[1]!r:.300} is shown as {task!r:.600}")
-            if why := oracle.misfit(task, borders.schema(f"/v1/tasks/keep{self.seed}/{{id}}", "result")):
+            if why := oracle.validation_error(task, borders.schema(f"/v1/tasks/keep{self.seed}/{{id}}", "result")):
                 self._fault("schema_disagrees", "reload", why)
 
     def use_stub(self, borders: Borders, stub: Callable[..., Any]) -> None:
@@ -265,7 +265,7 @@ class ValueCase:
 
     def _by_http(self, borders: Borders, sent: Any, value: Any) -> None:
         with self._at("http"):
-            if why := oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input")):
+            if why := oracle.validation_error(oracle.read(oracle.write(sent)), borders.schema(self.path, "input")):
                 self._fault("schema_disagrees", "http", f"a right value does not fit: {why}")
             status, answer = borders.ask("POST", self.path, sent)
             if status != 200:
@@ -273,7 +273,7 @@ class ValueCase:
             self._compare("http", value, self._module.received[-1])
             if self._returns and not oracle.is_shown(value, answer):
                 self._fault("changed", "http", f"{value!r:.300} is shown as {answer!r:.300}")
-            if why := oracle.misfit(answer, borders.schema(self.path, "result")):
+            if why := oracle.validation_error(answer, borders.schema(self.path, "result")):
                 self._fault("schema_disagrees", "http", f"the answer does not fit: {why}")
 
     def _by_command(self, borders: Borders, sent: Any, value: Any) -> None:
@@ -305,7 +305,7 @@ class ValueCase:
                 status, answer = borders.ask("POST", self.path, sent)
                 if status != 400:
                     self._fault("wrongly_accepted", "constraint", f"{status} for {sent!r:.300}")
-                if not oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input")):
+                if not oracle.validation_error(oracle.read(oracle.write(sent)), borders.schema(self.path, "input")):
                     self._fault("schema_disagrees", "constraint", f"the schema allows {sent!r:.300}, {answer!r:.200}")
         self.drawer.is_spoiling = False
 
@@ -313,7 +313,7 @@ class ValueCase:
         for _ in range(_MUTATIONS):
             sent = oracle.mutated(_without_alias(self.drawer.rng.choice(self._samples).json), self.drawer.rng)
             with self._at("mutation"):
-                why = oracle.misfit(oracle.read(oracle.write(sent)), borders.schema(self.path, "input"))
+                why = oracle.validation_error(oracle.read(oracle.write(sent)), borders.schema(self.path, "input"))
                 status, answer = borders.ask("POST", self.path, sent)
                 # The manual states each limit: integers beyond 64 bits, keys such as 1 and 01, and a lax model.
                 is_too_large = "any" in self.drawer.used and oracle.exceeds_64_bits(sent)

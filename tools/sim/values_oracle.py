@@ -20,7 +20,7 @@ import jsonschema
 import msgspec
 import pydantic
 
-__all__ = ("check_schema", "exceeds_64_bits", "is_same", "is_shown", "misfit", "mutated", "read", "write")
+__all__ = ("check_schema", "exceeds_64_bits", "is_same", "is_shown", "mutated", "read", "validation_error", "write")
 
 _ATOMS: Final[tuple[Any, ...]] = (
     None,
@@ -84,7 +84,7 @@ def check_schema(schema: Any) -> str:
     return ""
 
 
-def misfit(value: Any, schema: Any) -> str:
+def validation_error(value: Any, schema: Any) -> str:
     """Return why JSON does not fit a schema, or an empty text."""
     return next((f"{it.message:.200} at {it.json_path}" for it in _Validator(schema).iter_errors(value)), "")
 

@@ -75,5 +75,7 @@ def _ramp(caller: BenchProcess) -> float:
 
 
 def _offer(caller: BenchProcess, rates: Sequence[float], step_s: float) -> list[dict[str, Any]]:
-    answer = caller.ask("offer", len(rates) * step_s + 3 * _TIMEOUT_S, rates=rates, step_s=step_s, limit_s=_TIMEOUT_S)
+    answer = caller.request(
+        "offer", len(rates) * step_s + 3 * _TIMEOUT_S, rates=rates, step_s=step_s, limit_s=_TIMEOUT_S
+    )
     return list(answer["steps"])

@@ -19,7 +19,7 @@ from typing import Any, Final
 import psutil
 
 import fdn
-from fdn.hosting.own_process import settle_process
+from fdn.hosting.process_tuning import settle_process
 from fdn.hosting.processes.launcher import LaunchedProcess, launch
 from tools.runs import NONE, SOME, Targets, at_most, say
 from tools.soaks.cluster_nodes import TASK_NAMES, app, stuck

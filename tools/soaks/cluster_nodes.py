@@ -9,7 +9,7 @@ import sys
 from typing import Any, Final
 
 import fdn
-from fdn.hosting.own_process import settle_process
+from fdn.hosting.process_tuning import settle_process
 
 __all__ = ("TASK_NAMES", "Crowd", "app", "level", "stuck")
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from fdn.hosting.processes.views import is_whole
+from fdn.hosting.processes.member_views import is_converged
 from fdn.testing import ProcessCluster, eventually
 from tools.runs import RunParser, Targets, at_least, at_most, report
 
@@ -49,7 +49,7 @@ def cut(cluster: ProcessCluster, count: int, lasts_s: Sequence[float]) -> dict[s
                 for node in nodes:
                     eventually(
                         f"{node.name} sees all",
-                        lambda node=node: is_whole(list(node.members().values()), wanted),  # type: ignore[misc]
+                        lambda node=node: is_converged(list(node.members().values()), wanted),  # type: ignore[misc]
                         _GIVES_UP_S,
                     )
                 took_s = time.monotonic() - mended_at

@@ -34,10 +34,10 @@ import psutil
 
 import fdn
 from fdn.hosting.processes.launcher import launch
-from fdn.services.alerts.requests import NEWS
+from fdn.services.alerts.requests import HEALING_ACTION
 from fdn.services.healing.requests import HealingAction, ReadHealingHistory
 from fdn.testing.fault_proxy import FaultProxy
-from fdn.workers.limits import cores
+from fdn.workers.pool_limits import cores
 from tools.runs import MEASURED, NONE, SOME, Misses, RunParser, Targets, at_least, below, report, say
 from tools.soaks.healing_app import DESCRIPTORS_MAX, LIMITS
 from tools.soaks.healing_cluster import MARKER, NAMES, SupervisedCluster, insist, until
@@ -138,7 +138,7 @@ class _Trials:
         """Wait for the notifications of all actions, and return the ids of those that are missing."""
         self._judged = 0
         actions = await insist(self._actions)
-        wanted = {f"{NEWS}:{it.number}/{change}" for it in actions for change in ("begun", it.outcome)}
+        wanted = {f"{HEALING_ACTION}:{it.number}/{change}" for it in actions for change in ("begun", it.outcome)}
 
         async def is_told() -> bool:
             return wanted <= self._cluster.told()
@@ -281,7 +281,7 @@ class _Trials:
 
     async def _actions(self) -> list[HealingAction]:
         asked = ReadHealingHistory(limit=300)
-        found = asked.read_answer(await self._cluster.ask(asked.NAME, asked.to_payload()))
+        found = asked.read_reply(await self._cluster.ask(asked.NAME, asked.to_payload()))
         return [it for it in reversed(found.actions) if it.number > self._judged]
 
     async def _record(self, trial: dict[str, Any], is_right: Callable[[HealingAction], bool]) -> None:

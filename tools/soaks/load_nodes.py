@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.bench.open_loop import poisson
-from fdn.bench.worker import BenchProcess, orders_on_loop
+from fdn.bench.worker import BenchProcess, serve_commands_async
 
 __all__ = ("KINDS", "SERVICE", "burn", "pair", "start")
 
@@ -99,13 +99,13 @@ async def _instance(kind: str) -> None:
 
     async with fdn.Node(_app(kind, state), name="instance", bind="tcp://127.0.0.1:0", preset="wan") as node:
         await node.metrics.query("fdn_messages_total")  # starts the history
-        await orders_on_loop({"endpoint": node.endpoint}, on_order)
+        await serve_commands_async({"endpoint": node.endpoint}, on_order)
 
 
 async def _caller(join: str) -> None:
     async with fdn.Node(name="caller", bind="tcp://127.0.0.1:0", join=[join], preset="wan") as node:
         await node.call(SERVICE, timeout=30)
-        await orders_on_loop({}, lambda order: _offer(node, **order))
+        await serve_commands_async({}, lambda order: _offer(node, **order))
 
 
 async def _offer(

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fdn.bench.soak import SoakPlan, soak
+from fdn.bench.scale import SoakPlan, soak
 from fdn.errors import Error
 from tools.runs import MEASURED, Misses, RunParser, Targets, at_least, report
 from tools.soaks import SOAKS

@@ -25,7 +25,7 @@ import fdn
 import fdn.django
 from fdn.django import outbox
 from fdn.django.results import tasks
-from fdn.services.outbox.table import OutboxTable
+from fdn.services.outbox.outbox_table import OutboxTable
 from fdn.sqlalchemy import TaskOutbox
 
 __all__ = ("django_relay", "record", "sqlalchemy_relay", "worker")

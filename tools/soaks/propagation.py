@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.bench.figures import percentile
+from fdn.bench.round_statistics import percentile
 from fdn.testing import Cluster, NodeProcess, ProcessCluster, eventually, until
 from fdn.testing.clock import VirtualLoop
 from tools.runs import Misses, RunParser, Targets, at_least, at_most, report

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.metrics.distribution import Distribution
-from fdn.problems import Problem
-from fdn.services.alerts.ledger import AlertLedger, finding_of
+from fdn.services.alerts.alert_ledger import AlertLedger, finding_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import VitalsTracker
-from fdn.services.streams.consumers.backlogs import GroupWatch
+from fdn.services.streams.consumers.group_problems import GroupWatch
+from fdn.warnings.problems import Problem
 
 __all__ = ("quiet_days",)
 

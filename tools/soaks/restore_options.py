@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import fdn
-from fdn.cli.connection import ask
-from fdn.services.backup.file import BackupReader, RecordParser
+from fdn.cli.connection import send_request
+from fdn.services.backup.file_format import BackupReader, RecordParser
 from fdn.services.backup.requests import BeginRestore, FinishRestore, WriteRestore
 from fdn.testing import ProcessCluster
 from tools.runs import say
@@ -174,11 +174,11 @@ def _restore_slowly(cluster: ProcessCluster, file: Path) -> None:
     parser.feed(data)
     size = -(-len(data) // _PIECES)
     with cluster.nodes[-1].client() as client:
-        id = ask(client, BeginRestore(parser.manifest(), str(file), replace=True), timeout=_WAIT_S)
+        id = send_request(client, BeginRestore(parser.manifest(), str(file), replace=True), timeout=_WAIT_S)
         for offset in range(0, len(data), size):
-            ask(client, WriteRestore(id, offset, data[offset : offset + size]), timeout=_WAIT_S)
+            send_request(client, WriteRestore(id, offset, data[offset : offset + size]), timeout=_WAIT_S)
             time.sleep(_PAUSE_S)
-        ask(client, FinishRestore(id), timeout=_WAIT_S)
+        send_request(client, FinishRestore(id), timeout=_WAIT_S)
     time.sleep(_PAUSE_S)
 
 

@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.bench.figures import percentile
+from fdn.bench.round_statistics import percentile
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.machine import (
     CloseSession,
-    Do,
     Machine,
     MachineLimits,
     OpenSession,
     Put,
+    SessionCommand,
     Txn,
     encode_command,
 )
@@ -62,7 +62,7 @@ def prepare(folder: Path, mib: int) -> None:
     _apply(machine, encode_command(OpenSession("soak", 60.0)))
     for number in range(1, mib + 1):
         put = Put(f"large/{number:06}", number.to_bytes(4, "big") * (_MIB // 4))
-        _apply(machine, encode_command(Do(session, number, number - 1, Txn(then=(put,)))))
+        _apply(machine, encode_command(SessionCommand(session, number, number - 1, Txn(then=(put,)))))
     _apply(machine, encode_command(CloseSession(session)))
     nodes = {name: NodeId(f"{name}-{number:016x}") for number, name in enumerate(_NAMES)}
     configuration = Configuration(tuple(sorted(nodes.values())))

@@ -60,12 +60,12 @@ def _storm(name: str, trigger_s: int, after_s: int) -> dict[str, Any]:
     priorities = [int(_URGENT), *3 * [int(_USUAL), int(_BULK)]]
     with pair("waiting") as (instance, caller):
         plan = {"rates": [_RATE] * seconds, "step_s": 1, "limit_s": _TIMEOUT_S, "priorities": priorities}
-        caller.tell("offer", policy=_POLICIES[name], **plan)
+        caller.send("offer", policy=_POLICIES[name], **plan)
         time.sleep(_CALM_S)
-        instance.ask("set", 30, slow=_SLOW)
+        instance.request("set", 30, slow=_SLOW)
         time.sleep(trigger_s)
-        instance.ask("set", 30, slow=1.0)
-        steps = caller.answer(after_s + 60)["steps"]
+        instance.request("set", 30, slow=1.0)
+        steps = caller.read_reply(after_s + 60)["steps"]
     offered, goodput = ([sum(step[key].values()) for step in steps] for key in ("offered", "answered"))
     behind = [at for at in range(over, seconds) if goodput[at] < 0.8 * offered[at]]
     settled = steps[_CALM_S + 2 : over]

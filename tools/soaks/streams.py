@@ -170,7 +170,7 @@ def _diverged(faults: StoreFaults) -> int:
         incidents += len(read_incidents(faults.folder_of(node) / FILE))
         with contextlib.closing(StreamStore(faults.folder_of(node) / FILE, node.id)) as store:
             uid, after = store.open("")[1][0].uid, 0
-            committed = store.shapes()[uid][1]
+            committed = store.log_ends()[uid][1]
             while batches := [it for it in store.fetch(uid, after)[1] if it.index <= committed]:
                 for batch in batches:
                     versions[batch.index].add(batch)

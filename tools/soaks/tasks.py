@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.cli.connection import ask
+from fdn.cli.connection import send_request
 from fdn.errors import Error
 from fdn.services.log.incidents import read_incidents
 from fdn.services.partitions.requests import ListPartitions
@@ -150,7 +150,7 @@ class _TaskFaults(StoreFaults):
         client.submit(NAMES[0], 0, b"")
 
     def _describe(self, client: Client) -> Sequence[Any]:
-        return sorted(ask(client, ListPartitions()), key=lambda it: it.number != partition_of(NAMES[0]))
+        return sorted(send_request(client, ListPartitions()), key=lambda it: it.number != partition_of(NAMES[0]))
 
 
 _TARGETS: Final = {

@@ -63,16 +63,16 @@ def _tune(name: str, sample_s: float, measure_s: float) -> dict[str, Any]:
     ):
         time.sleep(4)
         before = _rate(driver, measure_s)
-        began, first = time.time(), driver.ask("count", _ANSWER_S)
-        status = driver.ask("on", _ANSWER_S)
+        began, first = time.time(), driver.request("count", _ANSWER_S)
+        status = driver.request("on", _ANSWER_S)
         while not (rests := "Nothing" in status["summary"]) and time.time() - began < limit_s:
             time.sleep(1)
-            status = driver.ask("status", _ANSWER_S)
-        rest_s, meanwhile = time.time() - began, _between(first, driver.ask("count", _ANSWER_S))
+            status = driver.request("status", _ANSWER_S)
+        rest_s, meanwhile = time.time() - began, _between(first, driver.request("count", _ANSWER_S))
         tuned = _rate(driver, measure_s)
-        failed = driver.ask("count", _ANSWER_S)["failed"] - first["failed"]
+        failed = driver.request("count", _ANSWER_S)["failed"] - first["failed"]
         values = {it["setting"]: it["value"] for it in status["settings"] if it["value"] != it["default"]}
-        driver.ask("off", _ANSWER_S)
+        driver.request("off", _ANSWER_S)
         time.sleep(7 * sample_s * bool(values))
         after = _rate(driver, measure_s)
     attempts = [attempt for load in status["loads"] for attempt in load["attempts"]]
@@ -94,9 +94,9 @@ def _tune(name: str, sample_s: float, measure_s: float) -> dict[str, Any]:
 
 
 def _rate(driver: BenchProcess, seconds: float) -> float:
-    first = driver.ask("count", _ANSWER_S)
+    first = driver.request("count", _ANSWER_S)
     time.sleep(seconds)
-    return _between(first, driver.ask("count", _ANSWER_S))
+    return _between(first, driver.request("count", _ANSWER_S))
 
 
 def _between(first: Mapping[str, float], last: Mapping[str, float]) -> float:

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 import fdn
-from fdn.bench.worker import orders_on_loop
-from fdn.port import plain
+from fdn.bench.worker import serve_commands_async
+from fdn.system_requests.typed import plain
 
 __all__ = ("DEVELOPMENT", "HELD_OUT", "TuningLoad")
 
@@ -146,7 +146,7 @@ async def _server(folder: str, sample_s: float) -> None:
 
     async with _node("server", folder, sample_s, app, expect=1) as node:
         await node.tuning.off()
-        await orders_on_loop({"endpoint": node.endpoint}, on_order)
+        await serve_commands_async({"endpoint": node.endpoint}, on_order)
 
 
 async def _driver(folder: str, sample_s: float, join: str, load: str) -> None:
@@ -171,7 +171,7 @@ async def _driver(folder: str, sample_s: float, join: str, load: str) -> None:
 
     async with _node("driver", folder, sample_s, join=[join]) as node:
         users = [asyncio.create_task(repeat()) for _ in range(chosen.users)]
-        await orders_on_loop({}, on_order)
+        await serve_commands_async({}, on_order)
         for user in users:
             user.cancel()
         await asyncio.wait(users)

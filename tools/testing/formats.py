@@ -21,7 +21,7 @@ import msgspec
 
 import fdn
 from fdn.parts import PARTS
-from fdn.port import Request
+from fdn.system_requests.typed import Request
 
 __all__ = ("derived_tags", "listing")
 

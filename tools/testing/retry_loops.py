@@ -1,7 +1,8 @@
 """Rejects a retry loop outside the port: a loop that both catches errors and sleeps.
 
-Use `Port.ask`, `Port.poll` or `fdn.repetition.repeat` instead. A loop that repeats no request may join `STAYING`.
-The check reads one function at a time. It takes a call for a sleep if its name has the word `sleep` or `pause`.
+Use `Port.send_request`, `Port.poll` or `fdn.system_requests.retry.with_retries` instead. A loop that repeats no request
+may join `STAYING`. The check reads one function at a time. It takes a call for a sleep if its name has the word `sleep`
+or `pause`.
 """
 
 import ast
@@ -139,4 +140,8 @@ def _sleeps(node: ast.AST) -> bool:
 
 if __name__ == "__main__":
     if found := list(violations(Path("fdn"))):
-        sys.exit("\n".join([*found, "Use the port or fdn.repetition.repeat; see docs/explanation/requests.md."]))
+        sys.exit(
+            "\n".join(
+                [*found, "Use the port or fdn.system_requests.retry.with_retries; see docs/explanation/requests.md."]
+            )
+        )

@@ -10,15 +10,15 @@ from fdn.topologies.anti_entropy.interface import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropyStats,
-    Drop,
+    DropEntry,
     EntryChanged,
     LearnEntry,
-    Peers,
-    Sync,
+    SetSyncPeers,
+    StartSync,
 )
+from fdn.topologies.anti_entropy.merkle_tree import MerkleTree
 from fdn.topologies.anti_entropy.messages import Entries, Message, VersionedEntry, decode, encode
 from fdn.topologies.anti_entropy.settings import AntiEntropySettings
-from fdn.topologies.anti_entropy.tree import MerkleTree
 
 __all__ = (
     "AntiEntropy",
@@ -28,14 +28,14 @@ __all__ = (
     "AntiEntropySend",
     "AntiEntropySettings",
     "AntiEntropyStats",
-    "Drop",
+    "DropEntry",
     "Entries",
     "EntryChanged",
     "LearnEntry",
     "MerkleTree",
     "Message",
-    "Peers",
-    "Sync",
+    "SetSyncPeers",
+    "StartSync",
     "VersionedEntry",
     "decode",
     "encode",

@@ -2,8 +2,8 @@
 
 The problem: gossip and broadcast trees reach almost every node almost always. A node that was cut off, started later or
 lost a message must still get the same data. A full copy would mostly transfer data that is already equal. Instead, two
-replicas compare the digests of their Merkle trees (`fdn.topologies.anti_entropy.tree`), and descend from the root into
-the subtrees that differ. They list the few keys there, and exchange the newer versions.
+replicas compare the digests of their Merkle trees (`fdn.topologies.anti_entropy.merkle_tree`), and descend from the
+root into the subtrees that differ. They list the few keys there, and exchange the newer versions.
 
 A round is stateless: each reply depends only on the received message and the current entries. The reply to `Compare`
 holds the digests one level down, or a `Listing`. The reply to `Listing` holds the entries that the peer lacks, and a
@@ -16,9 +16,9 @@ alike. Once writes stop, the replicas therefore converge, whatever the order of 
 
 The driver's duties, in order:
 
-1. Feed `LearnEntry` for each entry that is written locally or arrives by broadcast, and `Peers` when membership
+1. Feed `LearnEntry` for each entry that is written locally or arrives by broadcast, and `SetSyncPeers` when membership
    changes.
-2. Feed `Sync` for a newly met peer, and for a peer that is known to have a missing entry (`Missed` of Plumtree).
+2. Feed `StartSync` for a newly met peer, and for a peer that is known to have a missing entry (`Missed` of Plumtree).
 3. Carry out the effects in their order. `AntiEntropySend` is bulk traffic. `EntryChanged` is for the user of the data.
 4. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input.
 """
@@ -33,12 +33,13 @@ from fdn.topologies.anti_entropy.interface import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropyStats,
-    Drop,
+    DropEntry,
     EntryChanged,
     LearnEntry,
-    Peers,
-    Sync,
+    SetSyncPeers,
+    StartSync,
 )
+from fdn.topologies.anti_entropy.merkle_tree import DEPTH, MerkleTree, digest_of
 from fdn.topologies.anti_entropy.messages import (
     Compare,
     Entries,
@@ -47,11 +48,10 @@ from fdn.topologies.anti_entropy.messages import (
     Message,
     VersionedEntry,
     Want,
-    is_sane,
+    is_valid_version,
     supersedes,
 )
 from fdn.topologies.anti_entropy.settings import AntiEntropySettings
-from fdn.topologies.anti_entropy.tree import DEPTH, MerkleTree, digest_of
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import Tick
 
@@ -68,7 +68,7 @@ class AntiEntropy:
         rng: Seeded by the driver; the only source of randomness.
 
     Attributes:
-        stretch: Multiplies the interval between two rounds.
+        interval_factor: Multiplies the interval between two rounds.
     """
 
     def __init__(self, settings: AntiEntropySettings, rng: random.Random) -> None:
@@ -79,11 +79,11 @@ class AntiEntropy:
         self._total_bytes = 0
         self._peers: frozenset[NodeId] = frozenset()
         self._round_at: float | None = None
-        self._again: dict[NodeId, float] = {}  # when to follow up each round that hit a size limit
-        self.stretch = 1.0
+        self._follow_up_at: dict[NodeId, float] = {}  # when to follow up each round that hit a size limit
+        self.interval_factor = 1.0
         self._now = 0.0
         self._out: list[AntiEntropyEffect] = []
-        self._rounds = self._parts = self._taken = self._given = self._deferred = self._ignored = 0
+        self._rounds = self._parts = self._accepted_count = self._sent_count = self._deferred = self._ignored = 0
 
     def handle(self, input: AntiEntropyInput, now: float) -> list[AntiEntropyEffect]:
         """Process one input, and return the effects.
@@ -97,15 +97,15 @@ class AntiEntropy:
                 self._on_message(sender, message)
             case LearnEntry(entry):
                 self._put(entry)
-            case Drop(key):
+            case DropEntry(key):
                 self._drop(key)
-            case Peers(peers):
+            case SetSyncPeers(peers):
                 self._peers = peers
-                self._again = {peer: at for peer, at in self._again.items() if peer in peers}
+                self._follow_up_at = {peer: at for peer, at in self._follow_up_at.items() if peer in peers}
                 if self._round_at is None or not peers:
                     self._round_at = self._next_round() if peers else None
-            case Sync(peer):
-                self._begin(peer)
+            case StartSync(peer):
+                self._start_round(peer)
             case Tick():
                 self._on_tick()
             case _:
@@ -114,9 +114,11 @@ class AntiEntropy:
         return out
 
     def next_deadline(self) -> float | None:
-        if not self._again:
+        if not self._follow_up_at:
             return self._round_at
-        return min([*self._again.values()] if self._round_at is None else [self._round_at, *self._again.values()])
+        return min(
+            [*self._follow_up_at.values()] if self._round_at is None else [self._round_at, *self._follow_up_at.values()]
+        )
 
     def get(self, key: bytes) -> VersionedEntry | None:
         """Return the entry of a key, or None."""
@@ -136,8 +138,8 @@ class AntiEntropy:
             total_bytes=self._total_bytes,
             rounds=self._rounds,
             parts=self._parts,
-            taken=self._taken,
-            given=self._given,
+            taken=self._accepted_count,
+            given=self._sent_count,
             deferred=self._deferred,
             ignored=self._ignored,
         )
@@ -145,19 +147,19 @@ class AntiEntropy:
     # -- rounds
 
     def _on_tick(self) -> None:
-        for peer in [peer for peer, at in self._again.items() if at <= self._now]:
-            self._begin(peer)
+        for peer in [peer for peer, at in self._follow_up_at.items() if at <= self._now]:
+            self._start_round(peer)
         if self._round_at is not None and self._round_at <= self._now:
             self._round_at = self._next_round()
-            self._begin(self._rng.choice(sorted(self._peers)))
+            self._start_round(self._rng.choice(sorted(self._peers)))
 
-    def _begin(self, peer: NodeId) -> None:
+    def _start_round(self, peer: NodeId) -> None:
         self._rounds += 1
-        self._again.pop(peer, None)
+        self._follow_up_at.pop(peer, None)
         self._send(peer, Compare((("", self.root()),)))
 
     def _next_round(self) -> float:
-        return self._now + self.stretch * self._settings.interval_s * self._rng.uniform(0.75, 1.25)
+        return self._now + self.interval_factor * self._settings.interval_s * self._rng.uniform(0.75, 1.25)
 
     # -- messages
 
@@ -168,11 +170,11 @@ class AntiEntropy:
             case Listing(parts):
                 self._on_listing(sender, parts)
             case Want(keys):
-                held = (self._tree.get(key) for key in keys[: self._parts_and_their_entries_max])
-                self._give(sender, [summary for summary in held if summary is not None])
+                held = (self._tree.get(key) for key in keys[: self._reply_entries_max])
+                self._send_entries(sender, [summary for summary in held if summary is not None])
             case Entries(entries):
                 for entry in entries:
-                    self._take(sender, entry)
+                    self._accept_from_peer(sender, entry)
             case _:
                 assert_never(message)
 
@@ -181,7 +183,7 @@ class AntiEntropy:
         deeper: list[tuple[str, bytes]] = []
         listed: list[tuple[str, tuple[EntrySummary, ...]]] = []
         for part, digest in self._bounded(sender, parts):
-            if not tree.is_part(part):
+            if not tree.is_subtree(part):
                 self._ignored += 1
             elif tree.digest(part) != digest:
                 self._parts += 1
@@ -196,29 +198,29 @@ class AntiEntropy:
 
     def _on_listing(self, sender: NodeId, parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]) -> None:
         """Send the entries that are newer or only here. Request the entries that are newer or only at the peer."""
-        give: list[EntrySummary] = []
+        to_send: list[EntrySummary] = []
         want: list[bytes] = []
         for part, theirs in self._bounded(sender, parts):
-            if not self._tree.is_part(part):
+            if not self._tree.is_subtree(part):
                 self._ignored += 1
                 continue
-            said = {summary.key: summary for summary in theirs}
+            remote = {summary.key: summary for summary in theirs}
             for mine in self._tree.summaries(part):
-                other = said.pop(mine.key, None)
+                other = remote.pop(mine.key, None)
                 if other is None or supersedes(mine.version, mine.digest, other.version, other.digest):
-                    give.append(mine)
+                    to_send.append(mine)
                 elif other.version != mine.version or other.digest != mine.digest:
                     want.append(mine.key)
-            want += said
-        most = self._parts_and_their_entries_max
-        if len(give) > most or len(want) > most:
+            want += remote
+        limit = self._reply_entries_max
+        if len(to_send) > limit or len(want) > limit:
             self._defer(sender)
-        self._give(sender, give[:most])
+        self._send_entries(sender, to_send[:limit])
         if want:
-            self._send(sender, Want(tuple(want[:most])))
+            self._send(sender, Want(tuple(want[:limit])))
 
     @property
-    def _parts_and_their_entries_max(self) -> int:
+    def _reply_entries_max(self) -> int:
         return self._settings.parts_max * self._settings.list_entries_max
 
     def _bounded(self, sender: NodeId, parts: tuple[_Part, ...]) -> tuple[_Part, ...]:
@@ -231,27 +233,27 @@ class AntiEntropy:
         """Schedule an early follow-up round with a peer, because the current round hit a size limit."""
         self._deferred += 1
         if peer in self._peers:
-            self._again.setdefault(peer, self._now + self._settings.pause_s)
+            self._follow_up_at.setdefault(peer, self._now + self._settings.pause_s)
 
     # -- entries
 
     def _put(self, entry: VersionedEntry) -> None:
-        flaw = self._flaw(entry)
-        if flaw is not None:
-            raise ValueError(flaw)
-        self._hold(entry)
+        error = self._validation_error(entry)
+        if error is not None:
+            raise ValueError(error)
+        self._store_if_newer(entry)
 
-    def _take(self, sender: NodeId, entry: VersionedEntry) -> None:
+    def _accept_from_peer(self, sender: NodeId, entry: VersionedEntry) -> None:
         """Store an entry from a peer, and emit `EntryChanged`, if the entry is valid, fits and is newer."""
         if self._entries.get(entry.key) == entry:  # a duplicate: each neighbour forwards the same update
             return
-        if self._flaw(entry) is not None or not self.has_room(entry):
+        if self._validation_error(entry) is not None or not self.fits(entry):
             self._ignored += 1
-        elif self._hold(entry):
-            self._taken += 1
+        elif self._store_if_newer(entry):
+            self._accepted_count += 1
             self._out.append(EntryChanged(entry, sender))
 
-    def _hold(self, entry: VersionedEntry) -> bool:
+    def _store_if_newer(self, entry: VersionedEntry) -> bool:
         """Store an entry if it is new or supersedes the stored one. Return whether it was stored."""
         digest = digest_of(entry.value)
         held = self._tree.get(entry.key)
@@ -268,7 +270,7 @@ class AntiEntropy:
             self._tree.remove(key)
             self._total_bytes -= len(key) + len(held.value)
 
-    def has_room(self, entry: VersionedEntry) -> bool:
+    def fits(self, entry: VersionedEntry) -> bool:
         """Return whether an entry fits into `total_bytes_max`. An entry that needs no further bytes always fits."""
         growth = self._growth(entry)
         return growth <= 0 or self._total_bytes + growth <= self._settings.total_bytes_max
@@ -278,7 +280,7 @@ class AntiEntropy:
         held = self._entries.get(entry.key)
         return len(entry.value) - len(held.value) if held is not None else len(entry.key) + len(entry.value)
 
-    def _flaw(self, entry: VersionedEntry) -> str | None:
+    def _validation_error(self, entry: VersionedEntry) -> str | None:
         """Return the reason why an entry cannot be stored, or None if it can."""
         settings = self._settings
         size = len(entry.key) + len(entry.value)
@@ -287,29 +289,29 @@ class AntiEntropy:
                 f"an entry of {size} bytes exceeds entry_bytes_max={settings.entry_bytes_max}; store a reference "
                 "instead"
             )
-        if not is_sane(entry.version):
+        if not is_valid_version(entry.version):
             return f"version {entry.version} is out of range; its parts go from 0 to 2**63 - 1"
         if len(self._entries) >= settings.entries_max and entry.key not in self._entries:
             return f"there are entries_max={settings.entries_max} entries; drop some, or raise it on every node"
         return None
 
-    def _give(self, peer: NodeId, summaries: Iterable[EntrySummary]) -> None:
+    def _send_entries(self, peer: NodeId, summaries: Iterable[EntrySummary]) -> None:
         """Send entries to a peer in batches. Defer the rest once `answer_bytes_max` is reached."""
-        waiting: list[VersionedEntry] = []
+        batch: list[VersionedEntry] = []
         size = total = 0
         for summary in summaries:
             if total >= self._settings.answer_bytes_max:
                 self._defer(peer)
                 break
             entry = self._entries[summary.key]
-            self._given += 1
-            waiting.append(entry)
+            self._sent_count += 1
+            batch.append(entry)
             size += len(entry.key) + len(entry.value)
             if size >= self._settings.message_bytes_max:
-                self._send(peer, Entries(tuple(waiting)))
-                waiting, size, total = [], 0, total + size
-        if waiting:
-            self._send(peer, Entries(tuple(waiting)))
+                self._send(peer, Entries(tuple(batch)))
+                batch, size, total = [], 0, total + size
+        if batch:
+            self._send(peer, Entries(tuple(batch)))
 
     def _send(self, peer: NodeId, message: Message) -> None:
         self._out.append(AntiEntropySend(peer, message))

@@ -14,11 +14,11 @@ __all__ = (
     "AntiEntropyReceived",
     "AntiEntropySend",
     "AntiEntropyStats",
-    "Drop",
+    "DropEntry",
     "EntryChanged",
     "LearnEntry",
-    "Peers",
-    "Sync",
+    "SetSyncPeers",
+    "StartSync",
 )
 
 # -- inputs
@@ -33,19 +33,19 @@ class LearnEntry(msgspec.Struct, frozen=True):
     entry: VersionedEntry
 
 
-class Drop(msgspec.Struct, frozen=True):
+class DropEntry(msgspec.Struct, frozen=True):
     """Remove a key locally. Any replica that still holds it restores it, so a deletion needs a tombstone entry."""
 
     key: bytes
 
 
-class Peers(msgspec.Struct, frozen=True):
+class SetSyncPeers(msgspec.Struct, frozen=True):
     """Replace the set of peers from which the periodic rounds choose."""
 
     peers: frozenset[NodeId]
 
 
-class Sync(msgspec.Struct, frozen=True):
+class StartSync(msgspec.Struct, frozen=True):
     """Start a round with this peer now: at first contact, or when it has an entry that this replica missed."""
 
     peer: NodeId
@@ -58,7 +58,7 @@ class AntiEntropyReceived(msgspec.Struct, frozen=True):
     message: Message
 
 
-AntiEntropyInput = LearnEntry | Drop | Peers | Sync | AntiEntropyReceived | Tick
+AntiEntropyInput = LearnEntry | DropEntry | SetSyncPeers | StartSync | AntiEntropyReceived | Tick
 
 # -- effects
 

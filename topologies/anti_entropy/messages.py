@@ -22,7 +22,7 @@ __all__ = (
     "Want",
     "decode",
     "encode",
-    "is_sane",
+    "is_valid_version",
     "supersedes",
 )
 
@@ -105,6 +105,6 @@ def supersedes(version: Version, digest: bytes, held_version: Version, held_dige
     return (version, digest) > (held_version, held_digest)
 
 
-def is_sane(version: Version) -> bool:
+def is_valid_version(version: Version) -> bool:
     """Return whether both components of a version are in range."""
     return 0 <= version[0] <= _PART_MAX and 0 <= version[1] <= _PART_MAX

@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from fdn.topologies.ranges import check_positive
+from fdn.topologies.range_check import check_positive
 
 __all__ = ("AntiEntropySettings",)
 

@@ -22,9 +22,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import assert_never
 
-from fdn.topologies.client_server.attached import AttachedClients
-from fdn.topologies.client_server.homes import Homes
-from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused, is_sane
+from fdn.topologies.client_server.attached_clients import AttachedClients
+from fdn.topologies.client_server.messages import Attach, Attached, AttachRefused, Detach, Detached, is_valid_endpoints
+from fdn.topologies.client_server.server_selection import HomeServers
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.held_links import HeldLinks
 from fdn.topologies.identity import NodeId
@@ -86,7 +86,7 @@ class ClientServer:
         self._settings = settings
         self._members: dict[NodeId, MemberClaim] = {}  # live members
         self._servers: dict[NodeId, None] = {}  # live members with the server tag
-        self._homes = Homes(me, settings, rng)
+        self._homes = HomeServers(me, settings, rng)
         self._attached = AttachedClients(settings)
         self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
         self._draining: dict[NodeId, tuple[int, float]] = {}  # id of the ended attachment, and when its link closes
@@ -114,7 +114,7 @@ class ClientServer:
             case _:
                 assert_never(input)
         if not self._is_server:
-            for server in self._homes.to_ask(now):
+            for server in self._homes.to_attach(now):
                 self._attach(server)
         out, self._out = self._out, []
         return out
@@ -165,7 +165,7 @@ class ClientServer:
         if is_server and not known:
             self._servers[peer] = None
             self._homes.add(peer, self._now)
-        self._follow(peer, "it is not a neighbour")
+        self._reconcile_link(peer, "it is not a neighbour")
 
     def _forget(self, peer: NodeId, why: str) -> None:
         self._members.pop(peer, None)
@@ -175,37 +175,37 @@ class ClientServer:
         self._homes.remove(peer)
         self._attached.remove(peer)
         self._draining.pop(peer, None)
-        self._follow(peer, why)
+        self._reconcile_link(peer, why)
 
     def _on_link_down(self, peer: NodeId, why: str) -> None:
         if peer not in self._links:
             return
         if self._is_server:
-            place = self._attached.remove(peer)
-            if place is not None:
-                self._send(peer, Detached(place))  # the link may be broken in one direction only
+            attachment_id = self._attached.remove(peer)
+            if attachment_id is not None:
+                self._send(peer, Detached(attachment_id))  # the link may be broken in one direction only
         elif self._homes.failed(peer, self._now):
             self._failed_count += 1
         self._draining.pop(peer, None)
-        self._follow(peer, why)
+        self._reconcile_link(peer, why)
 
     def _on_pinned(self, peers: Mapping[NodeId, Mapping[str, str] | None]) -> None:
         former, self._pinned = self._pinned, {peer: it for peer, it in peers.items() if peer != self._me}
         for peer in (*self._pinned, *former):
-            self._follow(peer, "no longer pinned")
+            self._reconcile_link(peer, "no longer pinned")
 
     def _on_tick(self) -> None:
         now = self._now
         for peer in [peer for peer, (_, close_at) in self._draining.items() if close_at <= now]:
             del self._draining[peer]
-            self._follow(peer, "drained for long enough")
+            self._reconcile_link(peer, "drained for long enough")
         if self._is_server:
-            for client in self._attached.silent(now):
+            for client in self._attached.expired(now):
                 self._attached.remove(client)
-                self._follow(client, "not heard of for too long")
+                self._reconcile_link(client, "not heard of for too long")
             return
-        for server in self._homes.late(now):
-            self._let_down_by(server, "no answer")
+        for server in self._homes.timed_out(now):
+            self._on_server_failed(server, "no answer")
         for server in self._homes.to_renew(now):
             self._attach(server)
 
@@ -213,77 +213,79 @@ class ClientServer:
 
     def _on_message(self, sender: NodeId, message: OverlayMessage) -> None:
         match message:
-            case Attach(place, endpoints):
-                self._on_attach(sender, place, endpoints)
-            case Attached(place):
-                self._on_attached(sender, place)
-            case Refused(place) | Detached(place) if self._homes.place(sender) == place:
-                self._let_down_by(sender, "the peer ended the link")
-            case Detached(place) if self._draining.get(sender, (None, 0.0))[0] == place:
+            case Attach(attachment_id, endpoints):
+                self._on_attach(sender, attachment_id, endpoints)
+            case Attached(attachment_id):
+                self._on_attached(sender, attachment_id)
+            case AttachRefused(attachment_id) | Detached(attachment_id) if (
+                self._homes.attachment_id(sender) == attachment_id
+            ):
+                self._on_server_failed(sender, "the peer ended the link")
+            case Detached(attachment_id) if self._draining.get(sender, (None, 0.0))[0] == attachment_id:
                 del self._draining[sender]
-                self._follow(sender, "drained")
-            case Detach(place):
-                if self._attached.left(sender, place):
-                    self._send(sender, Detached(place))
-                    self._drain(sender, place)  # keep the link until `Detached` has gone out
+                self._reconcile_link(sender, "drained")
+            case Detach(attachment_id):
+                if self._attached.detach(sender, attachment_id):
+                    self._send(sender, Detached(attachment_id))
+                    self._drain(sender, attachment_id)  # keep the link until `Detached` has gone out
                 else:
                     self._stale_count += 1
-            case Refused() | Detached():
+            case AttachRefused() | Detached():
                 self._stale_count += 1
             case _:
                 self._ignored_count += 1  # another overlay's message: this node or the peer is switching
 
-    def _on_attach(self, client: NodeId, place: int, endpoints: Mapping[str, str]) -> None:
-        if client == self._me or not is_sane(endpoints):
+    def _on_attach(self, client: NodeId, attachment_id: int, endpoints: Mapping[str, str]) -> None:
+        if client == self._me or not is_valid_endpoints(endpoints):
             self._ignored_count += 1
             return
-        if not self._is_server or client in self._servers or not self._attached.let_in(client, place, self._now):
+        if not self._is_server or client in self._servers or not self._attached.admit(client, attachment_id, self._now):
             self._refused_count += 1
-            self._out.append(OverlaySend(client, Refused(place), endpoints))
+            self._out.append(OverlaySend(client, AttachRefused(attachment_id), endpoints))
             return
         self._draining.pop(client, None)
         self._out += self._links.hold(client, endpoints)
-        self._send(client, Attached(place))
+        self._send(client, Attached(attachment_id))
 
-    def _on_attached(self, server: NodeId, place: int) -> None:
-        leaving = self._homes.let_in(server, place, self._now)
+    def _on_attached(self, server: NodeId, attachment_id: int) -> None:
+        leaving = self._homes.on_attached(server, attachment_id, self._now)
         if leaving is None:
             self._stale_count += 1
             if server not in self._draining:
-                self._send(server, Detach(place))  # a late reply: do not leave a one-sided attachment
+                self._send(server, Detach(attachment_id))  # a late reply: do not leave a one-sided attachment
             return
         for other in leaving:
             self._move_count += 1
-            place = self._homes.leave(other)
-            self._drain(other, place)
-            self._send(other, Detach(place))
+            attachment_id = self._homes.leave(other)
+            self._drain(other, attachment_id)
+            self._send(other, Detach(attachment_id))
 
     # -- actions
 
     def _attach(self, server: NodeId) -> None:
-        place = self._homes.place(server)
-        assert place is not None
+        attachment_id = self._homes.attachment_id(server)
+        assert attachment_id is not None
         self._draining.pop(server, None)
-        self._follow(server, "")
-        self._send(server, Attach(place, self._endpoints))
+        self._reconcile_link(server, "")
+        self._send(server, Attach(attachment_id, self._endpoints))
 
-    def _let_down_by(self, server: NodeId, why: str) -> None:
+    def _on_server_failed(self, server: NodeId, why: str) -> None:
         """Count a failure of a server, back off from it, and release its link unless it is still needed."""
         self._failed_count += 1
         self._homes.failed(server, self._now)
-        self._follow(server, why)
+        self._reconcile_link(server, why)
 
-    def _drain(self, peer: NodeId, place: int) -> None:
-        self._draining[peer] = (place, self._now + self._settings.drain_timeout_s)
+    def _drain(self, peer: NodeId, attachment_id: int) -> None:
+        self._draining[peer] = (attachment_id, self._now + self._settings.drain_timeout_s)
 
-    def _follow(self, peer: NodeId, why: str) -> None:
+    def _reconcile_link(self, peer: NodeId, why: str) -> None:
         """Keep the link to a peer if any state needs it; otherwise drop the link with the reason `why`."""
         member = self._members.get(peer)
         wanted = (
             (self._is_server and peer in self._servers)
             or peer in self._attached
             or peer in self._draining
-            or self._homes.place(peer) is not None
+            or self._homes.attachment_id(peer) is not None
         )
         endpoints = self._pinned.get(peer)
         if wanted:

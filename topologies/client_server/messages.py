@@ -1,8 +1,8 @@
 """The messages between clients and servers of the client-server overlay.
 
-Messages are MessagePack arrays that begin with their tag, and travel inside `switching.messages.Said`. Fields are only
-ever appended, with defaults. The field `place` is an attachment id, which the client chooses for each attachment to a
-server. It keeps a late message about an earlier attachment from affecting the current one.
+Messages are MessagePack arrays that begin with their tag, and travel inside `switching.messages.LayerEnvelope`. Fields
+are only ever appended, with defaults. The field `place` is an attachment id, which the client chooses for each
+attachment to a server. It keeps a late message about an earlier attachment from affecting the current one.
 """
 
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from typing import Final
 
 from fdn.topologies.overlay import OverlayMessage
 
-__all__ = ("Attach", "Attached", "Detach", "Detached", "Message", "Refused", "is_sane")
+__all__ = ("Attach", "AttachRefused", "Attached", "Detach", "Detached", "Message", "is_valid_endpoints")
 
 _ENDPOINTS_MAX: Final = 16
 _ENDPOINT_CHARS_MAX: Final = 2048
@@ -29,7 +29,7 @@ class Attached(OverlayMessage, frozen=True, tag="Attached"):
     place: int
 
 
-class Refused(OverlayMessage, frozen=True, tag="Refused"):
+class AttachRefused(OverlayMessage, frozen=True, tag="Refused"):
     """The reply of a node that is full, or is not a server."""
 
     place: int
@@ -47,10 +47,10 @@ class Detached(OverlayMessage, frozen=True, tag="Detached"):
     place: int
 
 
-Message = Attach | Attached | Refused | Detach | Detached
+Message = Attach | Attached | AttachRefused | Detach | Detached
 
 
-def is_sane(endpoints: Mapping[str, str]) -> bool:
+def is_valid_endpoints(endpoints: Mapping[str, str]) -> bool:
     """Return whether the endpoints in an `Attach` are within the size limits."""
     chars = sum(len(channel) + len(endpoint) for channel, endpoint in endpoints.items())
     return len(endpoints) <= _ENDPOINTS_MAX and chars <= _ENDPOINT_CHARS_MAX

@@ -9,12 +9,12 @@ from typing import Final
 
 from fdn.topologies.identity import NodeId
 
-__all__ = ("Distances",)
+__all__ = ("NeighborDistances",)
 
-_NEARER: Final = 0.8  # a swap needs a ratio of distances below this, because measurements are noisy
+_NEARER_RATIO: Final = 0.8  # a swap needs a ratio of distances below this, because measurements are noisy
 
 
-class Distances:
+class NeighborDistances:
     """The measured distances of the held links.
 
     Args:
@@ -40,4 +40,4 @@ class Distances:
 
     def is_nearer(self, node: NodeId, than: NodeId) -> bool:
         """Return whether `node` is so much nearer than the neighbour `than` that a swap is worthwhile."""
-        return self._took_s.get(node, float("inf")) < _NEARER * self._took_s[than]
+        return self._took_s.get(node, float("inf")) < _NEARER_RATIO * self._took_s[than]

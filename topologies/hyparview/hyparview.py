@@ -45,7 +45,7 @@ from typing import assert_never
 import msgspec
 
 from fdn.topologies.held_links import HeldLinks
-from fdn.topologies.hyparview.distances import Distances
+from fdn.topologies.hyparview.distances import NeighborDistances
 from fdn.topologies.hyparview.interface import HyParViewStats
 from fdn.topologies.hyparview.messages import (
     PEERS_MAX,
@@ -60,11 +60,11 @@ from fdn.topologies.hyparview.messages import (
     Reject,
     Shuffle,
     ShuffleReply,
-    is_sane,
+    is_valid_peer,
 )
+from fdn.topologies.hyparview.neighbor_search import NeighborSearch
 from fdn.topologies.hyparview.passive_view import PassiveView
 from fdn.topologies.hyparview.roster import Roster
-from fdn.topologies.hyparview.search import Search
 from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
@@ -83,11 +83,12 @@ from fdn.topologies.swim.messages import MemberClaim, Status
 __all__ = ("HyParView",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
-_CROWD_PATIENCE = 6  # multiplies `request_timeout_s` in a join storm, where a retry would cost two more connections
+# multiplies `request_timeout_s` in a join storm, where a retry would cost two more connections
+_JOIN_STORM_TIMEOUT_FACTOR = 6
 _CONNECTED_MIN = 3  # with this many neighbours per node, a random graph is almost surely connected
 
 
-class _Why(enum.Enum):
+class _RequestReason(enum.Enum):
     """The reason for a neighbour request."""
 
     JOIN = enum.auto()  # this node has no or few neighbours, and joins through a contact
@@ -110,7 +111,7 @@ class _Request(msgspec.Struct):
 
     peer: Peer
     mine: int
-    why: _Why
+    why: _RequestReason
     give_up_at: float
     is_sent: bool = False
     is_high: bool = False
@@ -131,18 +132,17 @@ class HyParView:
         me: This node, with its advertised endpoints.
         settings: View sizes and timers.
         rng: Seeded by the driver; the only source of randomness.
-        is_crowded: Returns whether a join storm is in progress: many members have arrived recently.
+        is_join_storm: Returns whether a join storm is in progress: many members have arrived recently.
     """
 
     __slots__ = (
         "_active",
-        "_asked_count",
         "_demoted_count",
         "_distances",
         "_draining",
         "_failed_count",
         "_ignored_count",
-        "_is_crowded",
+        "_is_join_storm",
         "_is_joined",
         "_join_count",
         "_last_link",
@@ -157,6 +157,7 @@ class HyParView:
         "_passive",
         "_pinned",
         "_refused_count",
+        "_request_count",
         "_requests",
         "_rng",
         "_roster",
@@ -169,9 +170,9 @@ class HyParView:
     )
 
     def __init__(
-        self, me: Peer, settings: HyParViewSettings, rng: random.Random, is_crowded: Callable[[], bool] = bool
+        self, me: Peer, settings: HyParViewSettings, rng: random.Random, is_join_storm: Callable[[], bool] = bool
     ) -> None:
-        self._is_crowded = is_crowded
+        self._is_join_storm = is_join_storm
         self._me = me
         self._settings = settings
         self._rng = rng
@@ -182,10 +183,10 @@ class HyParView:
         self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
         self._links = HeldLinks()
         self._roster = Roster(settings.contacts_max, settings.gone_max, rng)
-        self._search = Search(settings, rng)
+        self._search = NeighborSearch(settings, rng)
         self._is_joined = False  # whether this node has ever had a neighbour
         optimises = settings.optimise_interval_s < math.inf
-        self._distances = Distances(settings.unbiased_count) if optimises else None
+        self._distances = NeighborDistances(settings.unbiased_count) if optimises else None
         self._shuffle_at = self._mix_at = self._optimise_at = math.inf
         self._shuffle_number = 0
         self._shuffled: tuple[NodeId, ...] = ()  # the peers sent in our last shuffle
@@ -194,7 +195,7 @@ class HyParView:
         self._neighbours: frozenset[NodeId] | None = None
         self._now = -math.inf
         self._out: list[OverlayEffect | OverlaySend] = []
-        self._join_count = self._asked_count = self._refused_count = self._failed_count = 0
+        self._join_count = self._request_count = self._refused_count = self._failed_count = 0
         self._demoted_count = self._lost_count = self._stale_count = self._ignored_count = 0
 
     def handle(self, input: OverlayInput, now: float) -> list[OverlayEffect | OverlaySend]:
@@ -250,7 +251,7 @@ class HyParView:
             passive=len(self._passive),
             links=len(self._links),
             joins=self._join_count,
-            asked=self._asked_count,
+            asked=self._request_count,
             refused=self._refused_count,
             failed=self._failed_count,
             demoted=self._demoted_count,
@@ -291,13 +292,13 @@ class HyParView:
                 self._ignored_count += 1  # another overlay's message: this node or the peer is switching
 
     def _on_join(self, sender: NodeId, link: int, peer: Peer) -> None:
-        if not self._is_senders(sender, peer):
+        if not self._is_sender(sender, peer):
             return
-        if not self._has_room_for(sender, is_needy=True):
-            self._refuse(peer, link, is_needy=True)
+        if not self._can_accept(sender, is_urgent=True):
+            self._refuse(peer, link, is_urgent=True)
             return
         self._join_count += 1
-        self._take_in(peer, link, is_trade=False)
+        self._accept_neighbor(peer, link, is_trade=False)
         for node, neighbor in self._active.items():
             if node != sender:
                 self._send(neighbor.peer, ForwardJoin(neighbor.mine, peer, self._settings.arwl))
@@ -305,26 +306,26 @@ class HyParView:
     def _on_forward_join(self, sender: NodeId, message: ForwardJoin) -> None:
         self._expect_neighbor(sender, message.link)
         peer, ttl = message.peer, min(message.ttl, self._settings.arwl)
-        if not self._is_welcome(peer):
+        if not self._is_admissible(peer):
             return
         next_hop = self._any_neighbor(sender, peer.node)
         if ttl <= 0 or next_hop is None:
             if peer.node not in self._active:
                 self._passive.add(peer)
-                self._ask(peer, _Why.WALK)
+                self._request_neighbor(peer, _RequestReason.WALK)
             return
         if ttl == self._settings.prwl and peer.node not in self._active:
             self._passive.add(peer)
         self._send(next_hop.peer, ForwardJoin(next_hop.mine, peer, ttl - 1))
 
     def _on_neighbor(self, sender: NodeId, message: Neighbor) -> None:
-        if not self._is_senders(sender, message.peer):
+        if not self._is_sender(sender, message.peer):
             return
-        is_needy = message.priority is not Priority.LOW
-        if self._has_room_for(sender, is_needy):
-            self._take_in(message.peer, message.link, is_trade=message.priority is Priority.TRADE)
+        is_urgent = message.priority is not Priority.LOW
+        if self._can_accept(sender, is_urgent):
+            self._accept_neighbor(message.peer, message.link, is_trade=message.priority is Priority.TRADE)
         else:
-            self._refuse(message.peer, message.link, is_needy)
+            self._refuse(message.peer, message.link, is_urgent)
 
     def _on_accept(self, sender: NodeId, message: Accept) -> None:
         request, neighbor = self._requests.get(sender), self._active.get(sender)
@@ -338,17 +339,17 @@ class HyParView:
                 self._stale_count += 1
         else:
             self._stale_count += 1  # a late reply: do not leave a one-sided neighbour relation
-            self._say(sender, Disconnect(message.link))
+            self._reply(sender, Disconnect(message.link))
 
     def _on_accepted(self, request: _Request, message: Accept) -> None:
         peer = request.peer
         if len(self._active) >= self._settings.active_max:
-            if request.why is _Why.FILL:  # another peer has filled the slot
+            if request.why is _RequestReason.FILL:  # another peer has filled the slot
                 self._passive.add(peer)
                 self._drain(peer, request.mine, message.link, None)
                 return
-            other = message.evicted if message.evicted is not None and self._is_welcome(message.evicted) else peer
-            self._demote_one(instead=other, is_farthest=request.why is _Why.NEARER)
+            other = message.evicted if message.evicted is not None and self._is_admissible(message.evicted) else peer
+            self._demote_one(instead=other, is_farthest=request.why is _RequestReason.NEARER)
         self._add(peer, request.mine, message.link)
 
     def _on_reject(self, sender: NodeId, message: Reject) -> None:
@@ -357,12 +358,12 @@ class HyParView:
             self._stale_count += 1
             return
         self._refused_count += 1
-        if request.why is _Why.FILL:
+        if request.why is _RequestReason.FILL:
             self._search.refused()
-        self._give_up(sender, "it has no room")
+        self._abandon_request(sender, "it has no room")
         other = message.instead
-        if other is not None and self._is_welcome(other) and other.node not in self._search.tried:
-            self._ask(other, request.why)
+        if other is not None and self._is_admissible(other) and other.node not in self._search.tried:
+            self._request_neighbor(other, request.why)
 
     def _on_disconnect(self, sender: NodeId, message: Disconnect) -> None:
         neighbor, draining = self._active.get(sender), self._draining.get(sender)
@@ -370,25 +371,25 @@ class HyParView:
             self._remove(sender)
             self._passive.add(neighbor.peer)
             self._drain(neighbor.peer, neighbor.mine, neighbor.theirs, None, Drained(neighbor.theirs))
-            self._look_for_another(message.instead, but=sender)
+            self._replace_neighbor(message.instead, but=sender)
         elif draining is not None and draining.mine == message.your_link:
-            self._say(sender, Drained(draining.theirs))  # both nodes disconnected at the same time
+            self._reply(sender, Drained(draining.theirs))  # both nodes disconnected at the same time
         else:
             self._stale_count += 1
 
     def _on_shuffle(self, sender: NodeId, message: Shuffle) -> None:
         self._expect_neighbor(sender, message.link)
         origin, ttl = message.origin, min(message.ttl, self._settings.shuffle_walk) - 1
-        if not self._is_welcome(origin):
+        if not self._is_admissible(origin):
             return
         next_hop = self._any_neighbor(sender, origin.node) if ttl > 0 else None
         if next_hop is not None:
             onwards = Shuffle(next_hop.mine, origin, ttl, message.number, message.peers[:PEERS_MAX])
             self._send(next_hop.peer, onwards)
             return
-        answer = tuple(self._passive.sample(min(len(message.peers), PEERS_MAX)))
-        self._send(origin, ShuffleReply(message.number, answer))
-        self._integrate((origin, *message.peers), tuple(peer.node for peer in answer))
+        sample = tuple(self._passive.sample(min(len(message.peers), PEERS_MAX)))
+        self._send(origin, ShuffleReply(message.number, sample))
+        self._integrate((origin, *message.peers), tuple(peer.node for peer in sample))
 
     # -- links and members
 
@@ -407,7 +408,7 @@ class HyParView:
         if node in self._requests:
             self._failed_count += 1
             self._passive.discard(node)
-            self._give_up(node, why)
+            self._abandon_request(node, why)
         if node in self._draining:
             self._end_drain(node, why)
         neighbor = self._active.get(node)
@@ -425,14 +426,14 @@ class HyParView:
         if node == self._me.node:
             return
         if after is None or not is_live:
-            self._bury(node, after)
+            self._on_member_gone(node, after)
         elif change.before is None or not was_live or change.before.incarnation < after.incarnation:  # not a suspicion
-            self._welcome(Peer(node, after.incarnation, after.endpoints), is_back=not was_live)
+            self._on_member_alive(Peer(node, after.incarnation, after.endpoints), is_back=not was_live)
 
-    def _bury(self, node: NodeId, claim: MemberClaim | None) -> None:
+    def _on_member_gone(self, node: NodeId, claim: MemberClaim | None) -> None:
         """Remove a dead, departed or forgotten member from both views, and release its link."""
         why = "forgotten" if claim is None else f"{claim.status.value}: {claim.reason}"
-        self._roster.bury(node, None if claim is None else claim.incarnation)
+        self._roster.mark_gone(node, None if claim is None else claim.incarnation)
         neighbor = self._active.get(node)
         if neighbor is not None and claim is not None and neighbor.peer.incarnation[0] > claim.incarnation[0]:
             return  # it has restarted, and its new incarnation is already our neighbour
@@ -446,10 +447,10 @@ class HyParView:
             self._lose(node, why)
         self._release(node, why)
 
-    def _welcome(self, peer: Peer, is_back: bool) -> None:
+    def _on_member_alive(self, peer: Peer, is_back: bool) -> None:
         """Update the views for a live member that is new or back (`is_back`), or has a higher incarnation."""
         node = peer.node
-        self._roster.welcome(peer)
+        self._roster.mark_alive(peer)
         neighbor = self._active.get(node)
         if neighbor is not None and neighbor.peer.incarnation[0] < peer.incarnation[0]:
             self._lose(node, "it has restarted")
@@ -463,17 +464,17 @@ class HyParView:
                 self._hold(node, peer.endpoints)
             neighbor.peer = peer
             return
-        is_crowded = self._is_crowded()
+        is_join_storm = self._is_join_storm()
         share = self._settings.passive_max / max(1, self._roster.live_count)
-        if node in self._passive or not self._passive.is_full or (is_crowded and self._rng.random() < share):
+        if node in self._passive or not self._passive.is_full or (is_join_storm and self._rng.random() < share):
             self._passive.add(peer)
         if is_back:
             self._search.tried.pop(node, None)
             if not self._active:
                 self._search.restart()
-                if is_crowded:  # all nodes read the same member list: choose only after all of it
+                if is_join_storm:  # all nodes read the same member list: choose only after all of it
                     self._search.retry_at = self._now
-            elif not is_crowded and self._rng.random() < self._settings.mix_fan / max(1, self._roster.live_count):
+            elif not is_join_storm and self._rng.random() < self._settings.mix_fan / max(1, self._roster.live_count):
                 self._trade(peer)
 
     def _on_pinned(self, peers: Mapping[NodeId, Mapping[str, str] | None]) -> None:
@@ -493,7 +494,7 @@ class HyParView:
         for node in [node for node, request in self._requests.items() if request.give_up_at <= now]:
             self._failed_count += 1
             self._passive.discard(node)
-            self._give_up(node, "no answer")
+            self._abandon_request(node, "no answer")
         for node in [node for node, draining in self._draining.items() if draining.close_at <= now]:
             self._end_drain(node, "drained for long enough")
         if self._active and self._shuffle_at <= now:
@@ -507,15 +508,17 @@ class HyParView:
             self._optimise_at = now + self._settings.optimise_interval_s * self._rng.uniform(0.5, 1.5)
             peer = self._passive.choose((*self._requests, *self._draining))
             if peer is not None and len(self._active) >= self._settings.active_max:
-                self._trade(peer, _Why.NEARER)
+                self._trade(peer, _RequestReason.NEARER)
 
     def _shuffle(self) -> None:
         settings = self._settings
         target, *others = self._active
         neighbor = self._active[target]
         self._active = {node: self._active[node] for node in (*others, target)}  # each in turn
-        told_of = self._rng.sample(others, min(settings.shuffle_active_count, len(others)))
-        sample = [self._active[node].peer for node in told_of] + self._passive.sample(settings.shuffle_passive_count)
+        active_sample = self._rng.sample(others, min(settings.shuffle_active_count, len(others)))
+        sample = [self._active[node].peer for node in active_sample] + self._passive.sample(
+            settings.shuffle_passive_count
+        )
         self._shuffle_number += 1
         self._shuffled = tuple(peer.node for peer in sample)
         self._send(
@@ -532,7 +535,7 @@ class HyParView:
 
     def _mix(self) -> None:
         """Trade with a random contact or passive peer, so that separate halves of the overlay get linked."""
-        candidates = {peer.node: peer for peer in self._roster.contacts(but=self._active)}
+        candidates = {peer.node: peer for peer in self._roster.contacts(excluding=self._active)}
         candidates.update((peer.node, peer) for peer in self._passive.sample(len(self._passive)))
         if candidates:
             self._trade(self._rng.choice(list(candidates.values())))
@@ -541,53 +544,53 @@ class HyParView:
 
     def _fill(self) -> None:
         """Send neighbour requests until each slot is filled or has a pending request."""
-        sought = asked_max = self._settings.active_max
+        sought = pending_max = self._settings.active_max
         if self._roster.live_count >= self._settings.large_members:
-            sought, asked_max = max(sought - 1, min(sought, 3)), 2
+            sought, pending_max = max(sought - 1, min(sought, 3)), 2
         while self._search.retry_at is None and len(self._active) + len(self._requests) < sought:
-            if len(self._requests) >= asked_max:
+            if len(self._requests) >= pending_max:
                 return
-            enough = self._search.is_refused_enough and not self._is_needy()
+            enough = self._search.is_at_refusal_limit and not self._is_urgent()
             found = None if enough else self._candidate()
             if found is not None:
-                self._ask(*found)
+                self._request_neighbor(*found)
                 continue
-            if not self._requests and (self._passive or self._roster.contacts(but=self._active)):
-                self._search.pause(self._now)
+            if not self._requests and (self._passive or self._roster.contacts(excluding=self._active)):
+                self._search.back_off(self._now)
             return
 
-    def _has_few(self) -> bool:
+    def _has_few_neighbors(self) -> bool:
         """Return whether this node has so few neighbours that they may form an isolated group."""
         return 2 * len(self._active) < self._settings.active_max
 
-    def _is_needy(self) -> bool:
+    def _is_urgent(self) -> bool:
         """Return whether this node's requests are urgent, so that a full peer must demote a neighbour for it.
 
         They are urgent if it has no neighbour, or has few and many peers have refused it.
         """
-        return not self._active or (self._search.is_refused_enough and self._has_few())
+        return not self._active or (self._search.is_at_refusal_limit and self._has_few_neighbors())
 
-    def _candidate(self) -> tuple[Peer, _Why] | None:
+    def _candidate(self) -> tuple[Peer, _RequestReason] | None:
         """Choose the next peer for a request: a passive peer if possible, otherwise a contact to join through."""
-        if self._passive and (self._is_joined or self._is_crowded()):
+        if self._passive and (self._is_joined or self._is_join_storm()):
             peer = self._passive.choose({*self._requests, *self._search.tried})
             if peer is not None:
-                return peer, _Why.FILL
-        if self._requests or (self._active and (self._passive or not self._has_few())):
+                return peer, _RequestReason.FILL
+        if self._requests or (self._active and (self._passive or not self._has_few_neighbors())):
             return None
-        contacts = self._roster.contacts(but={*self._search.tried, *self._active})
-        return (self._rng.choice(contacts), _Why.JOIN) if contacts else None
+        contacts = self._roster.contacts(excluding={*self._search.tried, *self._active})
+        return (self._rng.choice(contacts), _RequestReason.JOIN) if contacts else None
 
-    def _trade(self, peer: Peer, why: _Why = _Why.TRADE) -> None:
+    def _trade(self, peer: Peer, why: _RequestReason = _RequestReason.TRADE) -> None:
         """Start a trade with a peer, unless another trade is pending. A full view gives up a neighbour for it."""
-        if not any(request.why in (_Why.TRADE, _Why.NEARER) for request in self._requests.values()):
-            self._ask(peer, why)
+        if not any(request.why in (_RequestReason.TRADE, _RequestReason.NEARER) for request in self._requests.values()):
+            self._request_neighbor(peer, why)
 
     def _is_nearer(self, node: NodeId) -> bool:
         farthest = None if self._distances is None else self._distances.farthest(self._active)
         return self._distances is not None and farthest is not None and self._distances.is_nearer(node, farthest)
 
-    def _look_for_another(self, instead: Peer | None, but: NodeId) -> None:
+    def _replace_neighbor(self, instead: Peer | None, but: NodeId) -> None:
         """Replace the neighbour `but`, which demoted this node.
 
         Try the suggested peer `instead` first. Otherwise wait briefly for an incoming request, if other neighbours
@@ -595,20 +598,20 @@ class HyParView:
         """
         self._search.restart()
         self._search.tried[but] = None  # its active view is full
-        if instead is not None and self._is_welcome(instead) and instead.node not in self._active:
-            self._ask(instead, _Why.FILL)
+        if instead is not None and self._is_admissible(instead) and instead.node not in self._active:
+            self._request_neighbor(instead, _RequestReason.FILL)
         elif self._active:
-            self._search.wait_a_moment(self._now)
+            self._search.delay(self._now)
 
-    def _ask(self, peer: Peer, why: _Why) -> None:
+    def _request_neighbor(self, peer: Peer, why: _RequestReason) -> None:
         """Start a neighbour request: open the link now, and send the request once the link is up."""
         node = peer.node
         if node in self._active or node in self._requests or len(self._requests) >= 2 * self._settings.active_max:
             return
-        self._asked_count += 1
+        self._request_count += 1
         self._search.tried[node] = None
         self._draining.pop(node, None)  # its link is needed after all
-        timeout_s = self._settings.request_timeout_s * (_CROWD_PATIENCE if self._is_crowded() else 1)
+        timeout_s = self._settings.request_timeout_s * (_JOIN_STORM_TIMEOUT_FACTOR if self._is_join_storm() else 1)
         request = _Request(peer, self._next_link(), why, self._now + timeout_s)
         self._requests[node] = request
         # endpoints from a third party must not move a pinned link
@@ -617,23 +620,23 @@ class HyParView:
             self._send_request(request)
 
     def _send_request(self, request: _Request) -> None:
-        if request.why is _Why.NEARER and not self._is_nearer(request.peer.node):
-            self._give_up(request.peer.node, "it is no nearer")
+        if request.why is _RequestReason.NEARER and not self._is_nearer(request.peer.node):
+            self._abandon_request(request.peer.node, "it is no nearer")
             return
         request.is_sent = True
-        if request.why is _Why.JOIN:
+        if request.why is _RequestReason.JOIN:
             self._send(request.peer, Join(request.mine, self._me))
             return
         priority = Priority.LOW
-        if request.why in (_Why.TRADE, _Why.NEARER):
+        if request.why in (_RequestReason.TRADE, _RequestReason.NEARER):
             priority = Priority.TRADE
-        elif self._is_needy() and not any(other.is_high for other in self._requests.values()):
+        elif self._is_urgent() and not any(other.is_high for other in self._requests.values()):
             # One at a time: each such request costs another node a neighbour.
             request.is_high = True
             priority = Priority.HIGH
         self._send(request.peer, Neighbor(request.mine, self._me, priority))
 
-    def _give_up(self, node: NodeId, why: str) -> None:
+    def _abandon_request(self, node: NodeId, why: str) -> None:
         """Abandon the pending request to a node, and release its link."""
         del self._requests[node]
         self._release(node, why)
@@ -643,18 +646,18 @@ class HyParView:
 
     # -- the active view
 
-    def _has_room_for(self, node: NodeId, is_needy: bool) -> bool:
+    def _can_accept(self, node: NodeId, is_urgent: bool) -> bool:
         """Return whether to accept a requester as a neighbour. For an urgent request, another neighbour is demoted."""
         if len(self._active) < self._settings.active_max or node in self._active or node in self._requests:
             return True
-        return is_needy and len(self._draining) < self._settings.draining_max
+        return is_urgent and len(self._draining) < self._settings.draining_max
 
-    def _refuse(self, peer: Peer, link: int, is_needy: bool) -> None:
+    def _refuse(self, peer: Peer, link: int, is_urgent: bool) -> None:
         """Send `Reject`. An urgent requester is redirected to a random neighbour."""
-        other = self._any_neighbor(peer.node) if is_needy else None
+        other = self._any_neighbor(peer.node) if is_urgent else None
         self._send(peer, Reject(link, None if other is None else other.peer))
 
-    def _take_in(self, peer: Peer, theirs: int, is_trade: bool) -> None:
+    def _accept_neighbor(self, peer: Peer, theirs: int, is_trade: bool) -> None:
         """Accept a requester as a neighbour, and demote another neighbour if the view is full."""
         node = peer.node
         neighbor = self._active.get(node)
@@ -700,7 +703,7 @@ class HyParView:
         self._search.restart()
         if self._roster.live_count < self._settings.large_members:
             self._shuffle_at = self._now  # other neighbours may be dead too, which shows only when their links are used
-        elif len(self._active) >= _CONNECTED_MIN and not self._has_few():
+        elif len(self._active) >= _CONNECTED_MIN and not self._has_few_neighbors():
             # Many nodes may have died. Waiting for those reports avoids dials to dead nodes.
             self._search.retry_at = self._now + self._settings.refill_s * self._rng.uniform(0.5, 1.0)
 
@@ -714,13 +717,13 @@ class HyParView:
         return neighbor.peer
 
     def _drain(
-        self, peer: Peer, mine: int, theirs: int, instead: Peer | None, last_words: Drained | None = None
+        self, peer: Peer, mine: int, theirs: int, instead: Peer | None, last_message: Drained | None = None
     ) -> None:
-        """Send the last message (`last_words`, or else a `Disconnect`), and keep the link open until it has drained."""
+        """Send `last_message`, or else a `Disconnect`, and keep the link open until it has drained."""
         if len(self._draining) >= self._settings.draining_max + 2 * self._settings.active_max:
             self._end_drain(next(iter(self._draining)), "too many are draining")
         self._draining[peer.node] = _Draining(mine, theirs, self._now + self._settings.drain_timeout_s)
-        self._send(peer, Disconnect(theirs, instead) if last_words is None else last_words)
+        self._send(peer, Disconnect(theirs, instead) if last_message is None else last_message)
 
     def _end_drain(self, node: NodeId, why: str) -> None:
         del self._draining[node]
@@ -732,32 +735,32 @@ class HyParView:
         """Send `Disconnect` to a peer that wrongly takes this node for its neighbour."""
         if sender not in self._active and sender not in self._draining and sender not in self._requests:
             self._stale_count += 1
-            self._say(sender, Disconnect(link))
+            self._reply(sender, Disconnect(link))
 
     def _any_neighbor(self, *but: NodeId) -> _Neighbor | None:
         others = [neighbor for node, neighbor in self._active.items() if node not in but]
         return self._rng.choice(others) if others else None
 
-    def _integrate(self, peers: tuple[Peer, ...], rather_forget: tuple[NodeId, ...]) -> None:
-        """Add the peers of a shuffle to the passive view. A full view evicts the peers in `rather_forget` first."""
+    def _integrate(self, peers: tuple[Peer, ...], evict_first: tuple[NodeId, ...]) -> None:
+        """Add the peers of a shuffle to the passive view. A full view evicts the peers in `evict_first` first."""
         for peer in peers[:PEERS_MAX]:
-            if peer.node not in self._active and self._is_welcome(peer):
-                self._passive.add(peer, rather_forget)
+            if peer.node not in self._active and self._is_admissible(peer):
+                self._passive.add(peer, evict_first)
 
-    def _is_senders(self, sender: NodeId, peer: Peer) -> bool:
+    def _is_sender(self, sender: NodeId, peer: Peer) -> bool:
         """Return whether the peer in a request is its sender. If so, it is alive, whatever was reported about it."""
-        if peer.node == sender and sender != self._me.node and is_sane(peer):
+        if peer.node == sender and sender != self._me.node and is_valid_peer(peer):
             return True
         self._ignored_count += 1
         return False
 
-    def _is_welcome(self, peer: Peer) -> bool:
+    def _is_admissible(self, peer: Peer) -> bool:
         """Return whether a peer that another node mentions may enter a view."""
         if peer.node == self._me.node:
             return False
         if self._roster.is_gone(peer):
             return False
-        if is_sane(peer):
+        if is_valid_peer(peer):
             return True
         self._ignored_count += 1
         return False
@@ -776,7 +779,7 @@ class HyParView:
     def _send(self, peer: Peer, message: OverlayMessage) -> None:
         self._out.append(OverlaySend(peer.node, message, peer.endpoints))
 
-    def _say(self, node: NodeId, message: OverlayMessage) -> None:
+    def _reply(self, node: NodeId, message: OverlayMessage) -> None:
         """Send to a peer that has just sent us a message, so that its endpoints are not needed."""
         self._out.append(OverlaySend(node, message, self._links.endpoints(node)))
 

@@ -1,7 +1,7 @@
 """The messages of HyParView, and the limits that received messages must meet.
 
-Messages are MessagePack arrays that begin with their tag, and travel inside `switching.messages.Said`. Fields are only
-ever appended, with defaults; fields that a later version appends are ignored.
+Messages are MessagePack arrays that begin with their tag, and travel inside `switching.messages.LayerEnvelope`. Fields
+are only ever appended, with defaults; fields that a later version appends are ignored.
 
 Each side chooses a link id for each neighbour relation. `link` is the sender's id, and `your_link` is the receiver's. A
 message about an earlier relation thus cannot be mistaken for one about the current relation.
@@ -30,7 +30,7 @@ __all__ = (
     "Reject",
     "Shuffle",
     "ShuffleReply",
-    "is_sane",
+    "is_valid_peer",
 )
 
 PEERS_MAX: Final = 64  # per message; a correct node sends no more, and the excess is not read
@@ -127,7 +127,7 @@ class ShuffleReply(OverlayMessage, frozen=True, tag="ShuffleReply"):
 Message = Join | ForwardJoin | Neighbor | Accept | Reject | Disconnect | Drained | Shuffle | ShuffleReply
 
 
-def is_sane(peer: Peer) -> bool:
+def is_valid_peer(peer: Peer) -> bool:
     """Return whether a peer named in a message is valid and may enter a view."""
     generation, counter = peer.incarnation
     if not (0 < len(peer.node) <= _ID_MAX and 0 <= generation <= _PART_MAX and 0 <= counter <= _PART_MAX):

@@ -39,11 +39,11 @@ class PassiveView:
     def is_full(self) -> bool:
         return len(self._nodes) >= self._max
 
-    def add(self, peer: Peer, rather_forget: Iterable[NodeId] = ()) -> None:
+    def add(self, peer: Peer, evict_first: Iterable[NodeId] = ()) -> None:
         """Remember a peer. For a known peer, keep the later incarnation.
 
         Args:
-            rather_forget: The peers to evict first. Peers sent in a shuffle are now in the partner's view, so evicting
+            evict_first: The peers to evict first. Peers sent in a shuffle are now in the partner's view, so evicting
                 them keeps the views different (section 4.4).
         """
         if peer.node in self._nodes:
@@ -51,7 +51,7 @@ class PassiveView:
             if peer.incarnation > self._peers[at].incarnation:
                 self._peers[at] = peer
         elif self.is_full:
-            at = self._least_wanted(rather_forget)
+            at = self._eviction_index(evict_first)
             self._nodes[at], self._peers[at] = peer.node, peer
         else:
             self._nodes.append(peer.node)
@@ -69,13 +69,13 @@ class PassiveView:
         """Return up to `count` random peers."""
         return list(self._peers) if count >= len(self._peers) else self._rng.sample(self._peers, count)
 
-    def choose(self, but: Collection[NodeId]) -> Peer | None:
-        """Return a random peer that is not in `but`; None if there is none."""
-        candidates = [peer for peer in self._peers if peer.node not in but]
+    def choose(self, excluding: Collection[NodeId]) -> Peer | None:
+        """Return a random peer that is not in `excluding`; None if there is none."""
+        candidates = [peer for peer in self._peers if peer.node not in excluding]
         return self._rng.choice(candidates) if candidates else None
 
-    def _least_wanted(self, rather_forget: Iterable[NodeId]) -> int:
-        for node in rather_forget:
+    def _eviction_index(self, evict_first: Iterable[NodeId]) -> int:
+        for node in evict_first:
             if node in self._nodes:
                 return self._nodes.index(node)
         return self._rng.randrange(len(self._nodes))

@@ -29,15 +29,15 @@ class Roster:
         self._seen = 0  # members ever offered to the sample
         self.live_count = 0  # members that are alive or suspect, excluding this node
 
-    def contacts(self, but: Collection[NodeId] = ()) -> list[Peer]:
-        return [peer for node, peer in self._contacts.items() if node not in but]
+    def contacts(self, excluding: Collection[NodeId] = ()) -> list[Peer]:
+        return [peer for node, peer in self._contacts.items() if node not in excluding]
 
     def is_gone(self, peer: Peer) -> bool:
         """Return whether membership believes this incarnation of a peer dead or left."""
         gone = self._gone.get(peer.node)
         return gone is not None and peer.incarnation <= gone
 
-    def welcome(self, peer: Peer) -> None:
+    def mark_alive(self, peer: Peer) -> None:
         """Record a live member. Reservoir sampling makes each member ever seen a contact with equal probability."""
         self._gone.pop(peer.node, None)
         if peer.node not in self._contacts:
@@ -48,7 +48,7 @@ class Roster:
                 del self._contacts[self._rng.choice(list(self._contacts))]
         self._contacts[peer.node] = peer
 
-    def bury(self, node: NodeId, incarnation: Incarnation | None) -> None:
+    def mark_gone(self, node: NodeId, incarnation: Incarnation | None) -> None:
         """Record that this incarnation is dead. With None, forget the member, so that it may enter a view again."""
         self._contacts.pop(node, None)
         self._gone.pop(node, None)

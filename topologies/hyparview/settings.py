@@ -7,7 +7,7 @@ from fdn.topologies.hyparview.messages import PEERS_MAX
 
 __all__ = ("HyParViewSettings",)
 
-_MAY_BE_NEVER = ("mix_interval_s", "optimise_interval_s")
+_MAY_BE_INFINITE = ("mix_interval_s", "optimise_interval_s")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +82,7 @@ class HyParViewSettings:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
-            if not value > 0 or (math.isinf(value) and field.name not in _MAY_BE_NEVER):
+            if not value > 0 or (math.isinf(value) and field.name not in _MAY_BE_INFINITE):
                 raise ValueError(f"{field.name} is {value}; it must be above 0")
         if self.prwl > self.arwl:
             raise ValueError(

@@ -1,9 +1,9 @@
 """The messages of Plumtree, and the limits that received messages must meet.
 
-Messages are MessagePack arrays that begin with their tag, preceded by their version (`fdn.topologies.versions`). Fields
-are only ever appended, with defaults; fields that a later version appends are ignored. The *root* of a broadcast is the
-node that started it. `tree` is the root of the tree that a message travels on, or `SHARED` for the tree that all roots
-share.
+Messages are MessagePack arrays that begin with their tag, preceded by their version (`fdn.topologies.versioning`).
+Fields are only ever appended, with defaults; fields that a later version appends are ignored. The *root* of a broadcast
+is the node that started it. `tree` is the root of the tree that a message travels on, or `SHARED` for the tree that all
+roots share.
 """
 
 from typing import Final, NamedTuple
@@ -12,7 +12,7 @@ import msgspec
 
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
-from fdn.topologies.versions import pack, unpack
+from fdn.topologies.versioning import pack, unpack
 
 __all__ = (
     "ID_MAX",
@@ -28,7 +28,7 @@ __all__ = (
     "Prune",
     "decode",
     "encode",
-    "is_sane",
+    "is_valid_broadcast",
 )
 
 VERSION: Final = 1
@@ -107,7 +107,7 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
         raise RemoteProtocolError(f"no Plumtree message: {error}; expected Gossip, IHave, Graft or Prune") from error
 
 
-def is_sane(id: BroadcastId, round: int, tree: NodeId) -> bool:
+def is_valid_broadcast(id: BroadcastId, round: int, tree: NodeId) -> bool:
     """Return whether the id, round and tree of a received broadcast or announcement are valid."""
     root, generation, number = id
     return (

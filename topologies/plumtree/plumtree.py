@@ -34,6 +34,7 @@ import math
 from typing import assert_never
 
 from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.broadcast_cache import BroadcastCache, CachedBroadcast
 from fdn.topologies.plumtree.interface import (
     Broadcast,
     Delivered,
@@ -58,13 +59,12 @@ from fdn.topologies.plumtree.messages import (
     IHave,
     Message,
     Prune,
-    is_sane,
+    is_valid_broadcast,
 )
-from fdn.topologies.plumtree.missing import Missing
-from fdn.topologies.plumtree.received import ReceivedIds
+from fdn.topologies.plumtree.missing_broadcasts import MissingBroadcasts
+from fdn.topologies.plumtree.received_ids import ReceivedIds
 from fdn.topologies.plumtree.settings import PlumtreeSettings
-from fdn.topologies.plumtree.store import BroadcastCache, Stored
-from fdn.topologies.plumtree.trees import Trees
+from fdn.topologies.plumtree.trees import BroadcastTrees
 from fdn.topologies.swim.interface import Tick
 
 __all__ = ("Plumtree",)
@@ -96,10 +96,10 @@ class Plumtree:
         "_out",
         "_prune_count",
         "_received",
-        "_row",
-        "_row_ends_at",
         "_settings",
         "_store",
+        "_streak",
+        "_streak_ends_at",
         "_to_announce",
         "_trees",
     )
@@ -109,12 +109,12 @@ class Plumtree:
         self._generation = generation
         self._settings = settings
         self._number = 0  # sequence number of this node's last broadcast
-        self._row = 0  # own broadcasts since the last gap longer than `own_tree_idle_s`
-        self._row_ends_at = -math.inf
-        self._trees = Trees(settings.trees_max, settings.own_tree_idle_s)
+        self._streak = 0  # own broadcasts since the last gap longer than `own_tree_idle_s`
+        self._streak_ends_at = -math.inf
+        self._trees = BroadcastTrees(settings.trees_max, settings.own_tree_idle_s)
         self._received = ReceivedIds(settings.received_window, settings.roots_max)
         self._store = BroadcastCache(settings.store_max, settings.store_bytes_max)
-        self._missing = Missing(settings.missing_max)
+        self._missing = MissingBroadcasts(settings.missing_max)
         self._to_announce: dict[NodeId, list[HeldBroadcast]] = {}
         self._flush_at = math.inf
         self._now = -math.inf
@@ -191,12 +191,12 @@ class Plumtree:
             )
         self._number += 1
         id = BroadcastId(self._me, self._generation, self._number)
-        self._row = self._row + 1 if self._now <= self._row_ends_at else 1
-        self._row_ends_at = self._now + self._settings.own_tree_idle_s
-        is_often = self._row > self._settings.own_tree_after
-        tree = self._me if is_often and self._trees.has_room(self._me, self._now) else SHARED
+        self._streak = self._streak + 1 if self._now <= self._streak_ends_at else 1
+        self._streak_ends_at = self._now + self._settings.own_tree_idle_s
+        is_frequent = self._streak > self._settings.own_tree_after
+        tree = self._me if is_frequent and self._trees.has_capacity(self._me, self._now) else SHARED
         self._received.add(id)
-        self._accept(id, Stored(payload, 0, None, tree))
+        self._accept(id, CachedBroadcast(payload, 0, None, tree))
 
     def _on_message(self, sender: NodeId, message: Message) -> None:
         match message:
@@ -219,7 +219,7 @@ class Plumtree:
 
     def _on_gossip(self, sender: NodeId, message: Gossip) -> None:
         id, round, tree = message.id, message.round, message.tree
-        if not is_sane(id, round, tree) or len(message.payload) > self._settings.payload_bytes_max:
+        if not is_valid_broadcast(id, round, tree) or len(message.payload) > self._settings.payload_bytes_max:
             self._ignored_count += 1
             return
         if id.root == self._me or not self._received.add(id):
@@ -228,14 +228,14 @@ class Plumtree:
             return
         self._trees.make_eager(tree, sender)
         announcements = self._missing.arrived(id)
-        stored = Stored(message.payload, round, sender, tree)
+        stored = CachedBroadcast(message.payload, round, sender, tree)
         self._accept(id, stored)
         for peer, announcement in announcements.items():
             self._optimise(peer, announcement, stored)
 
     def _on_announcement(self, sender: NodeId, announcement: HeldBroadcast) -> None:
         id = announcement.id
-        if not is_sane(id, announcement.round, announcement.tree):
+        if not is_valid_broadcast(id, announcement.round, announcement.tree):
             self._ignored_count += 1
         elif id in self._received:
             stored = self._store.get(id)
@@ -248,20 +248,20 @@ class Plumtree:
 
     def _on_tick(self) -> None:
         while True:
-            gone = self._missing.given_up(self._now)
+            gone = self._missing.pop_exhausted(self._now)
             if gone is not None:
                 self._missed_count += 1
                 self._out.append(Missed(*gone))
                 continue
-            ask = self._missing.next_to_ask(self._now, self._settings.graft_retry_s)
-            if ask is None:
+            graft = self._missing.next_graft(self._now, self._settings.graft_retry_s)
+            if graft is None:
                 return
-            id, peer, announcement = ask
+            id, peer, announcement = graft
             self._graft(announcement.tree, peer, id)
 
     # -- actions
 
-    def _accept(self, id: BroadcastId, stored: Stored) -> None:
+    def _accept(self, id: BroadcastId, stored: CachedBroadcast) -> None:
         """Deliver a new message, and forward it (EagerPush, LazyPush)."""
         self._delivered_count += 1
         self._store.put(id, stored)
@@ -274,7 +274,7 @@ class Plumtree:
         for peer in self._trees.lazy_push_peers(stored.tree):
             self._announce(peer, announcement)
 
-    def _push(self, peer: NodeId, id: BroadcastId, stored: Stored) -> None:
+    def _push(self, peer: NodeId, id: BroadcastId, stored: CachedBroadcast) -> None:
         self._send(peer, Gossip(id, min(stored.round + 1, ROUND_MAX), stored.payload, stored.tree))
 
     def _announce(self, peer: NodeId, announcement: HeldBroadcast) -> None:
@@ -293,7 +293,7 @@ class Plumtree:
             self._send(peer, IHave(tuple(announcements)))
         self._to_announce.clear()
 
-    def _optimise(self, peer: NodeId, announcement: HeldBroadcast, stored: Stored) -> None:
+    def _optimise(self, peer: NodeId, announcement: HeldBroadcast, stored: CachedBroadcast) -> None:
         """Replace the parent with an announcer whose path from the root is sufficiently shorter (section 3.8)."""
         settings, tree = self._settings, stored.tree
         threshold = settings.shared_threshold if tree == SHARED else settings.threshold

@@ -6,10 +6,10 @@ from collections import OrderedDict
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import SHARED
 
-__all__ = ("Trees",)
+__all__ = ("BroadcastTrees",)
 
 
-class Trees:
+class BroadcastTrees:
     """The neighbours, and which of them are lazy on the shared tree and on each per-root tree.
 
     Args:
@@ -51,7 +51,7 @@ class Trees:
         for lazy in self._lazy.values():
             lazy.discard(peer)
 
-    def has_room(self, root: NodeId, now: float) -> bool:
+    def has_capacity(self, root: NodeId, now: float) -> bool:
         """Return whether a root can have its own tree without evicting a tree that is in use."""
         if root in self._lazy or len(self._lazy) < self._max:
             return True
@@ -60,31 +60,31 @@ class Trees:
     def use(self, tree: NodeId, now: float) -> None:
         """Record that a message has travelled on a tree."""
         if tree != SHARED:
-            self._tree(tree)
+            self._lazy_set(tree)
             self._used_at[tree] = now
 
     def eager_push_peers(self, tree: NodeId) -> list[NodeId]:
-        lazy = self._tree(tree)
+        lazy = self._lazy_set(tree)
         return [peer for peer in self._neighbors if peer not in lazy]
 
     def lazy_push_peers(self, tree: NodeId) -> list[NodeId]:
-        lazy = self._tree(tree)
+        lazy = self._lazy_set(tree)
         return [peer for peer in self._neighbors if peer in lazy]
 
     def is_eager(self, tree: NodeId, peer: NodeId) -> bool:
-        return peer in self._neighbors and peer not in self._tree(tree)
+        return peer in self._neighbors and peer not in self._lazy_set(tree)
 
     def make_eager(self, tree: NodeId, peer: NodeId) -> None:
         """Make a neighbour eager on a tree. A peer that is not a neighbour is ignored."""
         if peer in self._neighbors:
-            self._tree(tree).discard(peer)
+            self._lazy_set(tree).discard(peer)
 
     def make_lazy(self, tree: NodeId, peer: NodeId) -> None:
         """Make a neighbour lazy on a tree. A peer that is not a neighbour is ignored."""
         if peer in self._neighbors:
-            self._tree(tree).add(peer)
+            self._lazy_set(tree).add(peer)
 
-    def _tree(self, tree: NodeId) -> set[NodeId]:
+    def _lazy_set(self, tree: NodeId) -> set[NodeId]:
         """Return a tree's set of lazy neighbours. An unknown tree is created as a copy of the shared one."""
         if tree == SHARED:
             return self._shared

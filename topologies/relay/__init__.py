@@ -13,43 +13,43 @@ Hysteresis prevents flapping: a working route is replaced only by one that is fa
 while. The return to the direct route is delayed likewise.
 """
 
-from fdn.topologies.relay.messages import Ask, Echo, Path, Probe, RelayMessage, decode, encode
+from fdn.topologies.relay.messages import Echo, PathReply, PathRequest, Probe, RelayMessage, decode, encode
 from fdn.topologies.relay.routes import (
-    Adopt,
-    InUse,
+    AdoptRoute,
     LinksUp,
     PeerGone,
-    Received,
     RelayEffect,
     RelayInput,
+    RelayReceived,
     RelayRoutes,
     RelaySend,
     RelayStats,
     Route,
     RouteChanged,
+    TargetsInUse,
     Undeliverable,
 )
 from fdn.topologies.relay.settings import RouteSettings
 
 __all__ = (
-    "Adopt",
-    "Ask",
+    "AdoptRoute",
     "Echo",
-    "InUse",
     "LinksUp",
-    "Path",
+    "PathReply",
+    "PathRequest",
     "PeerGone",
     "Probe",
-    "Received",
     "RelayEffect",
     "RelayInput",
     "RelayMessage",
+    "RelayReceived",
     "RelayRoutes",
     "RelaySend",
     "RelayStats",
     "Route",
     "RouteChanged",
     "RouteSettings",
+    "TargetsInUse",
     "Undeliverable",
     "decode",
     "encode",

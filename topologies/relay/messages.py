@@ -10,7 +10,7 @@ import msgspec
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 
-__all__ = ("RELAYS_MAX", "Ask", "Echo", "Path", "Probe", "RelayMessage", "decode", "encode")
+__all__ = ("RELAYS_MAX", "Echo", "PathReply", "PathRequest", "Probe", "RelayMessage", "decode", "encode")
 
 RELAYS_MAX: Final = 5  # on one path; partisan's relay TTL
 _RTT_US_MAX: Final = 3_600_000_000
@@ -31,7 +31,7 @@ class Echo(msgspec.Struct, frozen=True, array_like=True, tag="Echo"):
     seq: _Seq
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, tag="Ask"):
+class PathRequest(msgspec.Struct, frozen=True, array_like=True, tag="Ask"):
     """A request for a neighbour's path to `target`."""
 
     seq: _Seq
@@ -40,8 +40,8 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag="Ask"):
     avoid: _Relays = ()  # earlier requesters in the chain, which must not be on the path
 
 
-class Path(msgspec.Struct, frozen=True, array_like=True, tag="Path"):
-    """The reply to `Ask`. `reached` is False if the sender has no usable path to `target`."""
+class PathReply(msgspec.Struct, frozen=True, array_like=True, tag="Path"):
+    """The reply to `PathRequest`. `reached` is False if the sender has no usable path to `target`."""
 
     seq: _Seq
     target: _Node
@@ -51,7 +51,7 @@ class Path(msgspec.Struct, frozen=True, array_like=True, tag="Path"):
     rtt_us: Annotated[int, msgspec.Meta(ge=0, le=_RTT_US_MAX)] = 0
 
 
-RelayMessage = Probe | Echo | Ask | Path
+RelayMessage = Probe | Echo | PathRequest | PathReply
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[RelayMessage] = msgspec.msgpack.Decoder(RelayMessage)

@@ -8,9 +8,9 @@ The driver's duties, in order:
 
 1. Feed `LinksUp` whenever the set of open links to members that support relaying changes, or the set of failed links.
    Feed `PeerGone` when a member is dead, has left or is forgotten.
-2. Feed `InUse` when the set of members that this node sends to changes, or a direct connection to one fails or
+2. Feed `TargetsInUse` when the set of members that this node sends to changes, or a direct connection to one fails or
    recovers. While a route is relayed, retry the direct connection periodically, and report the result.
-3. Feed `Adopt` when a member has reached this node over relays, so that replies take the same route back. Feed
+3. Feed `AdoptRoute` when a member has reached this node over relays, so that replies take the same route back. Feed
    `Undeliverable` when a relay reports that it could not forward a message.
 4. Carry out the effects. `RelaySend` never waits and may fail. After `RouteChanged`, send over the new route.
 5. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input.
@@ -24,24 +24,24 @@ from typing import Final, assert_never
 import msgspec
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.relay.measure import Direct
-from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage
+from fdn.topologies.relay.direct_route import DirectRouteMeter
+from fdn.topologies.relay.messages import RELAYS_MAX, Echo, PathReply, PathRequest, Probe, RelayMessage
 from fdn.topologies.relay.settings import RouteSettings
 from fdn.topologies.swim.interface import Tick
 
 __all__ = (
-    "Adopt",
-    "InUse",
+    "AdoptRoute",
     "LinksUp",
     "PeerGone",
-    "Received",
     "RelayEffect",
     "RelayInput",
+    "RelayReceived",
     "RelayRoutes",
     "RelaySend",
     "RelayStats",
     "Route",
     "RouteChanged",
+    "TargetsInUse",
     "Undeliverable",
 )
 
@@ -50,8 +50,8 @@ Route = tuple[NodeId, ...]
 
 _DIRECT: Final[Route] = ()
 # round trips of a path, for which the direct route must be down before that path replaces it
-_PATIENCE_ROUND_TRIPS: Final = 10
-_REST_INTERVALS: Final = 5
+_FAILOVER_ROUND_TRIPS: Final = 10
+_IDLE_PROBE_INTERVALS: Final = 5
 
 # -- inputs
 
@@ -67,13 +67,13 @@ class LinksUp(msgspec.Struct, frozen=True):
     down: frozenset[NodeId] | None = None  # None means all members that are not in `peers`
 
 
-class InUse(msgspec.Struct, frozen=True):
+class TargetsInUse(msgspec.Struct, frozen=True):
     """An input: the members that this node sends to. The value is False where a direct connection has failed."""
 
     targets: Mapping[NodeId, bool]
 
 
-class Adopt(msgspec.Struct, frozen=True):
+class AdoptRoute(msgspec.Struct, frozen=True):
     """An input: a member has reached this node over relays. `relays` is ordered from this node to `target`."""
 
     target: NodeId
@@ -93,14 +93,14 @@ class PeerGone(msgspec.Struct, frozen=True):
     peer: NodeId
 
 
-class Received(msgspec.Struct, frozen=True):
+class RelayReceived(msgspec.Struct, frozen=True):
     """An input: a message arrived from a live member."""
 
     sender: NodeId
     message: RelayMessage
 
 
-RelayInput = LinksUp | InUse | Adopt | Undeliverable | PeerGone | Received | Tick
+RelayInput = LinksUp | TargetsInUse | AdoptRoute | Undeliverable | PeerGone | RelayReceived | Tick
 
 # -- effects
 
@@ -148,26 +148,26 @@ class _Target:
     Attributes:
         direct: The measurements of the direct route.
         used: Whether this node itself sends to the member.
-        asked_until: Until when the member is tracked because of a neighbour's path request.
+        requested_until: Until when the member is tracked because of a neighbour's path request.
         avoid: The requesting nodes, which must not be on the path.
-        questions: The pending path requests by sequence number: the neighbour, and the time of sending.
-        rests_until: In a large cluster, a healthy direct route is not probed before this time.
+        pending_requests: The pending path requests by sequence number: the neighbour, and the time of sending.
+        next_probe_at: In a large cluster, a healthy direct route is not probed before this time.
         why: The reason for the current route, for people.
     """
 
     def __init__(self) -> None:
-        self.direct = Direct()
+        self.direct = DirectRouteMeter()
         self.used = False
         self.connects = True  # False after a direct connection has failed
-        self.asked_until = 0.0
+        self.requested_until = 0.0
         self.ttl = 0  # most relays on a path that is searched for
         self.avoid: Route = ()
         self.offers: dict[NodeId, _Offer] = {}  # by the neighbour that reported the path
-        self.questions: dict[int, tuple[NodeId, float]] = {}
+        self.pending_requests: dict[int, tuple[NodeId, float]] = {}
         self.route = _DIRECT
-        self.since: float | None = None  # since when another route has been better
+        self.better_since: float | None = None  # since when another route has been better
         self.down_since: float | None = None
-        self.rests_until = 0.0
+        self.next_probe_at = 0.0
         self.relays_from = 0.0  # when the link to this member may relay again, after it was down
         self.why = "no problem was detected"
 
@@ -180,8 +180,8 @@ class RelayRoutes:
         settings: Timers and thresholds.
         rng: Chooses the neighbours to query, and the first sequence number.
         is_large: Returns whether the cluster is large. A working direct route is then probed less often.
-        is_patient: Returns whether all members are slow. Only a lost link then starts a search for a path, because each
-            search makes more members slow.
+        is_cluster_slow: Returns whether all members are slow. Only a lost link then starts a search for a path, because
+            each search makes more members slow.
     """
 
     def __init__(
@@ -190,10 +190,10 @@ class RelayRoutes:
         settings: RouteSettings,
         rng: random.Random,
         is_large: Callable[[], bool] = bool,
-        is_patient: Callable[[], bool] = bool,
+        is_cluster_slow: Callable[[], bool] = bool,
     ) -> None:
         self._is_large = is_large
-        self._is_patient = is_patient
+        self._is_cluster_slow = is_cluster_slow
         self._me = me
         self._settings = settings
         self._rng = rng
@@ -203,7 +203,7 @@ class RelayRoutes:
         self._targets: dict[NodeId, _Target] = {}
         self._tick_at = 0.0
         self._out: list[RelayEffect] = []
-        self._n_changes = self._n_asked = self._n_ignored = 0
+        self._n_changes = self._n_requests = self._n_ignored = 0
 
     def routes(self) -> dict[NodeId, Route]:
         """Return all routes that are not direct."""
@@ -214,7 +214,7 @@ class RelayRoutes:
         target = self._targets.get(node)
         if target is None:
             return "direct: not in use"
-        way = f"over {', '.join(target.route)}" if target.route else "direct"
+        route = f"over {', '.join(target.route)}" if target.route else "direct"
         rtt = target.direct.rtt_s
         state = "down" if self._is_down(node, target) else "up"
         known = [f"direct {state}" + ("" if rtt is None else f" {rtt * 1e3:.1f} ms")]
@@ -222,25 +222,25 @@ class RelayRoutes:
             f"{'+'.join(offer.relays)} {'?' if offer.rtt_s is None else f'{offer.rtt_s * 1e3:.1f}'} ms"
             for offer in sorted(target.offers.values(), key=_rank)
         ]
-        return f"{way}: {target.why} ({'; '.join(known)})"
+        return f"{route}: {target.why} ({'; '.join(known)})"
 
     def stats(self) -> RelayStats:
-        return RelayStats(len(self._targets), len(self.routes()), self._n_changes, self._n_asked, self._n_ignored)
+        return RelayStats(len(self._targets), len(self.routes()), self._n_changes, self._n_requests, self._n_ignored)
 
     def handle(self, input: RelayInput, now: float) -> list[RelayEffect]:
         """Process one input, and return the effects in the order in which to carry them out."""
         match input:
             case LinksUp(peers, down):
                 self._on_links(peers, down, now)
-            case InUse(targets):
+            case TargetsInUse(targets):
                 self._on_in_use(targets, now)
-            case Adopt(node, relays):
+            case AdoptRoute(node, relays):
                 self._on_adopt(node, relays, now)
             case Undeliverable(node, relays):
                 self._on_undeliverable(node, relays, now)
             case PeerGone(peer):
                 self._on_gone(peer, now)
-            case Received(sender, message):
+            case RelayReceived(sender, message):
                 self._on_received(sender, message, now)
             case Tick():
                 if self._targets and now >= self._tick_at:
@@ -262,10 +262,10 @@ class RelayRoutes:
         self._up, self._cut = peers, down
         for node, target in self._targets.items():
             if (node in peers) != (node in former) or self._is_cut(node) != (node in cut):
-                target.direct.forget()
+                target.direct.reset()
                 if node in cut:  # when a network heals, the other links come back too
                     target.relays_from = now + self._settings.hold_s
-                self._look(node, target, now)
+                self._review_route(node, target, now)
             for gone in target.offers.keys() - peers:
                 target.offers.pop(gone, None)
                 self._decide(node, target, now)
@@ -276,23 +276,23 @@ class RelayRoutes:
                 target.used, target.connects, target.ttl = False, True, 0
         for node, connects in targets.items():
             if node not in self._targets and len(self._targets) >= self._settings.targets_max:
-                self._make_room()
-            known = self._want(node, now)
+                self._evict_unused()
+            known = self._track(node, now)
             if known is None:
                 continue
             failed = known.connects and not connects
             known.used, known.connects, known.ttl, known.avoid = True, connects, self._settings.ttl, ()
             if failed:
-                self._look(node, known, now)
+                self._review_route(node, known, now)
 
     def _on_adopt(self, node: NodeId, relays: Route, now: float) -> None:
-        target = self._want(node, now)
-        if target is None or target.route or not self._makes_path(node, relays, self._settings.ttl):
+        target = self._track(node, now)
+        if target is None or target.route or not self._is_valid_path(node, relays, self._settings.ttl):
             return
-        target.used = True  # until the next `InUse`
+        target.used = True  # until the next `TargetsInUse`
         target.ttl = max(target.ttl, self._settings.ttl)
         target.offers.setdefault(relays[0], _Offer(relays, None))
-        self._take(node, target, relays, "the peer uses this route to reach this node", now)
+        self._set_route(node, target, relays, "the peer uses this route to reach this node", now)
 
     def _on_undeliverable(self, node: NodeId, relays: Route, now: float) -> None:
         target = self._targets.get(node)
@@ -302,7 +302,7 @@ class RelayRoutes:
         if offer is not None and offer.relays == relays:
             del target.offers[relays[0]]
         if target.route == relays:
-            self._look(node, target, now)
+            self._review_route(node, target, now)
 
     def _on_gone(self, peer: NodeId, now: float) -> None:
         target = self._targets.pop(peer, None)
@@ -314,7 +314,7 @@ class RelayRoutes:
             for via in broken:
                 del other.offers[via]
             if broken:
-                self._look(node, other, now)
+                self._review_route(node, other, now)
 
     def _on_received(self, sender: NodeId, message: RelayMessage, now: float) -> None:
         match message:
@@ -326,80 +326,80 @@ class RelayRoutes:
                     self._n_ignored += 1
                 else:
                     self._decide(sender, target, now)
-            case Ask():
-                self._on_ask(sender, message, now)
-            case Path():
-                self._on_path(sender, message, now)
+            case PathRequest():
+                self._on_path_request(sender, message, now)
+            case PathReply():
+                self._on_path_reply(sender, message, now)
             case _:
                 assert_never(message)
 
-    def _on_ask(self, sender: NodeId, ask: Ask, now: float) -> None:
-        self._n_asked += 1
-        node, avoid = ask.target, {sender, self._me, *ask.avoid}
-        target = None if node in avoid else self._want(node, now)
+    def _on_path_request(self, sender: NodeId, request: PathRequest, now: float) -> None:
+        self._n_requests += 1
+        node, avoid = request.target, {sender, self._me, *request.avoid}
+        target = None if node in avoid else self._track(node, now)
         if target is None:
-            self._send(sender, Path(ask.seq, node, False))
+            self._send(sender, PathReply(request.seq, node, False))
             return
-        target.asked_until = now + self._settings.asked_s
+        target.requested_until = now + self._settings.asked_s
         if not target.used:
             # `avoid` grows by one at each hop, and receivers reject a request that names more than `RELAYS_MAX` nodes.
-            target.ttl, target.avoid = min(ask.ttl - 1, RELAYS_MAX - len(ask.avoid)), (*ask.avoid, sender)
+            target.ttl, target.avoid = min(request.ttl - 1, RELAYS_MAX - len(request.avoid)), (*request.avoid, sender)
         if self._may_relay(node, now) and not self._is_down(node, target):
-            self._send(sender, Path(ask.seq, node, True, (), _us(target.direct.worst_s)))
-        elif target.route and len(target.route) < ask.ttl and avoid.isdisjoint(target.route):
+            self._send(sender, PathReply(request.seq, node, True, (), _us(target.direct.worst_s)))
+        elif target.route and len(target.route) < request.ttl and avoid.isdisjoint(target.route):
             offer = target.offers.get(target.route[0])
             rtt_us = _us(None if offer is None else offer.rtt_s)
-            self._send(sender, Path(ask.seq, node, True, target.route, rtt_us))
+            self._send(sender, PathReply(request.seq, node, True, target.route, rtt_us))
         else:
-            self._send(sender, Path(ask.seq, node, False))
+            self._send(sender, PathReply(request.seq, node, False))
 
-    def _on_path(self, sender: NodeId, path: Path, now: float) -> None:
+    def _on_path_reply(self, sender: NodeId, path: PathReply, now: float) -> None:
         target = self._targets.get(path.target)
-        asked = None if target is None else target.questions.get(path.seq)
-        if target is None or asked is None or asked[0] != sender:
+        pending = None if target is None else target.pending_requests.get(path.seq)
+        if target is None or pending is None or pending[0] != sender:
             self._n_ignored += 1
             return
-        del target.questions[path.seq]
+        del target.pending_requests[path.seq]
         relays = (sender, *path.relays)
         if not path.reached:
             target.offers.pop(sender, None)
-        elif not self._makes_path(path.target, relays, target.ttl):
+        elif not self._is_valid_path(path.target, relays, target.ttl):
             self._n_ignored += 1
             target.offers.pop(sender, None)
         else:
             first = self._targets.get(sender)
-            first_s = max(now - asked[1], 0.0 if first is None else first.direct.worst_s or 0.0)
+            first_s = max(now - pending[1], 0.0 if first is None else first.direct.worst_s or 0.0)
             rtt_s = first_s + path.rtt_us / 1e6 if path.rtt_us else None
             target.offers[sender] = _Offer(relays, rtt_s)
         self._decide(path.target, target, now)
 
     def _on_tick(self, now: float) -> None:
-        is_patient, is_large = self._is_patient(), self._is_large()
+        is_cluster_slow, is_large = self._is_cluster_slow(), self._is_large()
         for node, target in list(self._targets.items()):
-            if is_patient and not target.route:
-                target.direct.forget()
+            if is_cluster_slow and not target.route:
+                target.direct.reset()
             target.direct.expire(now, self._settings.timeout_s)
-            for seq, (peer, sent) in list(target.questions.items()):
+            for seq, (peer, sent) in list(target.pending_requests.items()):
                 if now - sent >= self._settings.timeout_s:
-                    del target.questions[seq]
+                    del target.pending_requests[seq]
                     target.offers.pop(peer, None)
-            if not target.used and target.asked_until <= now:
+            if not target.used and target.requested_until <= now:
                 self._drop(node, target)
                 continue
-            is_quiet = not (self._is_down(node, target) or target.route or target.direct.missed or target.since)
-            if is_quiet and (is_patient or (is_large and now < target.rests_until)):
+            is_quiet = not (self._is_down(node, target) or target.route or target.direct.missed or target.better_since)
+            if is_quiet and (is_cluster_slow or (is_large and now < target.next_probe_at)):
                 continue
-            target.rests_until = now + _REST_INTERVALS * self._settings.interval_s
+            target.next_probe_at = now + _IDLE_PROBE_INTERVALS * self._settings.interval_s
             # Under a partial overlay a relayed member may have no link. Only a probe can then restore the direct route.
             if node in self._up or (target.route and not self._is_cut(node)):
                 self._seq += 1
                 target.direct.on_sent(self._seq, now)
                 self._send(node, Probe(self._seq))
-            self._look(node, target, now)
+            self._review_route(node, target, now)
 
     # -- route selection
 
-    def _want(self, node: NodeId, now: float) -> _Target | None:
+    def _track(self, node: NodeId, now: float) -> _Target | None:
         """Return a member's routing state, and create it if needed.
 
         Return None for this node, or if the table is full.
@@ -411,7 +411,7 @@ class RelayRoutes:
             target = self._targets[node] = _Target()
         return target
 
-    def _make_room(self) -> None:
+    def _evict_unused(self) -> None:
         """Evict a target, so that other members' queries cannot crowd out this node's own targets."""
         for node, target in self._targets.items():
             if not target.used:
@@ -430,38 +430,38 @@ class RelayRoutes:
         While all members are slow, only a cut link counts against a direct route that is in use.
         """
         is_silent = not target.connects or target.direct.missed >= self._settings.missed_max
-        return self._is_cut(node) or (is_silent and (bool(target.route) or not self._is_patient()))
+        return self._is_cut(node) or (is_silent and (bool(target.route) or not self._is_cluster_slow()))
 
     def _is_cut(self, node: NodeId) -> bool:
         """Return whether a link to this member should be open, but is not."""
         return node not in self._up and (self._cut is None or node in self._cut)
 
-    def _look(self, node: NodeId, target: _Target, now: float) -> None:
+    def _review_route(self, node: NodeId, target: _Target, now: float) -> None:
         """Choose a route from the known paths. If the direct route is poor, request more paths from neighbours."""
         self._decide(node, target, now)
         rtt_s = target.direct.rtt_s
         bad = self._is_down(node, target) or (rtt_s is not None and rtt_s > self._settings.gain_s)
         if target.ttl < 1 or not (bad or target.route):
             return
-        open_to = {peer for peer, _ in target.questions.values()}
+        pending_peers = {peer for peer, _ in target.pending_requests.values()}
         for peer in self._candidates(node, target):
-            if peer in open_to:
+            if peer in pending_peers:
                 continue
             self._seq += 1
-            target.questions[self._seq] = peer, now
-            self._send(peer, Ask(self._seq, node, target.ttl, target.avoid))
+            target.pending_requests[self._seq] = peer, now
+            self._send(peer, PathRequest(self._seq, node, target.ttl, target.avoid))
 
     def _candidates(self, node: NodeId, target: _Target) -> list[NodeId]:
         """Return the neighbours to query: the relay in use, the best known relay, and random others."""
         known = sorted(target.offers.values(), key=_rank)
         chosen = dict.fromkeys([*target.route[:1], *(offer.relays[0] for offer in known[:1])])
         others = sorted(self._up - {node, *target.avoid} - chosen.keys())
-        room = self._settings.candidates - len(chosen)
-        if room > 0:
-            chosen.update(dict.fromkeys(self._rng.sample(others, min(room, len(others)))))
+        free_slots = self._settings.candidates - len(chosen)
+        if free_slots > 0:
+            chosen.update(dict.fromkeys(self._rng.sample(others, min(free_slots, len(others)))))
         return [peer for peer in chosen if peer in self._up]
 
-    def _makes_path(self, node: NodeId, relays: Route, ttl: int) -> bool:
+    def _is_valid_path(self, node: NodeId, relays: Route, ttl: int) -> bool:
         """Return whether these relays form a loop-free path to `node`, with at most `ttl` relays."""
         return 0 < len(relays) <= ttl and len({self._me, node, *relays}) == len(relays) + 2
 
@@ -481,29 +481,29 @@ class RelayRoutes:
         if target.route and current is None:
             # The relay no longer forwards our messages.
             why = "its relay is gone, or does not reach it"
-            self._take(node, target, _DIRECT if best is None or not down else best.relays, why, now)
+            self._set_route(node, target, _DIRECT if best is None or not down else best.relays, why, now)
         elif target.route and current is not None and current.relays != target.route:
-            self._take(node, target, current.relays, "its relay takes another route", now)
-        elif not target.route and best is not None and self._has_waited_for(target, best, now):
-            self._take(node, target, best.relays, self._complaint(node, target), now)
+            self._set_route(node, target, current.relays, "its relay takes another route", now)
+        elif not target.route and best is not None and self._is_failover_due(target, best, now):
+            self._set_route(node, target, best.relays, self._down_reason(node, target), now)
         else:
-            self._weigh(node, target, current, best, down, now)
+            self._switch_if_better(node, target, current, best, down, now)
 
     def _may_relay(self, neighbour: NodeId, now: float) -> bool:
         """Return whether the link to a neighbour may be part of a path: it is direct, and has not just recovered."""
         known = self._targets.get(neighbour)
         return known is None or (not known.route and now >= known.relays_from)
 
-    def _has_waited_for(self, target: _Target, offer: _Offer, now: float) -> bool:
+    def _is_failover_due(self, target: _Target, offer: _Offer, now: float) -> bool:
         """Return whether the direct route has been down for long enough to take this path.
 
         On a lossy network every link falls silent at times, and a path over two links does so more often.
         """
         if target.down_since is None:
             return False
-        return now - target.down_since + self._settings.timeout_s >= _PATIENCE_ROUND_TRIPS * (offer.rtt_s or 0.0)
+        return now - target.down_since + self._settings.timeout_s >= _FAILOVER_ROUND_TRIPS * (offer.rtt_s or 0.0)
 
-    def _weigh(
+    def _switch_if_better(
         self, node: NodeId, target: _Target, current: _Offer | None, best: _Offer | None, down: bool, now: float
     ) -> None:
         """Switch to another route if it has been better than the current one for long enough."""
@@ -518,11 +518,11 @@ class RelayRoutes:
         elif best is not None and current is not None and self._much_faster(best.rtt_s, current.rtt_s):
             better, why = best.relays, "another relay is much faster"
         if better is None:
-            target.since = None
-        elif target.since is None:
-            target.since = now
-        elif now - target.since >= self._settings.hold_s:
-            self._take(node, target, better, why, now)
+            target.better_since = None
+        elif target.better_since is None:
+            target.better_since = now
+        elif now - target.better_since >= self._settings.hold_s:
+            self._set_route(node, target, better, why, now)
 
     def _much_faster(self, one_s: float | None, other_s: float | None) -> bool:
         if one_s is None or other_s is None:
@@ -533,15 +533,15 @@ class RelayRoutes:
         """Return whether the direct route is fast enough that it would not be abandoned again at once."""
         return direct_s is not None and (relayed_s is None or direct_s <= max(relayed_s, self._settings.gain_s))
 
-    def _complaint(self, node: NodeId, target: _Target) -> str:
+    def _down_reason(self, node: NodeId, target: _Target) -> str:
         """Return the reason why the direct route counts as down."""
         if self._is_cut(node):
             return "the direct link is down"
         return "it cannot be connected to directly" if not target.connects else "it does not answer directly"
 
-    def _take(self, node: NodeId, target: _Target, route: Route, why: str, now: float) -> None:
+    def _set_route(self, node: NodeId, target: _Target, route: Route, why: str, now: float) -> None:
         """Set a target's route, and reconsider the routes whose first relay is that target."""
-        target.since = None
+        target.better_since = None
         if route == target.route:
             return
         before, target.route, target.why = target.route, route, why

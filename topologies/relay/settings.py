@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from fdn.topologies.ranges import check_positive
+from fdn.topologies.range_check import check_positive
 from fdn.topologies.relay.messages import RELAYS_MAX
 
 __all__ = ("RouteSettings",)

@@ -15,14 +15,14 @@ once, so that its timeouts grow by about that lag.
 import math
 from typing import Final
 
-__all__ = ("Awareness",)
+__all__ = ("LocalHealth",)
 
 # cap for a lag: a long stall is over once it is noticed, and must not slow detection for long
 _SCORE_LATE_MAX: Final = 3
-_ON_TIME: Final = 0.25  # tolerated lag, as a fraction of the acknowledgement timeout
+_LAG_TOLERANCE: Final = 0.25  # tolerated lag, as a fraction of the acknowledgement timeout
 
 
-class Awareness:
+class LocalHealth:
     """The local health score, from 0 (healthy) to `score_max`.
 
     Args:
@@ -36,25 +36,25 @@ class Awareness:
         self.score = 0
 
     @property
-    def stretch(self) -> int:
+    def multiplier(self) -> int:
         """The multiplier of the probe interval and the acknowledgement timeout."""
         return self.score + 1
 
-    def answered(self) -> None:
+    def on_probe_succeeded(self) -> None:
         """Count a successful probe."""
         self.score = max(0, self.score - 1)
 
-    def unanswered(self, nacks_expected: int, nacks_heard: int) -> None:
+    def on_probe_failed(self, nacks_expected: int, nacks_received: int) -> None:
         """Count a failed probe, for which the given number of helpers should have sent a `Nack`."""
-        self._worsen(nacks_expected - nacks_heard if nacks_expected else 1)
+        self._worsen(nacks_expected - nacks_received if nacks_expected else 1)
 
-    def accused(self) -> None:
+    def on_accused(self) -> None:
         """Count an accusation that this node had to refute."""
         self._worsen(1)
 
-    def late(self, timeouts: float) -> None:
+    def on_lag(self, timeouts: float) -> None:
         """Count a delay of this node itself, measured in acknowledgement timeouts."""
-        score = min(self._max, _SCORE_LATE_MAX, math.ceil(timeouts - _ON_TIME))
+        score = min(self._max, _SCORE_LATE_MAX, math.ceil(timeouts - _LAG_TOLERANCE))
         self.score = max(self.score, score)
 
     def _worsen(self, by: int) -> None:

@@ -20,7 +20,7 @@ def transmissions_max(retransmit_multiplier: int, member_count: int) -> int:
     return retransmit_multiplier * max(1, math.ceil(math.log10(member_count + 1)))
 
 
-class _News:
+class _QueuedClaim:
     """A queued claim with its transmission count. It is hashed by identity, so that lookups are cheap."""
 
     __slots__ = ("claim", "sent")
@@ -42,44 +42,44 @@ class Dissemination:
         self._max = subjects_max
         # For each subject only the latest claim is queued, and for a suspicion also the confirmations of further
         # accusers.
-        self._news: dict[NodeId, dict[NodeId, _News]] = {}  # subject -> origin of the claim -> queued claim
+        self._queued: dict[NodeId, dict[NodeId, _QueuedClaim]] = {}  # subject -> origin of the claim -> queued claim
         # The same claims by transmission count, the latest last. Half the cluster may have queued claims at once.
-        self._waiting: list[dict[_News, None]] = [{}]
+        self._waiting: list[dict[_QueuedClaim, None]] = [{}]
 
     def __bool__(self) -> bool:
-        return bool(self._news)
+        return bool(self._queued)
 
     def __len__(self) -> int:
-        return sum(map(len, self._news.values()))
+        return sum(map(len, self._queued.values()))
 
     def put(self, claim: MemberClaim) -> None:
         """Queue a claim that has just been accepted. It replaces the queued claims about its subject."""
         self.forget(claim.subject)
-        if len(self._news) >= self._max:
-            self.forget(next(news.claim.subject for level in reversed(self._waiting) for news in level))
+        if len(self._queued) >= self._max:
+            self.forget(next(queued.claim.subject for level in reversed(self._waiting) for queued in level))
         self._put(claim)
 
     def put_confirmation(self, claim: MemberClaim) -> None:
         """Queue a further accuser's suspicion beside the first one. The caller limits their number."""
-        if claim.by not in self._news.get(claim.subject, ()):
+        if claim.by not in self._queued.get(claim.subject, ()):
             self._put(claim)
 
     def forget(self, subject: NodeId) -> None:
-        for news in self._news.pop(subject, {}).values():
-            del self._waiting[news.sent][news]
+        for queued in self._queued.pop(subject, {}).values():
+            del self._waiting[queued.sent][queued]
 
     def claims(self) -> list[MemberClaim]:
         """Return all queued claims."""
-        return [news.claim for said in self._news.values() for news in said.values()]
+        return [queued.claim for by_origin in self._queued.values() for queued in by_origin.values()]
 
-    def follow(self, peers: Collection[NodeId]) -> None:
+    def set_neighbours(self, peers: Collection[NodeId]) -> None:
         """Do nothing: random gossip chooses its targets without regard to neighbours."""
 
     def waiting_for(self, peer: NodeId) -> MutableMapping[NodeId, object]:
         """Return an empty map: random gossip keeps no claims for a particular peer."""
         return {}
 
-    def behind(self, linked: list[NodeId]) -> list[NodeId]:
+    def peers_behind(self, linked: list[NodeId]) -> list[NodeId]:
         """Return all given peers: any of them may lack a claim."""
         return linked
 
@@ -88,42 +88,42 @@ class Dissemination:
 
         Each counts as sent once more, and leaves the queue after `sent_max` transmissions.
         """
-        if not self._news:
+        if not self._queued:
             return []
         picked: list[MemberClaim] = []
-        moved: list[list[_News]] = []
+        moved: list[list[_QueuedClaim]] = []
         for level in self._waiting:
-            room = count_max - len(picked)
-            if not room:
+            free_slots = count_max - len(picked)
+            if not free_slots:
                 break
             if level:
-                latest = list(itertools.islice(reversed(level), room))
+                latest = list(itertools.islice(reversed(level), free_slots))
                 if len(latest) == len(level):
                     level.clear()
                 else:
                     for _ in latest:
                         level.popitem()
-                picked += [news.claim for news in latest]
+                picked += [queued.claim for queued in latest]
                 moved.append(latest)
         for latest in moved:
             sent = latest[0].sent + 1
             if sent >= sent_max:
-                for news in latest:
-                    self._drop(news.claim)
+                for queued in latest:
+                    self._drop(queued.claim)
                 continue
             if len(self._waiting) == sent:
                 self._waiting.append({})
-            for news in latest:
-                news.sent = sent
+            for queued in latest:
+                queued.sent = sent
             self._waiting[sent].update(dict.fromkeys(latest))
         return picked
 
     def _put(self, claim: MemberClaim) -> None:
-        news = self._news.setdefault(claim.subject, {})[claim.by] = _News(claim)
-        self._waiting[0][news] = None
+        queued = self._queued.setdefault(claim.subject, {})[claim.by] = _QueuedClaim(claim)
+        self._waiting[0][queued] = None
 
     def _drop(self, claim: MemberClaim) -> None:
-        said = self._news[claim.subject]
-        del said[claim.by]
-        if not said:
-            del self._news[claim.subject]
+        by_origin = self._queued[claim.subject]
+        del by_origin[claim.by]
+        if not by_origin:
+            del self._queued[claim.subject]

@@ -33,15 +33,15 @@ class Flood:
     def __bool__(self) -> bool:
         return any(self._waiting.values())
 
-    def follow(self, peers: Collection[NodeId]) -> None:
+    def set_neighbours(self, peers: Collection[NodeId]) -> None:
         """Set the neighbours. A new neighbour starts with a copy of the longest queue."""
         if self._waiting.keys() != set(peers):
-            most = self._most()
-            self._waiting = {peer: self._waiting.get(peer, dict(most)) for peer in peers or (_NOBODY,)}
+            longest = self._longest_queue()
+            self._waiting = {peer: self._waiting.get(peer, dict(longest)) for peer in peers or (_NOBODY,)}
 
     def claims(self) -> list[MemberClaim]:
         """Return the claims of the longest queue."""
-        return [claim for claims in self._most().values() for claim in claims]
+        return [claim for claims in self._longest_queue().values() for claim in claims]
 
     def put(self, claim: MemberClaim) -> None:
         """Queue a claim that has just been accepted. It replaces the queued claims about its subject."""
@@ -63,7 +63,7 @@ class Flood:
         """Return a neighbour's queue, by subject. The caller removes the claims that the neighbour already knows."""
         return self._waiting.get(peer, {})
 
-    def behind(self, linked: list[NodeId]) -> list[NodeId]:
+    def peers_behind(self, linked: list[NodeId]) -> list[NodeId]:
         """Return the given peers that still need a claim."""
         return [peer for peer in linked if self._waiting.get(peer)]
 
@@ -74,14 +74,14 @@ class Flood:
         """
         waiting = self._waiting.get(peer)
         if waiting is None:
-            waiting = dict(itertools.islice(reversed(self._most().items()), count_max))
+            waiting = dict(itertools.islice(reversed(self._longest_queue().items()), count_max))
         picked: list[MemberClaim] = []
-        while waiting and (room := count_max - len(picked)) > 0:
+        while waiting and (free_slots := count_max - len(picked)) > 0:
             subject, claims = waiting.popitem()
-            picked += claims[:room]
-            if len(claims) > room:
-                waiting[subject] = claims[room:]
+            picked += claims[:free_slots]
+            if len(claims) > free_slots:
+                waiting[subject] = claims[free_slots:]
         return picked
 
-    def _most(self) -> _Waiting:
+    def _longest_queue(self) -> _Waiting:
         return max(self._waiting.values(), key=len)

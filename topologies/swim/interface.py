@@ -9,24 +9,24 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import MemberClaim, Message
 
 __all__ = (
-    "Admitted",
+    "ClaimsBroadcast",
+    "CpuStarved",
     "Effect",
-    "Evidence",
     "EvidenceKind",
     "Input",
-    "Late",
+    "JoinersAdmitted",
+    "JoinersPreviewed",
     "LeaveCluster",
+    "LinkEvidence",
     "MemberChanged",
-    "Met",
     "Neighbours",
-    "Previewed",
+    "PeerMet",
+    "RanLate",
     "Received",
     "Refuted",
     "Send",
-    "Starved",
     "SwimStats",
     "Tick",
-    "Told",
 )
 
 
@@ -48,14 +48,14 @@ class Received(msgspec.Struct, frozen=True):
     message: Message
 
 
-class Met(msgspec.Struct, frozen=True):
+class PeerMet(msgspec.Struct, frozen=True):
     """A handshake showed that a peer is alive: `claim` is ALIVE, with the identity from HELLO or WELCOME."""
 
     claim: MemberClaim
     is_newcomer: bool = False  # the peer dialled this node, knows no cluster yet, and can wait for a batch
 
 
-class Evidence(msgspec.Struct, frozen=True):
+class LinkEvidence(msgspec.Struct, frozen=True):
     """A connection to `peer` ended, was refused, or could not be made."""
 
     peer: NodeId
@@ -82,23 +82,23 @@ class Neighbours(msgspec.Struct, frozen=True):
     peers: frozenset[NodeId] | None
 
 
-class Told(msgspec.Struct, frozen=True):
+class ClaimsBroadcast(msgspec.Struct, frozen=True):
     """Claims arrived by a broadcast to all members. They are applied like other claims, but not gossiped further."""
 
     claims: tuple[MemberClaim, ...]
 
 
-class Late(msgspec.Struct, frozen=True):
+class RanLate(msgspec.Struct, frozen=True):
     """This node has just run late by `lag_s`: it was stopped, or is short of processor time."""
 
     lag_s: float
 
 
-class Starved(msgspec.Struct, frozen=True):
+class CpuStarved(msgspec.Struct, frozen=True):
     """This node's machine is very short of processor time. Members on the same machine reply late."""
 
 
-Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | Late | Starved
+Input = Received | PeerMet | LinkEvidence | LeaveCluster | Tick | Neighbours | ClaimsBroadcast | RanLate | CpuStarved
 
 # -- effects
 
@@ -134,21 +134,21 @@ class Refuted(msgspec.Struct, frozen=True):
     sender: NodeId
 
 
-class Admitted(msgspec.Struct, frozen=True):
+class JoinersAdmitted(msgspec.Struct, frozen=True):
     """A batch of joiners is admitted, and gets the member list next. The driver notifies the other members."""
 
     joiners: tuple[NodeId, ...]
     changes: tuple[MemberChanged, ...]  # the changes that make them members; not emitted as separate effects
 
 
-class Previewed(msgspec.Struct, frozen=True):
+class JoinersPreviewed(msgspec.Struct, frozen=True):
     """The `readers` are sent the claims of these waiting joiners next. The driver sends them the joiners' records."""
 
     joiners: tuple[NodeId, ...]
     readers: tuple[NodeId, ...]
 
 
-Effect = Send | MemberChanged | Refuted | Admitted | Previewed
+Effect = Send | MemberChanged | Refuted | JoinersAdmitted | JoinersPreviewed
 
 
 @dataclass(frozen=True, slots=True)

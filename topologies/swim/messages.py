@@ -15,7 +15,7 @@ from fdn.topologies.identity import Incarnation, NodeId
 __all__ = (
     "CLAIMS_MAX",
     "COUNTER_FIRST_MAX",
-    "COUNTER_LEAP_MAX",
+    "COUNTER_JUMP_MAX",
     "COUNTER_MAX",
     "GENERATION_MAX",
     "NEIGHBOURS_MAX",
@@ -31,7 +31,7 @@ __all__ = (
     "Status",
     "decode",
     "encode",
-    "flaw",
+    "validation_error",
 )
 
 # No correct node exceeds these limits. A claim beyond them is ignored and counted, so one peer cannot fill memory.
@@ -40,7 +40,7 @@ NEIGHBOURS_MAX: Final = 32  # in one Ack
 GENERATION_MAX: Final = 2**32
 COUNTER_MAX: Final = 2**53  # exact in every language's numbers
 COUNTER_FIRST_MAX: Final = 2**48  # in the first claim about a member
-COUNTER_LEAP_MAX: Final = 2**24  # between two claims of one generation; no node refutes that often
+COUNTER_JUMP_MAX: Final = 2**24  # between two claims of one generation; no node refutes that often
 _ID_MAX: Final = 256
 _TEXT_MAX: Final = 1024
 _ENDPOINTS_MAX: Final = 16
@@ -132,7 +132,7 @@ class PushPull(msgspec.Struct, frozen=True, array_like=True, tag="PushPull"):
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag="Compare"):
     """A digest of the sender's member list. If the receiver's digest differs, both exchange their whole lists."""
 
-    summary: bytes  # see `Membership.summary`
+    summary: bytes  # see `MemberTable.summary`
     claims: tuple[MemberClaim, ...] = ()
 
 
@@ -161,7 +161,7 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
         ) from error
 
 
-def flaw(claim: MemberClaim, held: MemberClaim | None = None) -> str | None:
+def validation_error(claim: MemberClaim, held: MemberClaim | None = None) -> str | None:
     """Return why a claim is invalid, or None if it is valid.
 
     Args:

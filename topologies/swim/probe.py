@@ -28,17 +28,17 @@ import random
 import msgspec
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.awareness import Awareness
+from fdn.topologies.swim.awareness import LocalHealth
 from fdn.topologies.swim.settings import SwimSettings
 
-__all__ = ("AskHelpers", "ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", "Prober", "TellRequester")
+__all__ = ("ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", "Prober", "SendNack", "SendPingReqs")
 
 _RELAYS_MAX = 1024
 _FAILED_MAX = 256  # failed probes that are remembered, because their Ack may still come
 _FAILED_S_MAX = 600.0
-_PATIENCE_INTERVALS = 3.0  # longest grace period for a peer that replies late
+_GRACE_INTERVALS_MAX = 3.0  # longest grace period for a peer that replies late
 _DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about 8 round trips, doubled for jitter
-_RECENT_ANSWERS = 5
+_RECENT_ACKS = 5
 _CONGESTION_FACTOR = 16  # on a saturated machine, the slowest replies take many times the median
 _CONGESTION_INTERVALS = 30.0  # longest extension for congestion
 _SHARING_MAX = 16  # most watched peers for shared probes; each input scans all their turns
@@ -52,7 +52,7 @@ class PingPeer(msgspec.Struct, frozen=True):
     seq: int
 
 
-class AskHelpers(msgspec.Struct, frozen=True):
+class SendPingReqs(msgspec.Struct, frozen=True):
     """Send each helper a PingReq with this `seq`."""
 
     peer: NodeId
@@ -68,14 +68,14 @@ class ProbeFailed(msgspec.Struct, frozen=True):
     helpers: tuple[NodeId, ...]
 
 
-class TellRequester(msgspec.Struct, frozen=True):
+class SendNack(msgspec.Struct, frozen=True):
     """Send a Nack: the member that this node pinged for `requester` has not replied yet."""
 
     requester: NodeId
     seq: int
 
 
-ProbeEvent = PingPeer | AskHelpers | ProbeFailed | TellRequester
+ProbeEvent = PingPeer | SendPingReqs | ProbeFailed | SendNack
 
 
 class ForwardAck(msgspec.Struct, frozen=True):
@@ -116,7 +116,7 @@ class Prober:
         is_plain: Disable repeated Pings and the extra time for slow peers. Only for measuring their benefit.
     """
 
-    def __init__(self, settings: SwimSettings, awareness: Awareness, rng: random.Random) -> None:
+    def __init__(self, settings: SwimSettings, awareness: LocalHealth, rng: random.Random) -> None:
         self._settings = settings
         self._awareness = awareness
         self._rng = rng
@@ -124,17 +124,17 @@ class Prober:
         self._round: list[NodeId] = []
         self._position = 0
         self._watched: dict[NodeId, float | None] = {}  # peer -> smoothed round trip in seconds
-        self._least_s: dict[NodeId, float] = {}
+        self._rtt_min_s: dict[NodeId, float] = {}
         # The neighbours of each watched peer, if its Acks name them.
         self._linked: dict[NodeId, tuple[NodeId, ...]] = {}
         self._probes: dict[int, _Probe] = {}
         self._probed: dict[NodeId, int] = {}  # peer -> sequence number of its probe in flight
         self._failed: dict[int, tuple[NodeId, float]] = {}  # abandoned probes: their peer and start time
-        self._patience_s: dict[NodeId, float] = {}  # grace periods of peers that reply late
+        self._grace_s: dict[NodeId, float] = {}  # grace periods of peers that reply late
         self._relays: dict[int, ForwardAck] = {}
         self._next_at = 0.0  # no turn begins earlier
         self._shared_at: dict[NodeId, float] | None = None  # each peer's next turn, while probes are shared
-        self._answers_s: collections.deque[float] = collections.deque(maxlen=_RECENT_ANSWERS)
+        self._ack_delays_s: collections.deque[float] = collections.deque(maxlen=_RECENT_ACKS)
         self.is_large = self.is_plain = False
         self.probes_count = self.failed_count = self.indirect_count = self.unexpected_count = 0
 
@@ -165,11 +165,11 @@ class Prober:
 
     def unwatch(self, peer: NodeId) -> None:
         """Remove a peer from the rotation, and cancel its probe in flight. Idempotent."""
-        self.leave_out(peer)
-        self.forget(peer)
-        self._patience_s.pop(peer, None)
+        self.remove_from_rotation(peer)
+        self.cancel(peer)
+        self._grace_s.pop(peer, None)
 
-    def leave_out(self, *peers: NodeId) -> None:
+    def remove_from_rotation(self, *peers: NodeId) -> None:
         """Remove peers from the rotation, but let their probes in flight finish. Idempotent."""
         if not (gone := {peer for peer in peers if peer in self._watched}):
             return
@@ -178,15 +178,15 @@ class Prober:
         for peer in gone:
             del self._watched[peer]
             self._linked.pop(peer, None)
-            self._least_s.pop(peer, None)
+            self._rtt_min_s.pop(peer, None)
             if self._shared_at is not None:
                 del self._shared_at[peer]
 
-    def excuse(self, peer: NodeId) -> None:
+    def cancel_if_direct(self, peer: NodeId) -> None:
         """Cancel a peer's probe, unless it has already asked helpers or follows a lost link."""
         probe = self._probes.get(self._probed.get(peer, -1))
         if probe is not None and not probe.asked and probe.again_at == math.inf:
-            self.forget(peer)
+            self.cancel(peer)
 
     @property
     def watched(self) -> list[NodeId]:
@@ -204,13 +204,13 @@ class Prober:
 
     def least_rtt_s(self, peer: NodeId) -> float | None:
         """Shortest round trip of direct probes, seconds. It excludes the time that busy processes wait for a core."""
-        return self._least_s.get(peer)
+        return self._rtt_min_s.get(peer)
 
     def congestion_s(self) -> float:
         """Return the extra seconds for every probe. They are 0 unless most recent replies were slow."""
-        if not self.is_large or self.is_plain or not self._answers_s:
+        if not self.is_large or self.is_plain or not self._ack_delays_s:
             return 0.0
-        median_s, interval_s = sorted(self._answers_s)[len(self._answers_s) // 2], self._settings.probe_interval_s
+        median_s, interval_s = sorted(self._ack_delays_s)[len(self._ack_delays_s) // 2], self._settings.probe_interval_s
         return max(0.0, min(_CONGESTION_FACTOR * median_s - interval_s, _CONGESTION_INTERVALS * interval_s))
 
     def probe_now(self, peer: NodeId, now: float) -> list[ProbeEvent]:
@@ -228,7 +228,7 @@ class Prober:
             probe.again_at = now + self._settings.probe_interval_s
         return events
 
-    def heard(self, peer: NodeId, now: float) -> None:
+    def on_any_message(self, peer: NodeId, now: float) -> None:
         """End an extended probe of a peer that has sent any message.
 
         A live peer may never send the Ack: a seed, for example, ignores the Pings of a waiting joiner.
@@ -247,9 +247,9 @@ class Prober:
         if peer not in self._probed:
             self._start(peer, now)
         probe = self._probes[self._probed[peer]]
-        return self._ask(self._probed[peer], probe, now) if not probe.asked else []
+        return self._probe_indirectly(self._probed[peer], probe, now) if not probe.asked else []
 
-    def help(self, requester: NodeId, seq: int, target: NodeId, now: float) -> list[ProbeEvent]:
+    def on_ping_req(self, requester: NodeId, seq: int, target: NodeId, now: float) -> list[ProbeEvent]:
         """Act as a helper for a PingReq: ping its target for the requester."""
         if len(self._relays) >= _RELAYS_MAX:
             return []
@@ -272,15 +272,15 @@ class Prober:
             peer, started = self._failed.get(seq, (None, 0.0))
             if peer == sender:
                 del self._failed[seq]
-                self._answers_s.append(now - started)
-                self._bear_with(sender, now - started)
+                self._ack_delays_s.append(now - started)
+                self._update_grace(sender, now - started)
             return None
         if sender == probe.peer:
-            self._answers_s.append(now - probe.started)
+            self._ack_delays_s.append(now - probe.started)
             self._measure(sender, now - probe.started)
-            self._bear_with(sender, now - probe.started)
-        self._awareness.answered()
-        self.forget(probe.peer)
+            self._update_grace(sender, now - probe.started)
+        self._awareness.on_probe_succeeded()
+        self.cancel(probe.peer)
         return None
 
     def on_nack(self, sender: NodeId, seq: int) -> None:
@@ -291,9 +291,9 @@ class Prober:
         else:
             probe.nacked.add(sender)
 
-    def wronged(self, peer: NodeId) -> None:
+    def on_refuted(self, peer: NodeId) -> None:
         """Record that a peer has refuted an accusation. It is slow, so lengthen its grace period."""
-        self._bear_with(peer, max(self._settings.probe_interval_s, 2.0 * self._patience_s.get(peer, 0.0)))
+        self._update_grace(peer, max(self._settings.probe_interval_s, 2.0 * self._grace_s.get(peer, 0.0)))
 
     def tick(self, now: float) -> list[ProbeEvent]:
         """Advance all timers, and return the events that are due."""
@@ -304,18 +304,18 @@ class Prober:
                 probe.is_extended = False
                 probe.ask_at, probe.fail_at = self._deadlines(probe.peer, now)
                 events.append(PingPeer(probe.peer, seq))
-            elif late_s >= 0.0 and not probe.asked and (asked := self._ask(seq, probe, now)):
-                events += asked
+            elif late_s >= 0.0 and not probe.asked and (ping_reqs := self._probe_indirectly(seq, probe, now)):
+                events += ping_reqs
                 probe.fail_at += late_s  # this node's own lag must not count against the helpers
             elif now >= probe.fail_at:
                 self.failed_count += 1
-                self._awareness.unanswered(len(probe.helpers), len(probe.nacked))
+                self._awareness.on_probe_failed(len(probe.helpers), len(probe.nacked))
                 self._give_up(seq, now)
                 events.append(ProbeFailed(probe.peer, now - probe.started, probe.helpers))
             elif now >= probe.ask_at:
                 if probe.asked:
                     events.append(PingPeer(probe.peer, seq))
-                events.extend(self._ask(seq, probe, now))
+                events.extend(self._probe_indirectly(seq, probe, now))
             elif now >= probe.again_at:
                 probe.again_at = now + max(now - probe.started, self._settings.probe_interval_s)
                 events.append(PingPeer(probe.peer, seq))
@@ -324,7 +324,7 @@ class Prober:
         for seq, relay in self._relays.items():
             if now >= relay.nack_at:
                 self._relays[seq] = msgspec.structs.replace(relay, nack_at=math.inf)
-                events.append(TellRequester(relay.requester, relay.seq))
+                events.append(SendNack(relay.requester, relay.seq))
         if now >= self._turn_at() and (peer := self._take_turn(now)) not in self._probed:
             events.append(self._start(peer, now))
         return events
@@ -338,7 +338,7 @@ class Prober:
             due = min(due, next(iter(self._relays.values())).expires, nack_at)
         return None if due == math.inf else due
 
-    def begin_again(self, now: float) -> list[ProbeEvent]:
+    def restart_probes(self, now: float) -> list[ProbeEvent]:
         """Restart the probes in flight after a long stall of this node. Their messages were lost with the links."""
         peers = list(self._probed)
         self._probes.clear()
@@ -380,7 +380,7 @@ class Prober:
             peer = min(shared_at, key=shared_at.__getitem__)
             shared_at[peer] = now + self._round_s(peer)
             return peer
-        interval_s = self._settings.probe_interval_s * self._awareness.stretch
+        interval_s = self._settings.probe_interval_s * self._awareness.multiplier
         self._next_at += interval_s
         if self._next_at <= now:  # missed intervals are not made up for
             self._next_at = now + interval_s
@@ -389,7 +389,7 @@ class Prober:
     def _round_s(self, peer: NodeId) -> float:
         """Return one interval for each of the peer's other neighbours, and at most this node's own round."""
         turns = min(len(self._watched), len(self._linked.get(peer) or self._watched))
-        return turns * self._settings.probe_interval_s * self._awareness.stretch
+        return turns * self._settings.probe_interval_s * self._awareness.multiplier
 
     def _next_peer(self) -> NodeId:
         if self._position >= len(self._round):
@@ -410,15 +410,15 @@ class Prober:
 
     def _deadlines(self, peer: NodeId, now: float) -> tuple[float, float]:
         """Return when a Ping that is sent now needs helpers, and when it has failed."""
-        settings, stretch = self._settings, self._awareness.stretch
-        patience_s = self._patience_s.get(peer, 0.0)
+        settings, multiplier = self._settings, self._awareness.multiplier
+        grace_s = self._grace_s.get(peer, 0.0)
         if peer not in self._watched and not self.is_plain:
             dial_s = _DIAL_ROUND_TRIPS * max(filter(None, self._watched.values()), default=0.0)
-            patience_s = max(patience_s, min(dial_s, _PATIENCE_INTERVALS * settings.probe_interval_s))
-        from_at = now + patience_s + self.congestion_s()
-        return from_at + settings.ack_timeout_s * stretch, from_at + settings.probe_interval_s * stretch
+            grace_s = max(grace_s, min(dial_s, _GRACE_INTERVALS_MAX * settings.probe_interval_s))
+        from_at = now + grace_s + self.congestion_s()
+        return from_at + settings.ack_timeout_s * multiplier, from_at + settings.probe_interval_s * multiplier
 
-    def _ask(self, seq: int, probe: _Probe, now: float) -> list[ProbeEvent]:
+    def _probe_indirectly(self, seq: int, probe: _Probe, now: float) -> list[ProbeEvent]:
         """Start or repeat the indirect probe. The helpers are chosen once."""
         probe.ask_at = now + self._settings.probe_interval_s if not self.is_plain else math.inf
         probe.again_at = math.inf
@@ -427,27 +427,27 @@ class Prober:
             others = [peer for peer in self._linked.get(probe.peer, self._watched) if peer != probe.peer]
             probe.helpers = tuple(self._rng.sample(others, min(self._settings.indirect_count, len(others))))
             self.indirect_count += bool(probe.helpers)
-        return [AskHelpers(probe.peer, seq, probe.helpers)] if probe.helpers else []
+        return [SendPingReqs(probe.peer, seq, probe.helpers)] if probe.helpers else []
 
     def _measure(self, peer: NodeId, sample_s: float) -> None:
         if peer not in self._watched:
             return
-        self._least_s[peer] = min(sample_s, self._least_s.get(peer, sample_s))
+        self._rtt_min_s[peer] = min(sample_s, self._rtt_min_s.get(peer, sample_s))
         smoothed = self._watched.get(peer)
         self._watched[peer] = sample_s if smoothed is None else smoothed + _RTT_GAIN * (sample_s - smoothed)
 
-    def _bear_with(self, peer: NodeId, took_s: float) -> None:
+    def _update_grace(self, peer: NodeId, took_s: float) -> None:
         """Set a peer's grace period to the duration of its last reply. As the peer recovers, the period halves."""
-        patience_s = max(took_s, self._patience_s.get(peer, 0.0) / 2)
-        if self.is_plain or patience_s < self._settings.ack_timeout_s / 2:
-            self._patience_s.pop(peer, None)
+        grace_s = max(took_s, self._grace_s.get(peer, 0.0) / 2)
+        if self.is_plain or grace_s < self._settings.ack_timeout_s / 2:
+            self._grace_s.pop(peer, None)
         else:
-            self._patience_s[peer] = min(patience_s, _PATIENCE_INTERVALS * self._settings.probe_interval_s)
+            self._grace_s[peer] = min(grace_s, _GRACE_INTERVALS_MAX * self._settings.probe_interval_s)
 
     def _give_up(self, seq: int, now: float) -> None:
         """End a probe, and remember it so that a late Ack can still be matched."""
         probe = self._probes[seq]
-        self.forget(probe.peer)
+        self.cancel(probe.peer)
         self._forget_failed(now)
         self._failed[seq] = (probe.peer, probe.started)
 
@@ -458,7 +458,7 @@ class Prober:
                 return
             del self._failed[seq]
 
-    def forget(self, peer: NodeId) -> None:
+    def cancel(self, peer: NodeId) -> None:
         """Cancel a peer's probe in flight, if there is one."""
         seq = self._probed.pop(peer, None)
         if seq is not None:

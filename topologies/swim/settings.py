@@ -2,8 +2,8 @@
 
 import dataclasses
 
-from fdn.topologies.ranges import check_positive
-from fdn.topologies.sizes import LARGE_MEMBERS
+from fdn.topologies.cluster_sizes import LARGE_MEMBERS
+from fdn.topologies.range_check import check_positive
 from fdn.topologies.swim.messages import CLAIMS_MAX
 
 __all__ = ("SwimSettings",)
@@ -44,7 +44,7 @@ class SwimSettings:
             and longer above 32 members. Lists that differ are exchanged whole, which repairs lost gossip. While members
             come and go, a shorter time costs bytes in proportion to the cluster's size.
         crowd_members_min: Cluster size from which many arrivals in a short time count as a join storm
-            (`fdn.topologies.swim.crowd`).
+            (`fdn.topologies.swim.join_storm`).
         crowd_intervals_max: Longest time, in probe intervals, for which a join storm extends a probe or a suspicion. A
             refused connection counts immediately. 0 turns off this extension and the admission in batches.
         statements_max: Recent claims about one member that are kept for diagnosis. About 150 bytes each.

@@ -74,7 +74,7 @@ class Suspicion:
         self._accusers = (*self._accusers, accuser)
         self.deadline = self._deadline()
 
-    def hasten(self, deadline: float) -> None:
+    def cap_deadline(self, deadline: float) -> None:
         """Cap the deadline, because there is proof of the failure (a refused connection)."""
         self._at_latest = min(self._at_latest, deadline)
         self.deadline = self._deadline()
@@ -122,7 +122,7 @@ class Suspicions:
 
     def put(self, peer: NodeId, suspicion: Suspicion) -> None:
         self.by_peer[peer] = suspicion
-        self._plan(peer)
+        self._schedule(peer)
 
     def drop(self, peer: NodeId) -> None:
         """Remove a peer's timer, if it has one."""
@@ -131,26 +131,26 @@ class Suspicions:
     def confirm(self, peer: NodeId, accuser: NodeId) -> None:
         """Add an accuser's confirmation to a suspect's timer."""
         self.by_peer[peer].confirm(accuser)
-        self._plan(peer)
+        self._schedule(peer)
 
-    def hasten(self, peer: NodeId, deadline: float) -> None:
+    def cap_deadline(self, peer: NodeId, deadline: float) -> None:
         """Cap a suspect's deadline, because there is proof of its failure."""
-        self.by_peer[peer].hasten(deadline)
-        self._plan(peer)
+        self.by_peer[peer].cap_deadline(deadline)
+        self._schedule(peer)
 
     def postpone(self, lag_s: float) -> None:
         """Delay all deadlines by a stall of this node."""
         for peer, suspicion in self.by_peer.items():
             suspicion.postpone(lag_s)
-            self._plan(peer)
+            self._schedule(peer)
 
     def extend(self, now: float, by_s: float, latest_s: float) -> None:
         """Give the overdue suspects `by_s` more; see `Suspicion.extend`."""
         for peer in self.overdue(now):
             if self.by_peer[peer].extend(now + by_s, latest_s):
-                self._plan(peer)
+                self._schedule(peer)
 
-    def heard(self, peer: NodeId) -> None:
+    def on_any_message(self, peer: NodeId) -> None:
         """Record that a message came from a peer. It has no effect unless the peer is a suspect."""
         suspicion = self.by_peer.get(peer)
         if suspicion is not None:
@@ -178,5 +178,5 @@ class Suspicions:
             heapq.heappop(self._due)
         return math.inf
 
-    def _plan(self, peer: NodeId) -> None:
+    def _schedule(self, peer: NodeId) -> None:
         heapq.heappush(self._due, (self.by_peer[peer].deadline, peer))

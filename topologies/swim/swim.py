@@ -5,8 +5,8 @@ not grow with n. In SWIM (Das, Gupta, Motivala, DSN 2002), each node probes one 
 through helpers (`fdn.topologies.swim.probe`). A member that does not reply gets time to refute
 (`fdn.topologies.swim.suspicion`). Updates are piggybacked on the probes (`fdn.topologies.swim.dissemination`).
 
-An update is a *claim*: a member's status and incarnation. `fdn.topologies.swim.membership` defines their precedence. An
-*accusation* is a SUSPECT or DEAD claim, and a *verdict* is a DEAD claim.
+An update is a *claim*: a member's status and incarnation. `fdn.topologies.swim.member_table` defines their precedence.
+An *accusation* is a SUSPECT or DEAD claim, and a *verdict* is a DEAD claim.
 
 From Lifeguard (Dadgar, Phillips, Currey, 2017): independent confirmations shorten a suspicion, each message to a
 suspect carries the suspicion, and a node that gets no replies slows its own probes (`fdn.topologies.swim.awareness`).
@@ -18,7 +18,7 @@ Where we depart, and why:
   member's listener is gone, so the suspect has one probe interval to refute instead of several.
 - DEAD is not final. A node that gets a message from a member that it believes dead replies with the verdict, and the
   member refutes. Thus a stopped process comes back, and a partition heals once a node has dialled
-  (`fdn.topologies.healer`).
+  (`fdn.topologies.partition_healer`).
 - A verdict that arrives by push-pull only makes a live member suspect. After a partition each side believes the whole
   other side dead, and one exchange would otherwise kill every member again. A verdict by a recently accused author is
   treated alike: that author may have been isolated, and its old messages arrive when it returns.
@@ -29,14 +29,14 @@ Where we depart, and why:
 - Under a partial overlay (`Neighbours`), only neighbours are probed regularly. The helpers are the target's other
   neighbours, which it names in its Acks. Claims are flooded along the links (`fdn.topologies.swim.flood`), and still
   reach every member. A lost link's peer is probed even if it has stopped being a neighbour, and so is an occasional
-  non-neighbour (`fdn.topologies.swim.strangers`). In a large cluster two neighbours take turns to probe each other, and
-  mass failures have their own rules (`fdn.topologies.swim.deaths`).
+  non-neighbour (`fdn.topologies.swim.non_neighbour_probes`). In a large cluster two neighbours take turns to probe each
+  other, and mass failures have their own rules (`fdn.topologies.swim.mass_failure`).
 - A stall of this node (a stopped process, a paused host) counts against no peer: all timers that would accuse a peer
   are delayed by as much. After more than a probe interval, the probes restart. The peers have closed the links that
   carried them, and would otherwise be accused of not replying.
-- During a join storm (`fdn.topologies.swim.crowd`), silence proves little, so probes and suspicions last longer. A
+- During a join storm (`fdn.topologies.swim.join_storm`), silence proves little, so probes and suspicions last longer. A
   member that many joiners dial admits them in batches. A joiner does not gossip its first member list, which the other
-  members already know. Timeouts are also extended on a `Starved` machine, where a storm shows before any joiner has
+  members already know. Timeouts are also extended on a `CpuStarved` machine, where a storm shows before any joiner has
   dialled.
 
 The driver's duties, in order:
@@ -44,17 +44,17 @@ The driver's duties, in order:
 1. Build the core with this node's own claim: ALIVE, incarnation (boot generation, 0), all endpoints known.
 2. For each input call `handle(input, now)`, and carry out the effects in their order. `MemberChanged` comes before the
    `Send`s that it causes, so that the overlay can open a link first. `Send` never waits and may fail.
-3. If claims are also broadcast, feed them as `Told`; gossip then only repairs what a broadcast missed. The origin of a
-   claim (`by`) broadcasts it.
-4. Feed `Met` for each accepted HELLO and WELCOME of a member (not of a client). Feed `Evidence` when a link to a member
-   ends, or its redial is refused or times out. Leave out links to a member's former addresses.
+3. If claims are also broadcast, feed them as `ClaimsBroadcast`; gossip then only repairs what a broadcast missed. The
+   origin of a claim (`by`) broadcasts it.
+4. Feed `PeerMet` for each accepted HELLO and WELCOME of a member (not of a client). Feed `LinkEvidence` when a link to
+   a member ends, or its redial is refused or times out. Leave out links to a member's former addresses.
 5. After `Refuted`, use the new incarnation in handshakes.
 6. Open a connection for a `Send` to a non-neighbour (dead, or just met). Otherwise that peer never learns that it must
    refute. If the driver stops trusting a dead peer's connection, it must close it or notify the peer. A resumed process
    would otherwise write to that connection for ever.
 7. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input. A driver that
-   runs late feeds `Late`, and then the messages that arrived meanwhile, before the `Tick`.
-8. On `Admitted`, send the joiners' claims to the other members, in a `Gossip` with `is_told`.
+   runs late feeds `RanLate`, and then the messages that arrived meanwhile, before the `Tick`.
+8. On `JoinersAdmitted`, send the joiners' claims to the other members, in a `Gossip` with `is_told`.
 9. To leave: feed `LeaveCluster`, carry out its effects, let the links flush, and stop.
 """
 
@@ -65,37 +65,38 @@ from typing import assert_never
 
 import msgspec
 
+from fdn.topologies.cluster_sizes import HUGE_MEMBERS
 from fdn.topologies.identity import NodeId
-from fdn.topologies.sizes import HUGE_MEMBERS
-from fdn.topologies.swim.awareness import Awareness
-from fdn.topologies.swim.crowd import BATCHES_FROM, PREVIEW_S_MAX, Crowd
-from fdn.topologies.swim.deaths import REFUSED, Deaths
-from fdn.topologies.swim.exchange import STRETCH_ABOVE, Exchange
+from fdn.topologies.swim.awareness import LocalHealth
+from fdn.topologies.swim.claim_history import ClaimHistory, ClaimHistoryEntry
+from fdn.topologies.swim.gossiper import Gossiper
 from fdn.topologies.swim.interface import (
-    Admitted,
+    ClaimsBroadcast,
+    CpuStarved,
     Effect,
-    Evidence,
     EvidenceKind,
     Input,
-    Late,
+    JoinersAdmitted,
+    JoinersPreviewed,
     LeaveCluster,
+    LinkEvidence,
     MemberChanged,
-    Met,
     Neighbours,
-    Previewed,
+    PeerMet,
+    RanLate,
     Received,
     Refuted,
     Send,
-    Starved,
     SwimStats,
     Tick,
-    Told,
 )
-from fdn.topologies.swim.membership import Membership, outranks
+from fdn.topologies.swim.join_storm import BATCHING_MEMBERS_MIN, PREVIEW_S_MAX, JoinStormDetector
+from fdn.topologies.swim.mass_failure import REFUSED, MassFailureDetector
+from fdn.topologies.swim.member_table import MemberTable, outranks
 from fdn.topologies.swim.messages import (
     CLAIMS_MAX,
     COUNTER_FIRST_MAX,
-    COUNTER_LEAP_MAX,
+    COUNTER_JUMP_MAX,
     NEIGHBOURS_MAX,
     Ack,
     Compare,
@@ -107,26 +108,25 @@ from fdn.topologies.swim.messages import (
     PingReq,
     PushPull,
     Status,
-    flaw,
+    validation_error,
 )
-from fdn.topologies.swim.probe import AskHelpers, PingPeer, ProbeEvent, ProbeFailed, Prober, TellRequester
+from fdn.topologies.swim.non_neighbour_probes import NonNeighbourProbes
+from fdn.topologies.swim.probe import PingPeer, ProbeEvent, ProbeFailed, Prober, SendNack, SendPingReqs
+from fdn.topologies.swim.push_pull import PUSH_PULL_SCALE_MEMBERS, PushPullExchange
 from fdn.topologies.swim.settings import SwimSettings
-from fdn.topologies.swim.statements import Statement, Statements
-from fdn.topologies.swim.strangers import Strangers
 from fdn.topologies.swim.suspicion import Suspicion, Suspicions
-from fdn.topologies.swim.teller import Teller
 
 __all__ = ("Swim",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
 _REASON_CHARS_MAX = 512
-_PAUSE_INTERVALS = 3.0  # after a stall this long, another member's probe of this node has failed
-_PAUSES_APART = 30.0  # least probe intervals between two pre-emptive refutations after stalls
+_LONG_STALL_INTERVALS = 3.0  # after a stall this long, another member's probe of this node has failed
+_STALL_REFUTATION_INTERVALS = 30.0  # least probe intervals between two pre-emptive refutations after stalls
 _SETTLED_INTERVALS = 3.0  # from the last arrival of a join storm until member lists are compared
 _DOUBTED_INTERVALS = 10.0  # how long a returned member's verdicts are doubted, while old ones still circulate
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
-_EVERYBODY = NodeId("")  # the sender of a claim that came by broadcast
+_BROADCAST_SENDER = NodeId("")  # the sender of a claim that came by broadcast
 
 
 class Swim:
@@ -149,23 +149,23 @@ class Swim:
         self._is_overloaded = is_overloaded
         self._settings = settings
         self._rng = rng
-        self._membership = Membership(me, settings)
-        self._awareness = Awareness(settings.health_score_max)
+        self._membership = MemberTable(me, settings)
+        self._awareness = LocalHealth(settings.health_score_max)
         self._prober = Prober(settings, self._awareness, rng)
-        self._statements = Statements(settings.statements_max)
+        self._history = ClaimHistory(settings.statements_max)
         self._suspicions = Suspicions()
-        self._teller = Teller(self._membership, self._suspicions, settings, rng)
-        self._crowd = Crowd(settings)
-        self._admission = self._crowd.admission
-        self._strangers = Strangers(self._membership, settings, rng)
-        self._deaths = Deaths(settings)
-        self._exchange = Exchange(self._membership, settings, rng)
+        self._gossiper = Gossiper(self._membership, self._suspicions, settings, rng)
+        self._join_storm = JoinStormDetector(settings)
+        self._admission = self._join_storm.admission
+        self._non_neighbours = NonNeighbourProbes(self._membership, settings, rng)
+        self._mass_failure = MassFailureDetector(settings)
+        self._exchange = PushPullExchange(self._membership, settings, rng)
         self.is_joining = False
         self._neighbours: frozenset[NodeId] | None = None  # None under a full mesh
         self._doubted_until: dict[NodeId, float] = {}  # members that have refuted an accusation
         self._remind_at = 0.0
         self._rise_at = 0.0
-        self._back_again_at = 0.0
+        self._stall_refutation_at = 0.0
         self._last_now: float | None = None
         self._due: float | None = None
         self._due_is_known = False
@@ -183,7 +183,7 @@ class Swim:
         """Return all claims, including this node's, as a new map. Ages count up to `now`, or up to the last input."""
         return {claim.subject: claim for claim in self._membership.claims(now or self._last_now or 0.0)}
 
-    def held(self, peer: NodeId) -> MemberClaim | None:
+    def claim_about(self, peer: NodeId) -> MemberClaim | None:
         """Return the claim about another member, or None."""
         return self._membership.get(peer)
 
@@ -195,38 +195,38 @@ class Swim:
         """Return the shortest round trip of direct probes in seconds; None before the first."""
         return self._prober.least_rtt_s(peer)
 
-    def is_crowded(self, now: float) -> bool:
+    def is_join_storm(self, now: float) -> bool:
         """Return whether a join storm is in progress.
 
         The signs are joiners that wait at a seed, or, in a large cluster, many recent arrivals or CPU starvation.
         """
-        return self._crowd.is_present(self._membership.live_count, now)
+        return self._join_storm.is_active(self._membership.live_count, now)
 
     def is_starved(self, now: float) -> bool:
         """Return whether this machine has been short of processor time recently."""
-        return self._crowd.is_starved(now)
+        return self._join_storm.is_starved(now)
 
-    def is_patient(self, now: float) -> bool:
+    def is_cluster_slow(self, now: float) -> bool:
         """Return whether all peers may be slow, so that timeouts are extended.
 
         That is so while this node is joining, its machine is starved, or a join storm is in progress.
         """
-        return self.is_joining or self.is_starved(now) or self.is_crowded(now)
+        return self.is_joining or self.is_starved(now) or self.is_join_storm(now)
 
     @property
     def waiting(self) -> Mapping[NodeId, MemberClaim]:
         """The joiners that wait for their batch."""
         return self._admission.claims
 
-    def why(self, peer: NodeId) -> tuple[Statement, ...]:
+    def claim_history(self, peer: NodeId) -> tuple[ClaimHistoryEntry, ...]:
         """Return the claims behind a member's status: accusations, confirmations and refutations."""
-        return self._statements.about(peer)
+        return self._history.about(peer)
 
     def stats(self) -> SwimStats:
         return SwimStats(
             members=self._membership.live_count,
             suspects=len(self._suspicions),
-            remembered=self._membership.grave_count,
+            remembered=self._membership.tombstone_count,
             probes=self._prober.probes_count,
             probes_failed=self._prober.failed_count,
             indirect_probes=self._prober.indirect_count,
@@ -249,29 +249,29 @@ class Swim:
         Returns:
             The effects, in the order in which to carry them out.
         """
-        if isinstance(input, Late):  # first, so that the probes that restart after a stall use the new score
-            self._awareness.late(input.lag_s / self._settings.ack_timeout_s)
-            self._deaths.late_at = now
-        elif isinstance(input, Starved):
+        if isinstance(input, RanLate):  # first, so that the probes that restart after a stall use the new score
+            self._awareness.on_lag(input.lag_s / self._settings.ack_timeout_s)
+            self._mass_failure.late_at = now
+        elif isinstance(input, CpuStarved):
             self._admission.starved_at = now
-        self._allow_for_pause(now)
+        self._compensate_for_stall(now)
         match input:
             case Tick():
                 self._on_tick(now)
             case Received(sender, message):
                 self._on_received(sender, message, now)
-            case Met(claim, is_newcomer):
-                if claim.subject not in self.waiting and not (is_newcomer and self._holds(claim, now)):
+            case PeerMet(claim, is_newcomer):
+                if claim.subject not in self.waiting and not (is_newcomer and self._defer_joiner(claim, now)):
                     self._on_met(claim, now)
-            case Evidence():
+            case LinkEvidence():
                 self._on_evidence(input, now)
             case Neighbours(peers):
                 self._on_neighbours(peers, now)
             case LeaveCluster(reason):
                 self._on_leave(reason)
-            case Told(claims):
-                self._on_told(claims, now)
-            case Late() | Starved():
+            case ClaimsBroadcast(claims):
+                self._on_broadcast(claims, now)
+            case RanLate() | CpuStarved():
                 pass
             case _:
                 assert_never(input)
@@ -291,8 +291,8 @@ class Swim:
         if due is None:
             due = math.inf
         is_alone = not self._membership.live_count
-        if self._teller.news and not is_alone:
-            due = min(due, self._teller.due_at)
+        if self._gossiper.queue and not is_alone:
+            due = min(due, self._gossiper.due_at)
         if not self._left:
             if not is_alone:
                 due = min(due, self._exchange.due_at)
@@ -300,8 +300,8 @@ class Swim:
             if verdict_at != math.inf:
                 due = min(due, verdict_at, self._remind_at)
             probe_at = self._prober.next_deadline()
-            due = min(due, self._strangers.due_at, due if probe_at is None else probe_at)
-            due = min(due, self._admission.due_at, self._crowd.announce_at if self.waiting else due)
+            due = min(due, self._non_neighbours.due_at, due if probe_at is None else probe_at)
+            due = min(due, self._admission.due_at, self._join_storm.announce_at if self.waiting else due)
         return None if due == math.inf else due
 
     @property
@@ -315,7 +315,7 @@ class Swim:
 
     # -- inputs
 
-    def _allow_for_pause(self, now: float) -> None:
+    def _compensate_for_stall(self, now: float) -> None:
         """Detect a stall of this node from a missed deadline, and keep it from counting against any peer."""
         due, last_now = self.next_deadline(), self._last_now
         self._last_now = now
@@ -332,21 +332,21 @@ class Swim:
         if lag_s <= self._settings.probe_interval_s:
             self._prober.postpone(lag_s)
         elif not self._left:
-            self._carry_out(self._prober.begin_again(now), now)
-            if lag_s > _PAUSE_INTERVALS * self._settings.probe_interval_s:
-                self._come_back(lag_s, now)
+            self._carry_out(self._prober.restart_probes(now), now)
+            if lag_s > _LONG_STALL_INTERVALS * self._settings.probe_interval_s:
+                self._refute_after_stall(lag_s, now)
 
-    def _come_back(self, lag_s: float, now: float) -> None:
+    def _refute_after_stall(self, lag_s: float, now: float) -> None:
         """Refute pre-emptively after a stall in which peers must have accused this node, and start a push-pull."""
         # A message to every member would slow all of them further.
-        if now < self._back_again_at or self.is_starved(now):
+        if now < self._stall_refutation_at or self.is_starved(now):
             return
-        self._back_again_at = now + _PAUSES_APART * self._settings.probe_interval_s
+        self._stall_refutation_at = now + _STALL_REFUTATION_INTERVALS * self._settings.probe_interval_s
         former = self.me
-        if self._membership.live_count and self._membership.rise_above(former.incarnation):
+        if self._membership.live_count and self._membership.raise_incarnation(former.incarnation):
             reason = f"it did not run for {lag_s:.1f} s"
-            heard = msgspec.structs.replace(former, status=Status.SUSPECT, by=former.subject, reason=reason)
-            self._refuted(heard, former.subject, now)
+            claim = msgspec.structs.replace(former, status=Status.SUSPECT, by=former.subject, reason=reason)
+            self._refuted(claim, former.subject, now)
             self._exchange.due_at = min(self._exchange.due_at, now)
 
     def _on_tick(self, now: float) -> None:
@@ -355,13 +355,15 @@ class Swim:
         if not self._left:
             if now >= self._admission.due_at:
                 self._admit(now)
-            if self.waiting and now >= self._crowd.announce_at:
-                self._announce_crowd(now)
-            if self.is_patient(now):
+            if self.waiting and now >= self._join_storm.announce_at:
+                self._announce_join_storm(now)
+            if self.is_cluster_slow(now):
                 interval_s = self._settings.probe_interval_s
                 self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
-            if self._has_preview or (self.is_joining and (self.is_starved(now) or now < self._crowd.announced_until)):
+            if self._has_preview or (
+                self.is_joining and (self.is_starved(now) or now < self._join_storm.announced_until)
+            ):
                 self._prober.skip_turn(now)  # hundreds of joiners would probe one seed
             self._prober.share(self._neighbours is not None and self._prober.is_large, now)
             probes = self._prober.probes_count
@@ -369,9 +371,9 @@ class Swim:
             # on a starved machine silence proves little, so probe less often
             if self._prober.probes_count > probes and self.is_starved(now):
                 self._prober.skip_turn(now + _STARVED_TURNS_SKIPPED * self._settings.probe_interval_s)
-            is_crowded = self._has_preview or self.is_crowded(now)
-            successor = self._strangers.take_successor(are_dying=now < self._deaths.many_until)
-            for peer in filter(None, (successor, self._strangers.take_random(now, is_crowded=is_crowded))):
+            is_join_storm = self._has_preview or self.is_join_storm(now)
+            successor = self._non_neighbours.take_successor(is_mass_failure=now < self._mass_failure.active_until)
+            for peer in filter(None, (successor, self._non_neighbours.take_random(now, is_join_storm=is_join_storm))):
                 self._carry_out(self._prober.probe_now(peer, now), now)
             if self._suspicions and now >= self._remind_at:
                 self._remind(now)
@@ -383,8 +385,8 @@ class Swim:
                 if linked:
                     self._out.append(self._exchange.compare(self._rng.choice(linked)))
                 self._exchange.schedule(now)
-        if self._teller.news and now >= self._teller.due_at:
-            self._out += self._teller.gossip(self._linked(), now)
+        if self._gossiper.queue and now >= self._gossiper.due_at:
+            self._out += self._gossiper.gossip(self._linked(), now)
 
     def _on_received(self, sender: NodeId, message: Message, now: float) -> None:
         if sender == self.me.subject:
@@ -393,12 +395,12 @@ class Swim:
         if sender in self.waiting and not self._is_live(sender):
             self._on_waiting(sender, message)
             return
-        self._suspicions.heard(sender)
+        self._suspicions.on_any_message(sender)
         refutations = self._refutation_count
         subjects = {claim.subject: claim for claim in message.claims[:CLAIMS_MAX]}
-        lives_in_the_past = self.me.subject in subjects and self._accuses_a_past_life(message)
+        missed_refutation = self.me.subject in subjects and self._accuses_old_incarnation(message)
         self._is_broadcast = self._is_known_to_all(message)
-        is_behind = self._hear(message, subjects, sender, now)
+        is_behind = self._apply_claims(message, subjects, sender, now)
         self._is_broadcast = False
         match message:
             case Ping(seq):
@@ -416,18 +418,18 @@ class Swim:
                 self._prober.on_nack(sender, seq)
             case Gossip():
                 if message.is_busy and self._is_live(sender):
-                    self._crowd.on_announced(now)
+                    self._join_storm.on_announced(now)
             case PushPull():
                 if self.is_joining:  # the seed is alive, and has more urgent work than this node's probe
-                    self._prober.forget(sender)
+                    self._prober.cancel(sender)
                 if message.reply:
-                    self._answer_push_pull(sender, now, reply=False)
+                    self._reply_to_push_pull(sender, now, reply=False)
             case Compare(summary):
                 if summary != self._membership.summary():
-                    self._answer_push_pull(sender, now, reply=True)
+                    self._reply_to_push_pull(sender, now, reply=True)
             case _:
                 assert_never(message)
-        self._prober.heard(sender, now)
+        self._prober.on_any_message(sender, now)
         held = self._membership.get(sender)
         # A member that has really left announces that itself, and no longer listens. Otherwise the claim was false.
         accused = (
@@ -438,20 +440,24 @@ class Swim:
         if (accused or refutations != self._refutation_count) and not isinstance(message, Ping):
             # after a Ping, the Ack has already carried these claims
             self._send(sender, Gossip(self._claims_for(sender)))
-        if lives_in_the_past:
+        if missed_refutation:
             self._send(sender, Gossip((self.me,)))
         if is_behind and not isinstance(message, PushPull):
-            refuted = self._teller.corrections(message.claims, sender)
+            refuted = self._gossiper.corrections(message.claims, sender)
             if refuted:
                 self._send(sender, Gossip(refuted))
 
     def _is_known_to_all(self, message: Message) -> bool:
         """Return whether all members get a message's claims anyway, so that this node need not gossip them."""
         if isinstance(message, PushPull):
-            return self.is_joining and self._settings.crowd_intervals_max > 0 and len(message.claims) > BATCHES_FROM
+            return (
+                self.is_joining
+                and self._settings.crowd_intervals_max > 0
+                and len(message.claims) > BATCHING_MEMBERS_MIN
+            )
         return isinstance(message, Gossip) and message.is_told
 
-    def _accuses_a_past_life(self, message: Message) -> bool:
+    def _accuses_old_incarnation(self, message: Message) -> bool:
         """Return whether a message accuses an earlier incarnation of this node: its sender missed the refutation.
 
         Gossip may have stopped carrying the refutation, and an ordinary reply does not refute. The sender would declare
@@ -472,18 +478,22 @@ class Swim:
         if self._left or not self._is_live(target):
             return
         if self._neighbours is None or target in self._neighbours:
-            self._carry_out(self._prober.help(sender, seq, target, now), now)
+            self._carry_out(self._prober.on_ping_req(sender, seq, target, now), now)
         else:  # not a neighbour: if many members fell silent, each helper would have to open a link
             self._send(sender, Nack(seq, self._claims_for(sender)))
 
-    def _holds(self, claim: MemberClaim, now: float) -> bool:
+    def _defer_joiner(self, claim: MemberClaim, now: float) -> bool:
         """Add a joiner to the waiting batch if it must wait, and return whether it was added."""
         held = self._membership.get(claim.subject)
-        if self._left or flaw(claim, held) or (held is not None and held.incarnation[0] >= claim.incarnation[0]):
+        if (
+            self._left
+            or validation_error(claim, held)
+            or (held is not None and held.incarnation[0] >= claim.incarnation[0])
+        ):
             return False
-        if not self._admission.holds(claim, now, is_large=self._membership.live_count >= BATCHES_FROM):
+        if not self._admission.defer(claim, now, is_large=self._membership.live_count >= BATCHING_MEMBERS_MIN):
             return False
-        if now < self._crowd.announce_at:  # otherwise the next tick announces the storm to all joiners
+        if now < self._join_storm.announce_at:  # otherwise the next tick announces the storm to all joiners
             self._send(claim.subject, _BUSY)
         return True
 
@@ -505,15 +515,15 @@ class Swim:
         # The peer does not know of the claim against it, or of its higher incarnation. Send the claim, so that it
         # refutes.
         if held.status is not Status.ALIVE or held.incarnation > claim.incarnation:
-            self._send(claim.subject, Gossip((self._membership.dated(held, now),)))
+            self._send(claim.subject, Gossip((self._membership.with_age(held, now),)))
 
-    def _on_evidence(self, evidence: Evidence, now: float) -> None:
+    def _on_evidence(self, evidence: LinkEvidence, now: float) -> None:
         peer = evidence.peer
         held = self._membership.get(peer)
         if self._left or held is None or held.status not in _LIVE:
             return
         match evidence.kind:
-            case EvidenceKind.UNREACHABLE if not self.is_patient(now):
+            case EvidenceKind.UNREACHABLE if not self.is_cluster_slow(now):
                 self._carry_out(self._prober.direct_failed(peer, now), now)
             case EvidenceKind.CLOSED | EvidenceKind.UNREACHABLE:
                 self._exchange.forget(peer)
@@ -522,7 +532,7 @@ class Swim:
                 detail = "" if evidence.detail.lower() in ("", REFUSED) else f": {evidence.detail}"
                 self._prober.on_refused(peer)
                 self._suspect(peer, REFUSED + detail, now)
-                self._suspicions.hasten(peer, now + self._settings.probe_interval_s)
+                self._suspicions.cap_deadline(peer, now + self._settings.probe_interval_s)
             case _:
                 assert_never(evidence.kind)
 
@@ -530,25 +540,27 @@ class Swim:
         self._neighbours = peers
         if peers is None:
             self._prober.share(False, now)
-        self._strangers.on_neighbours(peers, now)
-        self._teller.on_overlay(has_few_links=peers is not None)
+        self._non_neighbours.on_neighbours(peers, now)
+        self._gossiper.on_overlay(is_partial=peers is not None)
         if peers is None:
             live = self._membership.live()
         else:
             live = sorted(filter(self._is_live, peers.symmetric_difference(self._prober.watched)))
-        self._prober.leave_out(*(peer for peer in live if peers is not None and peer not in peers))
+        self._prober.remove_from_rotation(*(peer for peer in live if peers is not None and peer not in peers))
         for peer in live:
             if peers is None or peer in peers:
                 self._prober.watch(peer, now)
-                self._tell_proven_deaths(peer, now)
-            elif self.is_patient(now):  # its Ack would need two new connections, and a seed has hundreds of peers
-                self._prober.excuse(peer)
+                self._send_proven_deaths(peer, now)
+            elif self.is_cluster_slow(now):  # its Ack would need two new connections, and a seed has hundreds of peers
+                self._prober.cancel_if_direct(peer)
         if peers is not None:
-            self._teller.news.follow(self._prober.watched)
+            self._gossiper.queue.set_neighbours(self._prober.watched)
 
-    def _on_told(self, claims: tuple[MemberClaim, ...], now: float) -> None:
+    def _on_broadcast(self, claims: tuple[MemberClaim, ...], now: float) -> None:
         self._is_broadcast = True
-        self._hear(Gossip(claims), {claim.subject: claim for claim in claims[:CLAIMS_MAX]}, _EVERYBODY, now)
+        self._apply_claims(
+            Gossip(claims), {claim.subject: claim for claim in claims[:CLAIMS_MAX]}, _BROADCAST_SENDER, now
+        )
         self._is_broadcast = False
 
     def _remind(self, now: float) -> None:
@@ -558,23 +570,23 @@ class Swim:
         node. By then gossip has spread any refutation. A node that gossip missed would otherwise wait for a push-pull.
         """
         self._remind_at = self._next_reminder_at(now)
-        strangers = []
+        non_neighbours = []
         for peer in self._suspicions.older_than(self._settings.probe_interval_s, now):
             if self._neighbours is None or peer in self._neighbours:
                 claims = self._claims_for(peer)
                 if claims:
                     self._send(peer, Gossip(claims))
             else:
-                strangers.append(peer)
+                non_neighbours.append(peer)
         linked = self._linked()
-        if not strangers or not linked:
+        if not non_neighbours or not linked:
             return
         neighbour = self._rng.choice(linked)
-        if len(strangers) > self._settings.claims_per_message_max:
+        if len(non_neighbours) > self._settings.claims_per_message_max:
             self._out.append(self._exchange.compare(neighbour))
             self._exchange.due_at = max(self._exchange.due_at, self._remind_at)
         else:
-            held = (self._membership.get(peer) for peer in strangers)
+            held = (self._membership.get(peer) for peer in non_neighbours)
             self._send(neighbour, Gossip(tuple(claim for claim in held if claim is not None)))
 
     def _admit(self, now: float) -> None:
@@ -584,12 +596,12 @@ class Swim:
         if readers := admission.preview(now, is_overloaded=is_overloaded):
             claims = tuple(filter(None, map(admission.claims.get, admission.previewed)))
             parts = [Gossip(claims[at : at + size], is_told=True) for at in range(0, len(claims), size)]
-            self._out.append(Previewed(admission.previewed, readers))
+            self._out.append(JoinersPreviewed(admission.previewed, readers))
             self._out += [Send(peer, part) for part in parts for peer in readers]
             return
         if (has_preview := bool(admission.previewed)) and admission.is_reading(now, is_overloaded=is_overloaded):
             return
-        batch, earlier, self._out = admission.take(now), self._out, []
+        batch, earlier, self._out = admission.take_batch(now), self._out, []
         rest = self._exchange.push(*(it.subject for it in batch), now=now, reply=False) if has_preview else None
         self._is_broadcast = True
         for claim in batch:
@@ -597,20 +609,22 @@ class Swim:
         self._is_broadcast = False
         changes, self._out = tuple(it for it in self._out if isinstance(it, MemberChanged)), earlier
         if joiners := tuple(claim.subject for claim in batch if self._is_live(claim.subject)):
-            self._out.append(Admitted(joiners, changes))
+            self._out.append(JoinersAdmitted(joiners, changes))
             self._out += rest or self._exchange.push(*joiners, now=now, reply=False)
 
     def _on_leave(self, reason: str) -> None:
         if self._left:
             return
         self._membership.leave(reason[:_REASON_CHARS_MAX])
-        self._teller.news.put(self.me)
+        self._gossiper.queue.put(self.me)
         for peer in self._linked():
             self._send(peer, Gossip((self.me,)))
 
     # -- claims
 
-    def _hear(self, message: Message, subjects: Mapping[NodeId, MemberClaim], sender: NodeId, now: float) -> bool:
+    def _apply_claims(
+        self, message: Message, subjects: Mapping[NodeId, MemberClaim], sender: NodeId, now: float
+    ) -> bool:
         """Apply the claims of a message.
 
         Args:
@@ -628,7 +642,7 @@ class Swim:
         is_push_pull = isinstance(message, PushPull)
         is_behind = count != len(subjects)
         get, suspicions = self._membership.table.get, self._suspicions.by_peer
-        waiting = self._teller.news.waiting_for(sender)
+        waiting = self._gossiper.queue.waiting_for(sender)
         for subject, claim in subjects.items():
             held = get(subject)
             if held is claim:  # as in a simulator, where messages are not decoded
@@ -669,57 +683,57 @@ class Swim:
             self._suspicions.by_peer[subject].wants(claim.by) if confirms else outranks(claim, held)
         ):
             return  # most received claims are already known
-        if flaw(claim, held) is not None or _leaps(claim, held):
+        if validation_error(claim, held) is not None or _is_incarnation_jump(claim, held):
             self._ignored_count += 1
             return
         if held is me:
-            self._defend(claim, sender, now)
+            self._refute(claim, sender, now)
             return
         if confirms:
             self._suspicions.confirm(subject, claim.by)
-            self._statements.add(claim, sender, now, confirms=True)
-            if not (self._is_broadcast or self._deaths.is_moot(claim, now)):
-                self._teller.spread(claim, now, confirms=True)
+            self._history.add(claim, sender, now, confirms=True)
+            if not (self._is_broadcast or self._mass_failure.is_moot(claim, now)):
+                self._gossiper.spread(claim, now, confirms=True)
             return
         for change in self._membership.on_claim(claim, now):
             self._on_changed(change, now, sender)
 
-    def _defend(self, heard: MemberClaim, sender: NodeId, now: float) -> None:
+    def _refute(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
         """Refute a claim about this node that outranks its own, by raising the incarnation."""
         if self._left:
             return
-        if heard.status is Status.ALIVE:
+        if claim.status is Status.ALIVE:
             # A peer holds a higher incarnation of this node: a data directory was restored, or the node runs twice. Two
             # such processes would outbid each other for ever, so this step is rate-limited.
             if now < self._rise_at:
                 return
             self._rise_at = now + self._settings.probe_interval_s
-        if not self._membership.rise_above(heard.incarnation):
+        if not self._membership.raise_incarnation(claim.incarnation):
             self._ignored_count += 1
             return
-        self._awareness.accused()
-        self._refuted(heard, sender, now)
+        self._awareness.on_accused()
+        self._refuted(claim, sender, now)
 
-    def _refuted(self, heard: MemberClaim, sender: NodeId, now: float) -> None:
+    def _refuted(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
         self._refutation_count += 1
-        self._out.append(Refuted(self.me, heard, sender))
+        self._out.append(Refuted(self.me, claim, sender))
         self._spread(self.me, now)
 
     def _on_changed(self, change: MemberChanged, now: float, sender: NodeId) -> None:
         """Emit a change of the member table, gossip it, and update the probes, timers and history that depend on it."""
         before, after, peer = change.before, change.after, change.subject
         self._out.append(change)
-        self._prober.is_large = self._membership.live_count > STRETCH_ABOVE
+        self._prober.is_large = self._membership.live_count > PUSH_PULL_SCALE_MEMBERS
         self._suspicions.drop(peer)
-        if self._strangers.is_large or after is None or after.status is Status.ALIVE:
-            self._deaths.on_changed(change)
+        if self._non_neighbours.is_large or after is None or after.status is Status.ALIVE:
+            self._mass_failure.on_changed(change)
         if after is None:
-            self._teller.news.forget(peer)
-            self._statements.forget(peer)
+            self._gossiper.queue.forget(peer)
+            self._history.forget(peer)
             self._doubted_until.pop(peer, None)
             return
         if before is not None or after.status is not Status.ALIVE:  # a plain join is not worth a history entry
-            self._statements.add(after, sender, now)
+            self._history.add(after, sender, now)
         is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
         if is_arrival or after.status is Status.ALIVE:
             self._on_arrival(now)
@@ -727,17 +741,17 @@ class Swim:
         # the only receiver would be the seed itself
         if not (is_met and self.is_joining and self._membership.live_count == 1):
             self._spread(after, now)
-        self._teller.news.waiting_for(sender).pop(peer, None)
+        self._gossiper.queue.waiting_for(sender).pop(peer, None)
         is_neighbour = self._neighbours is not None and peer in self._neighbours
         if after.status not in _LIVE:
             self._death_count += after.status is Status.DEAD
             self._exchange.forget(peer)
-            if now < self._deaths.many_until + _SETTLED_INTERVALS * self._settings.probe_interval_s:
+            if now < self._mass_failure.active_until + _SETTLED_INTERVALS * self._settings.probe_interval_s:
                 # A mass failure has broken links, so some claims may be lost. Compare lists once it has ended.
                 self._exchange.due_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._prober.unwatch(peer)
             if is_neighbour:
-                self._teller.news.follow(self._prober.watched)
+                self._gossiper.queue.set_neighbours(self._prober.watched)
             return
         if self._membership.live_count == 1 and (before is None or before.status not in _LIVE):
             self._exchange.schedule(now)
@@ -746,32 +760,34 @@ class Swim:
         if is_neighbour or self._neighbours is None:
             self._prober.watch(peer, now)
         if is_neighbour:
-            self._teller.news.follow(self._prober.watched)
+            self._gossiper.queue.set_neighbours(self._prober.watched)
         if before is not None and before.status is not Status.ALIVE and before.incarnation[0] == after.incarnation[0]:
-            self._prober.wronged(peer)
+            self._prober.on_refuted(peer)
             self._doubted_until[peer] = now + _DOUBTED_INTERVALS * self._settings.probe_interval_s
         if after.status is Status.SUSPECT:
             self._suspicion_count += 1
             if not self._suspicions:
                 self._remind_at = self._next_reminder_at(now)
             self._suspicions.put(peer, Suspicion(after.by, self._membership.live_count + 1, self._settings, now))
-        elif is_met and not (self.is_joining and now < self._crowd.announced_until):  # the seed has promised a list
+        elif is_met and not (
+            self.is_joining and now < self._join_storm.announced_until
+        ):  # the seed has promised a list
             # Two parts of the cluster may be meeting here for the first time, or again.
             self._out += self._exchange.push(peer, now=now, reply=True)
 
-    def _announce_crowd(self, now: float) -> None:
+    def _announce_join_storm(self, now: float) -> None:
         """Announce a join storm to the waiting joiners and the linked members, so that they extend their timeouts.
 
         The members need the announcement because they learn of the joiners only when the batch is admitted.
         """
-        self._crowd.on_announcing(now)
+        self._join_storm.on_announcing(now)
         self._out += [Send(peer, _BUSY) for peer in dict.fromkeys((*self._linked(), *self.waiting))]
 
     def _on_arrival(self, now: float) -> None:
-        self._crowd.on_arrival(now)
+        self._join_storm.on_arrival(now)
         if self._has_preview:  # a push-pull with another joiner would end the wait too early
             self._exchange.due_at = now + PREVIEW_S_MAX
-        elif self.is_crowded(now):  # a member without neighbours may have missed a batch
+        elif self.is_join_storm(now):  # a member without neighbours may have missed a batch
             settled_at = now + _SETTLED_INTERVALS * self._settings.probe_interval_s
             self._exchange.due_at = min(self._exchange.due_at, settled_at)
 
@@ -800,10 +816,10 @@ class Swim:
             match event:
                 case PingPeer(peer, seq):
                     self._send(peer, Ping(seq, self._claims_for(peer)))
-                case AskHelpers(peer, seq, helpers):
+                case SendPingReqs(peer, seq, helpers):
                     for helper in helpers:
                         self._send(helper, PingReq(seq, peer, self._claims_for(helper)))
-                case TellRequester(requester, seq):
+                case SendNack(requester, seq):
                     self._send(requester, Nack(seq, self._claims_for(requester)))
                 case ProbeFailed(peer, waited_s, helpers):
                     asked = f", nor through {len(helpers)} others" if helpers else ""
@@ -812,10 +828,10 @@ class Swim:
                     assert_never(event)
 
     def _spread(self, claim: MemberClaim, now: float) -> None:
-        if (self._is_broadcast and claim is not self.me) or self._deaths.is_moot(claim, now):
-            self._teller.news.forget(claim.subject)  # the queued claims about this member are outdated
+        if (self._is_broadcast and claim is not self.me) or self._mass_failure.is_moot(claim, now):
+            self._gossiper.queue.forget(claim.subject)  # the queued claims about this member are outdated
         else:
-            self._teller.spread(claim, now)
+            self._gossiper.spread(claim, now)
 
     def _linked(self) -> list[NodeId]:
         """Return the peers for gossip and push-pull: the live neighbours, or all live members under a full mesh."""
@@ -831,29 +847,29 @@ class Swim:
         return Ack(seq, self._claims_for(peer), neighbours)
 
     def _claims_for(self, peer: NodeId) -> tuple[MemberClaim, ...]:
-        return self._teller.claims_for(peer, self._last_now or 0.0)
+        return self._gossiper.claims_for(peer, self._last_now or 0.0)
 
-    def _answer_push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
+    def _reply_to_push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
         held = self._membership.get(peer)
         if self._left or held is None or held.status not in _LIVE:
             return
         if peer in self.waiting:
             self._admission.on_ready(peer)
-        elif answer := self._exchange.answer(peer, now, reply=reply):
-            self._tell_proven_deaths(peer, now)  # a verdict inside a push-pull would only start a suspicion
-            self._out += answer
+        elif sends := self._exchange.reply_with_list(peer, now, reply=reply):
+            self._send_proven_deaths(peer, now)  # a verdict inside a push-pull would only start a suspicion
+            self._out += sends
 
-    def _tell_proven_deaths(self, peer: NodeId, now: float) -> None:
-        if self._neighbours is not None and (missed := self._deaths.recent(now)):
+    def _send_proven_deaths(self, peer: NodeId, now: float) -> None:
+        if self._neighbours is not None and (missed := self._mass_failure.recent_proven_deaths(now)):
             self._send(peer, Gossip(missed[-self._settings.push_pull_claims_max :]))
 
     def _send(self, peer: NodeId, message: Message) -> None:
         self._out.append(Send(peer, message))
 
 
-def _leaps(claim: MemberClaim, held: MemberClaim | None) -> bool:
+def _is_incarnation_jump(claim: MemberClaim, held: MemberClaim | None) -> bool:
     """Return whether a claim raises the incarnation so far that a few more would leave its subject unable to refute."""
     generation, counter = claim.incarnation
     if held is None:  # it may have refuted many false claims before this node learned of it
         return counter > COUNTER_FIRST_MAX
-    return counter - (held.incarnation[1] if held.incarnation[0] == generation else 0) > COUNTER_LEAP_MAX
+    return counter - (held.incarnation[1] if held.incarnation[0] == generation else 0) > COUNTER_JUMP_MAX

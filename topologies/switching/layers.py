@@ -25,9 +25,9 @@ from fdn.topologies.overlay import (
 )
 from fdn.topologies.swim.interface import MemberChanged, Tick
 from fdn.topologies.swim.messages import MemberClaim, Status
-from fdn.topologies.switching.messages import Layer, Said
+from fdn.topologies.switching.messages import Layer, LayerEnvelope
 
-__all__ = ("Layers",)
+__all__ = ("OverlayLayers",)
 
 _LIVE = (Status.ALIVE, Status.SUSPECT)
 _Effects = list[OverlayEffect | OverlaySend]
@@ -40,18 +40,19 @@ class _Link(msgspec.Struct):
     took_s: float = 0.0  # time that the link took to open
 
 
-class Layers:
+class OverlayLayers:
     """The overlays of one node during a switch, and their shared links.
 
     Args:
-        paces: Whether the driver may postpone a dial. `Connect` is then repeated when a second overlay wants the link.
+        may_delay_dials: Whether the driver may postpone a dial. `Connect` is then repeated when a second overlay wants
+            the link.
 
     Attributes:
         members: The other live members.
     """
 
-    def __init__(self, *, paces: bool = False) -> None:
-        self._paces = paces
+    def __init__(self, *, may_delay_dials: bool = False) -> None:
+        self._may_delay_dials = may_delay_dials
         self.members: dict[NodeId, MemberClaim] = {}
         self._overlays: dict[Layer, Overlay] = {}
         self._frozen: dict[Layer, frozenset[NodeId]] = {}  # stopped overlays, with their last neighbours
@@ -90,7 +91,7 @@ class Layers:
         overlay = self._overlays.get(layer)
         return self._frozen.get(layer, frozenset()) if overlay is None else overlay.neighbours()
 
-    def stands(self, layer: Layer) -> bool:
+    def is_ready(self, layer: Layer) -> bool:
         """Return whether an overlay is ready: all links to its neighbours are open.
 
         It needs at least one neighbour, unless this node is the only member.
@@ -150,9 +151,9 @@ class Layers:
         """Feed an input to one overlay, and translate its effects to the shared links."""
         overlay = self._overlays[layer]
         out: _Effects = []
-        asked = collections.deque(overlay.handle(input, now))
-        while asked:
-            match asked.popleft():
+        effects = collections.deque(overlay.handle(input, now))
+        while effects:
+            match effects.popleft():
                 case Connect(peer, endpoints) as connect:
                     link = self._links.get(peer)
                     if link is None:
@@ -164,13 +165,13 @@ class Layers:
                         link.endpoints, link.is_up = endpoints, False
                         out += [DropLink(peer, "it moved"), connect]
                     elif link.is_up:
-                        asked.extend(overlay.handle(LinkUp(peer, link.took_s), now))
-                    elif self._paces and len(link.holders) > 1:
+                        effects.extend(overlay.handle(LinkUp(peer, link.took_s), now))
+                    elif self._may_delay_dials and len(link.holders) > 1:
                         out.append(connect)  # the driver may have postponed the first overlay's dial
                 case DropLink(peer, why):
                     out += self._release(layer, peer, why)
                 case OverlaySend(peer, message, endpoints):
-                    out.append(OverlaySend(peer, Said(layer, message), endpoints))
+                    out.append(OverlaySend(peer, LayerEnvelope(layer, message), endpoints))
         return out
 
     def _release(self, layer: Layer, peer: NodeId, why: str) -> _Effects:

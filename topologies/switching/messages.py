@@ -1,7 +1,7 @@
 """The messages that switch overlays, and the envelope for each overlay's own messages.
 
-Messages are MessagePack arrays that begin with their tag, preceded by their version (`fdn.topologies.versions`). Fields
-are only ever appended, with defaults. The field `lead` is the leader of the switch.
+Messages are MessagePack arrays that begin with their tag, preceded by their version (`fdn.topologies.versioning`).
+Fields are only ever appended, with defaults. The field `lead` is the leader of the switch.
 """
 
 from typing import Final
@@ -12,25 +12,25 @@ from fdn.topologies import client_server, hyparview
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import OverlayMessage
-from fdn.topologies.versions import pack, unpack
+from fdn.topologies.versioning import pack, unpack
 
 __all__ = (
     "NEIGHBOURS_MAX",
     "VERSION",
-    "Agreed",
+    "AnnounceDecision",
+    "DecisionAck",
     "Layer",
+    "LayerEnvelope",
     "Message",
-    "Prepare",
-    "Ready",
-    "Said",
-    "Settle",
+    "PrepareSwitch",
+    "SwitchReady",
     "TopologyDecision",
     "decode",
     "encode",
 )
 
 VERSION: Final = 1
-NEIGHBOURS_MAX: Final = 32  # most neighbours listed in `Ready`: enough to check that the overlay is connected
+NEIGHBOURS_MAX: Final = 32  # most neighbours listed in `SwitchReady`: enough to check that the overlay is connected
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -61,15 +61,15 @@ class TopologyDecision(msgspec.Struct, frozen=True, array_like=True, order=True)
     layer: Layer
 
 
-class Said(OverlayMessage, frozen=True, tag="Said"):
+class LayerEnvelope(OverlayMessage, frozen=True, tag="Said"):
     """The envelope of a message from one overlay to the same overlay at the receiver."""
 
     layer: Layer
     message: OverlayMessage
 
 
-class Prepare(OverlayMessage, frozen=True, tag="Prepare"):
-    """The leader's request to build an overlay beside the current one, and to send `Ready`. It is flooded."""
+class PrepareSwitch(OverlayMessage, frozen=True, tag="Prepare"):
+    """The leader's request to build an overlay beside the current one, and to send `SwitchReady`. It is flooded."""
 
     layer: Layer
     lead: NodeId
@@ -77,7 +77,7 @@ class Prepare(OverlayMessage, frozen=True, tag="Prepare"):
     passes_on: bool  # whether to forward it, because the leader's neighbours may not be all members
 
 
-class Ready(OverlayMessage, frozen=True, tag="Ready"):
+class SwitchReady(OverlayMessage, frozen=True, tag="Ready"):
     """Reports to the leader that the new overlay is ready, with the sender's neighbours; or why it cannot be built."""
 
     layer: Layer
@@ -85,7 +85,7 @@ class Ready(OverlayMessage, frozen=True, tag="Ready"):
     why_not: str = ""
 
 
-class Settle(OverlayMessage, frozen=True, tag="Settle"):
+class AnnounceDecision(OverlayMessage, frozen=True, tag="Settle"):
     """Announces a decision, and is flooded. In round 0 it only states the sender's latest decision, for comparison."""
 
     settled: TopologyDecision
@@ -93,24 +93,24 @@ class Settle(OverlayMessage, frozen=True, tag="Settle"):
     passes_on: bool = False
 
 
-class Agreed(OverlayMessage, frozen=True, tag="Agreed"):
+class DecisionAck(OverlayMessage, frozen=True, tag="Agreed"):
     """Confirms to the leader that the sender has applied a decision."""
 
     settled: TopologyDecision
 
 
-Message = Said | Prepare | Ready | Settle | Agreed
+Message = LayerEnvelope | PrepareSwitch | SwitchReady | AnnounceDecision | DecisionAck
 
 
-class _Said(msgspec.Struct, frozen=True, array_like=True, tag="Said"):
-    """`Said` for decoding, with the concrete union of all overlays' messages."""
+class _DecodedEnvelope(msgspec.Struct, frozen=True, array_like=True, tag="Said"):
+    """`LayerEnvelope` for decoding, with the concrete union of all overlays' messages."""
 
     layer: Layer
     message: hyparview.Message | client_server.Message
 
 
-_decoder: msgspec.msgpack.Decoder[_Said | Prepare | Ready | Settle | Agreed] = msgspec.msgpack.Decoder(
-    _Said | Prepare | Ready | Settle | Agreed
+_decoder: msgspec.msgpack.Decoder[_DecodedEnvelope | PrepareSwitch | SwitchReady | AnnounceDecision | DecisionAck] = (
+    msgspec.msgpack.Decoder(_DecodedEnvelope | PrepareSwitch | SwitchReady | AnnounceDecision | DecisionAck)
 )
 
 
@@ -129,4 +129,4 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
         message = _decoder.decode(unpack(data, VERSION))
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise RemoteProtocolError(f"no overlay message: {error}") from error
-    return Said(message.layer, message.message) if isinstance(message, _Said) else message
+    return LayerEnvelope(message.layer, message.message) if isinstance(message, _DecodedEnvelope) else message

@@ -4,13 +4,13 @@ The problem: n nodes hold links by one overlay's rules, and must change to anoth
 nodes would seek neighbours by rules that the rest do not follow yet, and the cluster would be disconnected. So both
 overlays run side by side for a while, and one node leads the change:
 
-1. *Prepare.* The leader floods `Prepare`. Each node starts the new overlay beside the old one; links that both want are
-   shared (`layers`). All traffic still uses the old overlay.
+1. *Prepare.* The leader floods `PrepareSwitch`. Each node starts the new overlay beside the old one; links that both
+   want are shared (`layers`). All traffic still uses the old overlay.
 2. *Verify.* A node's new overlay is *ready* when it has neighbours, and all links to them are open. The node then
    reports these neighbours to the leader. When all nodes have reported and their graph is connected, the leader
    decides.
-3. *Cut over.* The leader floods `Settle`. Each receiver takes its neighbours from the new overlay from then on. It
-   keeps the old links briefly, because peers may still send over them.
+3. *Cut over.* The leader floods `AnnounceDecision`. Each receiver takes its neighbours from the new overlay from then
+   on. It keeps the old links briefly, because peers may still send over them.
 4. *Roll back.* If a node cannot build the overlay, a reply is late, or the graph is disconnected, the leader decides
    for the old overlay. The new one is discarded, and nothing has changed.
 
@@ -21,16 +21,17 @@ that was away or joins later thus follows by itself, also make before break.
 
 The leader is the live member with the lowest id. If it dies during a switch, the next lowest takes over the switch that
 it has prepared. Two concurrent leaders do no harm, since decisions are ordered. If the cluster runs consensus, the
-leader commits the decision there before the cut-over (`Decide`). A minority side of a network partition thus keeps its
-overlay, and decisions are ordered as they were committed.
+leader commits the decision there before the cut-over (`CommitSwitch`). A minority side of a network partition thus
+keeps its overlay, and decisions are ordered as they were committed.
 
-A cluster that has outgrown its first overlay needs no leader: each node that is fed `Grow` derives the same decision.
-It leaves the old overlay at once, which would otherwise go on dialling every member that arrives.
+A cluster that has outgrown its first overlay needs no leader: each node that is fed `UpgradeOverlay` derives the same
+decision. It leaves the old overlay at once, which would otherwise go on dialling every member that arrives.
 
 The driver's duties are those of every overlay (`fdn.topologies.overlay`), and:
 
 1. Feed `Switch` only to the node that `coordinator` names.
-2. Respond to `Decide` with `Decided`: when consensus has committed it, or at once if there is no consensus.
+2. Respond to `CommitSwitch` with `SwitchCommitResult`: when consensus has committed it, or at once if there is no
+   consensus.
 3. `Switched` reports that `neighbours()` comes from another overlay. `SwitchEnded` reports the outcome at the leader.
 """
 
@@ -55,38 +56,38 @@ from fdn.topologies.overlay import (
     Pinned,
 )
 from fdn.topologies.swim.interface import MemberChanged, Tick
-from fdn.topologies.switching.layers import Layers
+from fdn.topologies.switching.layers import OverlayLayers
 from fdn.topologies.switching.messages import (
     NEIGHBOURS_MAX,
-    Agreed,
+    AnnounceDecision,
+    DecisionAck,
     Layer,
-    Prepare,
-    Ready,
-    Said,
-    Settle,
+    LayerEnvelope,
+    PrepareSwitch,
+    SwitchReady,
     TopologyDecision,
 )
 from fdn.topologies.switching.settings import SwitchingSettings
 from fdn.topologies.switching.shapes import Shape
 
 __all__ = (
-    "Decide",
-    "Decided",
-    "Grow",
+    "CommitSwitch",
+    "OverlaySwitcher",
     "Switch",
+    "SwitchCommitResult",
     "SwitchEnded",
     "Switched",
-    "Switcher",
     "SwitcherEffect",
     "SwitcherInput",
     "SwitcherStats",
+    "UpgradeOverlay",
 )
 
 _NOBODY = NodeId("")
 _NAMED_MAX = 5  # most members named in a reason
 # How far a received epoch may be ahead of this node's, so that a forged message cannot exhaust the epochs. The limit is
 # high because epochs include consensus revisions, which can grow by tens of thousands a second.
-_EPOCH_LEAP_MAX = 2**40
+_EPOCH_JUMP_MAX = 2**40
 _CONFIRM_ROUNDS = 5  # rounds that repeat a decision to unconfirmed members; later they learn it from peers
 
 
@@ -96,7 +97,7 @@ class Switch(msgspec.Struct, frozen=True):
     shape: Shape
 
 
-class Grow(msgspec.Struct, frozen=True):
+class UpgradeOverlay(msgspec.Struct, frozen=True):
     """An input, for any node: replace the first overlay with this one. It has no effect after a switch."""
 
     shape: Shape
@@ -120,22 +121,25 @@ class SwitchEnded(msgspec.Struct, frozen=True):
     took_s: float
 
 
-class Decide(msgspec.Struct, frozen=True):
-    """An effect, at the leader: this overlay is ready on all members. Commit the cut-over, and feed `Decided`."""
+class CommitSwitch(msgspec.Struct, frozen=True):
+    """An effect, at the leader: this overlay is ready on all members.
+
+    Commit the cut-over, and feed `SwitchCommitResult`.
+    """
 
     layer: Layer
 
 
-class Decided(msgspec.Struct, frozen=True):
-    """An input: the result of `Decide`. A non-empty `why_not` rolls the switch back."""
+class SwitchCommitResult(msgspec.Struct, frozen=True):
+    """An input: the result of `CommitSwitch`. A non-empty `why_not` rolls the switch back."""
 
     layer: Layer
     revision: int = 0  # consensus revision of the commit, which rises with each decision; 0 without consensus
     why_not: str = ""
 
 
-SwitcherInput = OverlayInput | Switch | Grow | Decided
-SwitcherEffect = OverlayEffect | OverlaySend | Decide | Switched | SwitchEnded
+SwitcherInput = OverlayInput | Switch | UpgradeOverlay | SwitchCommitResult
+SwitcherEffect = OverlayEffect | OverlaySend | CommitSwitch | Switched | SwitchEnded
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -148,7 +152,7 @@ class SwitcherStats:
     ignored: int  # messages that were invalid or for a former overlay
 
 
-class _Plan(msgspec.Struct):
+class _PendingSwitch(msgspec.Struct):
     """A participant's state of a switch: the overlay that this node is building, and the leader to report to."""
 
     layer: Layer
@@ -156,15 +160,15 @@ class _Plan(msgspec.Struct):
     give_up_at: float
     heard: dict[NodeId, int] = msgspec.field(default_factory=dict)  # leader -> its last round received
     why_not: str = ""
-    is_told: bool = False  # whether `Ready` has been sent for this round
+    is_told: bool = False  # whether `SwitchReady` has been sent for this round
 
 
-class _Led(msgspec.Struct):
+class _LeaderState(msgspec.Struct):
     """The leader's state of a switch.
 
     Attributes:
         until: The deadline of the current phase.
-        stand: The members that have reported `Ready`, with their neighbours.
+        stand: The members that have reported `SwitchReady`, with their neighbours.
         refusal: Why a member cannot build the overlay; empty if none has refused.
         why_not: Why the switch was rolled back; empty otherwise.
         agreed: The members that have confirmed the decision.
@@ -177,13 +181,13 @@ class _Led(msgspec.Struct):
     round: int = 0
     stand: dict[NodeId, frozenset[NodeId]] = msgspec.field(default_factory=dict)
     refusal: str = ""
-    is_asked: bool = False  # whether `Decide` has been emitted
+    is_asked: bool = False  # whether `CommitSwitch` has been emitted
     decided: TopologyDecision | None = None
     why_not: str = ""
     agreed: set[NodeId] = msgspec.field(default_factory=set)
 
 
-class Switcher:
+class OverlaySwitcher:
     """One node's current overlay, and the protocol that replaces it. An `Overlay` with more inputs and effects.
 
     Args:
@@ -193,7 +197,7 @@ class Switcher:
         settings: Timeouts and limits.
         joins: Whether this node joins an existing cluster, whose decision then overrides `shape`.
         name: This node's name, for people.
-        paces: Whether the driver may postpone a dial; see `Layers`.
+        may_delay_dials: Whether the driver may postpone a dial; see `OverlayLayers`.
     """
 
     def __init__(
@@ -205,18 +209,18 @@ class Switcher:
         *,
         joins: bool,
         name: str = "",
-        paces: bool = False,
+        may_delay_dials: bool = False,
     ) -> None:
         self._me = me
         self._name = name or me
         self._make = make
         self._settings = settings
-        self._layers = Layers(paces=paces)
+        self._layers = OverlayLayers(may_delay_dials=may_delay_dials)
         self._current = Layer(0, _NOBODY, shape)
         self._layers.add(self._current, make(shape), -math.inf)
         self._settled = TopologyDecision(0 if joins else 1, _NOBODY, self._current)
-        self._plan: _Plan | None = None
-        self._led: _Led | None = None
+        self._plan: _PendingSwitch | None = None
+        self._leader_state: _LeaderState | None = None
         self._settle_round = 0  # the last round in which the decision was received
         self._adopt_by = math.inf  # when to cut over even if the decided overlay is not ready here
         self._adopt_why = ""
@@ -231,7 +235,7 @@ class Switcher:
 
     @property
     def has_grown(self) -> bool:
-        """Whether the last decision came from `Grow`."""
+        """Whether the last decision came from `UpgradeOverlay`."""
         return self._settled.layer.epoch > 0 and self._settled.layer.by == _NOBODY
 
     @property
@@ -289,26 +293,31 @@ class Switcher:
                 self._on_message(sender, message, now)
             case Switch(shape):
                 self._on_switch(shape, now)
-            case Grow(shape, why):
+            case UpgradeOverlay(shape, why):
                 settled = self._settled
                 if settled.layer.epoch == 0 and self._plan is None:
-                    self._follow(
+                    self._apply_decision(
                         TopologyDecision(max(1, settled.epoch), settled.lead, Layer(1, _NOBODY, shape)), why, now
                     )
-            case Decided():
+            case SwitchCommitResult():
                 self._on_decided(input, now)
             case MemberChanged():
                 self._on_member_changed(input, now)
             case LinkUp(peer):
                 self._out += self._layers.handle(input, now)
                 if self._layers.is_up(peer):
-                    self._send(peer, Settle(self._settled))
+                    self._send(peer, AnnounceDecision(self._settled))
             case LinkDown() | Pinned() | Tick():
                 self._out += self._layers.handle(input, now)
             case _:
                 assert_never(input)
-        if self._plan is not None or self._led is not None or self._closing or self._current != self._settled.layer:
-            self._go_on(now)
+        if (
+            self._plan is not None
+            or self._leader_state is not None
+            or self._closing
+            or self._current != self._settled.layer
+        ):
+            self._advance(now)
         out, self._out = self._out, []
         return out
 
@@ -316,8 +325,8 @@ class Switcher:
         due = min(self._layers.next_deadline(), self._adopt_by, *self._closing.values(), math.inf)
         if self._plan is not None:
             due = min(due, self._plan.give_up_at)
-        if self._led is not None:
-            due = min(due, self._led.until, self._led.next_round_at)
+        if self._leader_state is not None:
+            due = min(due, self._leader_state.until, self._leader_state.next_round_at)
         return None if due == math.inf else due
 
     def _on_member_changed(self, change: MemberChanged, now: float) -> None:
@@ -329,60 +338,60 @@ class Switcher:
             self._adopt("a new member has made it possible", now)  # for example, the first server has joined
 
     def _on_switch(self, shape: Shape, now: float) -> None:
-        if self._plan is not None or self._led is not None:
-            raise ValueError(f"a switch to {(self._plan or self._led).layer.shape} is under way")  # type: ignore[union-attr]
+        if self._plan is not None or self._leader_state is not None:
+            raise ValueError(f"a switch to {(self._plan or self._leader_state).layer.shape} is under way")  # type: ignore[union-attr]
         if shape is self.shape:
             raise ValueError(f"the overlay is {shape} already")
         layer = Layer(self._settled.epoch + 1, self._me, shape)
-        self._lead(layer, now)
+        self._start_leading(layer, now)
         self._prepare(layer, self._me, now)
 
-    def _on_decided(self, answer: Decided, now: float) -> None:
-        led = self._led
-        if led is not None and led.layer == answer.layer and led.is_asked and led.decided is None:
-            self._decide(led, answer.why_not, now, answer.revision)
+    def _on_decided(self, result: SwitchCommitResult, now: float) -> None:
+        leading = self._leader_state
+        if leading is not None and leading.layer == result.layer and leading.is_asked and leading.decided is None:
+            self._decide(leading, result.why_not, now, result.revision)
 
     def _on_message(self, sender: NodeId, message: OverlayMessage, now: float) -> None:
-        told = getattr(message, "settled", None) or getattr(message, "layer", None)
-        if told is not None and told.epoch - self._settled.epoch > _EPOCH_LEAP_MAX:
+        epoch_source = getattr(message, "settled", None) or getattr(message, "layer", None)
+        if epoch_source is not None and epoch_source.epoch - self._settled.epoch > _EPOCH_JUMP_MAX:
             self._ignored_count += 1
             return
         match message:
-            case Said(layer, inner):
+            case LayerEnvelope(layer, inner):
                 if layer in self._layers:
                     self._out += self._layers.deliver(layer, sender, inner, now)
                 elif layer.epoch > self._settled.epoch or self._settled.layer.epoch == 0 < layer.epoch:
                     self._early.append((layer, sender, inner))
                 else:
                     self._ignored_count += 1
-            case Prepare():
+            case PrepareSwitch():
                 self._on_prepare(sender, message, now)
-            case Ready(layer, neighbours, why_not):
-                led = self._led
-                if led is None or led.layer != layer or led.decided is not None:
+            case SwitchReady(layer, neighbours, why_not):
+                leading = self._leader_state
+                if leading is None or leading.layer != layer or leading.decided is not None:
                     self._ignored_count += 1
                 elif why_not:
-                    led.refusal = led.refusal or f"{sender} cannot: {why_not[:200]}"
+                    leading.refusal = leading.refusal or f"{sender} cannot: {why_not[:200]}"
                 else:
-                    led.stand[sender] = frozenset(neighbours[:NEIGHBOURS_MAX])
-            case Settle():
+                    leading.stand[sender] = frozenset(neighbours[:NEIGHBOURS_MAX])
+            case AnnounceDecision():
                 self._on_settle(sender, message, now)
-            case Agreed(settled):
-                if self._led is not None and self._led.decided == settled:
-                    self._led.agreed.add(sender)
+            case DecisionAck(settled):
+                if self._leader_state is not None and self._leader_state.decided == settled:
+                    self._leader_state.agreed.add(sender)
             case _:
                 self._ignored_count += 1
 
-    def _on_prepare(self, sender: NodeId, message: Prepare, now: float) -> None:
+    def _on_prepare(self, sender: NodeId, message: PrepareSwitch, now: float) -> None:
         layer, lead = message.layer, message.lead
         if layer.epoch <= self._settled.epoch:
-            self._send(lead, Settle(self._settled))  # that leader has missed a later decision
+            self._send(lead, AnnounceDecision(self._settled))  # that leader has missed a later decision
             return
         if self._plan is not None and layer < self._plan.layer:
             return  # of two concurrent switches, the greater layer wins
-        led = self._led
-        if led is not None and led.layer < layer:
-            self._end_lead(led.why_not if led.decided else "another switch was begun at the same time", now)
+        leading = self._leader_state
+        if leading is not None and leading.layer < layer:
+            self._stop_leading(leading.why_not if leading.decided else "another switch was begun at the same time", now)
         if self._plan is None or self._plan.layer != layer:
             self._prepare(layer, lead, now)
         plan = self._plan
@@ -391,37 +400,39 @@ class Switcher:
         plan.heard[lead] = message.round
         plan.lead, plan.is_told = lead, False
         if message.passes_on:
-            self._tell_all(message, but=(sender, lead))
+            self._send_to_neighbours(message, but=(sender, lead))
 
-    def _on_settle(self, sender: NodeId, message: Settle, now: float) -> None:
+    def _on_settle(self, sender: NodeId, message: AnnounceDecision, now: float) -> None:
         settled, before = message.settled, self._current
         if settled < self._settled:
-            self._send(settled.lead if message.round else sender, Settle(self._settled))
+            self._send(settled.lead if message.round else sender, AnnounceDecision(self._settled))
             return
         if settled > self._settled:
-            self._follow(settled, "it was decided", now)
-            led = self._led
+            self._apply_decision(settled, "it was decided", now)
+            leading = self._leader_state
             # another node believed this leader dead, and took over
-            if led is not None and led.layer.epoch <= settled.epoch:
-                self._end_lead("" if settled.layer == led.layer else "another member has decided otherwise", now)
+            if leading is not None and leading.layer.epoch <= settled.epoch:
+                self._stop_leading(
+                    "" if settled.layer == leading.layer else "another member has decided otherwise", now
+                )
             if not message.round and settled.layer != before:
                 unlinked = [
                     peer for peer in sorted(self.neighbours()) if not self._layers.is_up(peer)
                 ]  # these peers get the decision when their link opens
-                self._tell_all(Settle(settled), but=(sender, *unlinked))
+                self._send_to_neighbours(AnnounceDecision(settled), but=(sender, *unlinked))
         if message.round > self._settle_round:
             self._settle_round = message.round
             if message.passes_on:
-                self._tell_all(message, but=(sender, settled.lead))
+                self._send_to_neighbours(message, but=(sender, settled.lead))
             if self._current == before == settled.layer:
-                self._send(settled.lead, Agreed(settled))
+                self._send(settled.lead, DecisionAck(settled))
 
     # -- preparing and cutting over
 
     def _prepare(self, layer: Layer, lead: NodeId, now: float) -> None:
         """Start building an overlay beside the current one, and abandon any earlier plan."""
         self._give_up_plan(now, "another switch was begun")
-        plan = self._plan = _Plan(layer, lead, now + 3 * self._settings.timeout_s)
+        plan = self._plan = _PendingSwitch(layer, lead, now + 3 * self._settings.timeout_s)
         plan.why_not = self._start(layer, now)
 
     def _start(self, layer: Layer, now: float) -> str:
@@ -435,7 +446,7 @@ class Switcher:
         except ValueError as error:
             return str(error) or f"{layer.shape} is not known here"
         self._out += self._layers.add(layer, overlay, now)
-        early = [said for said in self._early if said[0] == layer]
+        early = [buffered for buffered in self._early if buffered[0] == layer]
         self._early.clear()
         for _, sender, message in early:
             self._out += self._layers.deliver(layer, sender, message, now)
@@ -447,7 +458,7 @@ class Switcher:
             self._rolled_back_count += 1
             self._out += self._layers.remove(plan.layer, why)
 
-    def _follow(self, settled: TopologyDecision, why: str, now: float) -> None:
+    def _apply_decision(self, settled: TopologyDecision, why: str, now: float) -> None:
         """Apply a decision: cut over at once if its overlay is ready here, and otherwise as soon as it is."""
         self._settled, self._settle_round = settled, 0
         if self._plan is not None and self._plan.layer == settled.layer:
@@ -473,7 +484,7 @@ class Switcher:
         after = self._settled.layer
         if after == self._current or after not in self._layers:
             return
-        if not self._layers.stands(after) and now < self._adopt_by:
+        if not self._layers.is_ready(after) and now < self._adopt_by:
             return
         before, self._current = self._current, after
         self._adopt_by = math.inf
@@ -482,9 +493,9 @@ class Switcher:
         self._closing[before] = now + self._settings.drain_s
         self._out.append(Switched(before, after, why))
         if self._settled.lead != _NOBODY:
-            self._send(self._settled.lead, Agreed(self._settled))
+            self._send(self._settled.lead, DecisionAck(self._settled))
 
-    def _go_on(self, now: float) -> None:
+    def _advance(self, now: float) -> None:
         """Advance the switch after an input: close drained overlays, cut over, report readiness, and lead."""
         for layer in [layer for layer, close_at in self._closing.items() if close_at <= now]:
             del self._closing[layer]
@@ -493,82 +504,85 @@ class Switcher:
         plan = self._plan
         if plan is not None and plan.give_up_at <= now:
             self._give_up_plan(now, "the switch has lost its leader")
-            self._tell_all(Settle(self._settled))  # a peer that knows a later decision replies with it
-        elif plan is not None and not plan.is_told and (plan.why_not or self._layers.stands(plan.layer)):
+            # a peer that knows a later decision replies with it
+            self._send_to_neighbours(AnnounceDecision(self._settled))
+        elif plan is not None and not plan.is_told and (plan.why_not or self._layers.is_ready(plan.layer)):
             plan.is_told = True
             neighbours = () if plan.why_not else tuple(sorted(self._layers.neighbours(plan.layer))[:NEIGHBOURS_MAX])
-            self._send(plan.lead, Ready(plan.layer, neighbours, plan.why_not))
-        if self._led is not None:
-            self._lead_on(self._led, now)
+            self._send(plan.lead, SwitchReady(plan.layer, neighbours, plan.why_not))
+        if self._leader_state is not None:
+            self._advance_as_leader(self._leader_state, now)
 
     # -- leading
 
-    def _lead(self, layer: Layer, now: float) -> None:
-        self._led = _Led(layer, now, now + self._settings.timeout_s)
+    def _start_leading(self, layer: Layer, now: float) -> None:
+        self._leader_state = _LeaderState(layer, now, now + self._settings.timeout_s)
 
     def _take_over(self, now: float) -> None:
         """Take over the switch of a dead leader, if this node is the live member with the lowest id."""
         plan = self._plan
-        if plan is None or self._led is not None or plan.lead == self._me or plan.lead in self._layers.members:
+        if plan is None or self._leader_state is not None or plan.lead == self._me or plan.lead in self._layers.members:
             return
         if self.coordinator == self._me:
             plan.lead, plan.is_told = self._me, False
-            self._lead(plan.layer, now)
+            self._start_leading(plan.layer, now)
 
-    def _lead_on(self, led: _Led, now: float) -> None:
+    def _advance_as_leader(self, leading: _LeaderState, now: float) -> None:
         """Advance the switch as its leader: check the reports, decide, and retransmit in rounds."""
         members = self._layers.members
-        if led.decided is None:
-            missing = [node for node in (self._me, *members) if node not in led.stand]
-            pieces = 0 if missing else _pieces({node: led.stand[node] for node in (self._me, *members)})
-            if led.refusal:
-                self._decide(led, led.refusal, now)
-            elif led.is_asked:
-                if now >= led.until:
-                    self._decide(led, "consensus has not decided it in time", now)
-            elif pieces == 1:
-                led.is_asked = True
-                led.until = now + self._settings.timeout_s
-                self._out.append(Decide(led.layer))
-            elif now >= led.until:
+        if leading.decided is None:
+            missing = [node for node in (self._me, *members) if node not in leading.stand]
+            components = (
+                0 if missing else _count_components({node: leading.stand[node] for node in (self._me, *members)})
+            )
+            if leading.refusal:
+                self._decide(leading, leading.refusal, now)
+            elif leading.is_asked:
+                if now >= leading.until:
+                    self._decide(leading, "consensus has not decided it in time", now)
+            elif components == 1:
+                leading.is_asked = True
+                leading.until = now + self._settings.timeout_s
+                self._out.append(CommitSwitch(leading.layer))
+            elif now >= leading.until:
                 late = f"it was not ready in time at {self._names(missing)}"
-                self._decide(led, late if missing else f"it was split into {pieces} partitions", now)
-        if led.decided is not None and (led.agreed.issuperset(members) or now >= led.until):
-            self._end_lead(led.why_not, now)
+                self._decide(leading, late if missing else f"it was split into {components} partitions", now)
+        if leading.decided is not None and (leading.agreed.issuperset(members) or now >= leading.until):
+            self._stop_leading(leading.why_not, now)
             return
-        if now >= led.next_round_at:
-            led.round += 1
-            led.next_round_at = now + self._settings.round_s
+        if now >= leading.next_round_at:
+            leading.round += 1
+            leading.next_round_at = now + self._settings.round_s
             passes_on = not self.neighbours() >= members.keys()
-            if led.decided is not None:
-                answered: Collection[NodeId] = led.agreed
-                message: OverlayMessage = Settle(led.decided, led.round, passes_on)
+            if leading.decided is not None:
+                replied: Collection[NodeId] = leading.agreed
+                message: OverlayMessage = AnnounceDecision(leading.decided, leading.round, passes_on)
             else:
-                answered = led.stand
-                message = Prepare(led.layer, self._me, led.round, passes_on)
+                replied = leading.stand
+                message = PrepareSwitch(leading.layer, self._me, leading.round, passes_on)
                 if self._plan is not None:
                     self._plan.is_told = False  # this node's own neighbours may have changed
-            self._tell_all(message)
-            if led.round > 1:  # the old overlay may be disconnected
-                told = self.neighbours() | self.broadcast_peers()
-                silent = sorted(members.keys() - told - set(answered))
+            self._send_to_neighbours(message)
+            if leading.round > 1:  # the old overlay may be disconnected
+                flooded = self.neighbours() | self.broadcast_peers()
+                silent = sorted(members.keys() - flooded - set(replied))
                 for peer in silent[: self._settings.direct_max]:
                     self._send(peer, message)
 
-    def _decide(self, led: _Led, why_not: str, now: float, revision: int = 0) -> None:
-        led.why_not = why_not
-        led.decided = TopologyDecision(
-            led.layer.epoch + revision, self._me, self._settled.layer if why_not else led.layer
+    def _decide(self, leading: _LeaderState, why_not: str, now: float, revision: int = 0) -> None:
+        leading.why_not = why_not
+        leading.decided = TopologyDecision(
+            leading.layer.epoch + revision, self._me, self._settled.layer if why_not else leading.layer
         )
-        led.until = now + _CONFIRM_ROUNDS * self._settings.round_s
-        led.next_round_at = now
-        self._follow(led.decided, "this node led the switch", now)
+        leading.until = now + _CONFIRM_ROUNDS * self._settings.round_s
+        leading.next_round_at = now
+        self._apply_decision(leading.decided, "this node led the switch", now)
 
-    def _end_lead(self, why_not: str, now: float) -> None:
-        led, self._led = self._led, None
-        assert led is not None
-        late = tuple(sorted(self._layers.members.keys() - led.agreed)) if led.decided is not None else ()
-        self._out.append(SwitchEnded(self._settled, why_not, late, now - led.began))
+    def _stop_leading(self, why_not: str, now: float) -> None:
+        leading, self._leader_state = self._leader_state, None
+        assert leading is not None
+        late = tuple(sorted(self._layers.members.keys() - leading.agreed)) if leading.decided is not None else ()
+        self._out.append(SwitchEnded(self._settled, why_not, late, now - leading.began))
 
     def _names(self, nodes: list[NodeId]) -> str:
         members = self._layers.members
@@ -578,36 +592,36 @@ class Switcher:
 
     # -- sending
 
-    def _tell_all(self, message: OverlayMessage, but: Iterable[NodeId] = ()) -> None:
+    def _send_to_neighbours(self, message: OverlayMessage, but: Iterable[NodeId] = ()) -> None:
         """Send a message to the neighbours in the old and new overlays, except those in `but`."""
-        told = self.neighbours() | self.broadcast_peers()
-        for peer in sorted(told.difference(but)):
+        peers = self.neighbours() | self.broadcast_peers()
+        for peer in sorted(peers.difference(but)):
             self._send(peer, message)
 
     def _send(self, peer: NodeId, message: OverlayMessage) -> None:
-        """Send a message to a peer. The leader's own `Ready` is recorded directly."""
+        """Send a message to a peer. The leader's own `SwitchReady` is recorded directly."""
         if peer != self._me:
             self._out.append(OverlaySend(peer, message, self._layers.endpoints(peer)))
-        elif self._led is not None and isinstance(message, Ready):
+        elif self._leader_state is not None and isinstance(message, SwitchReady):
             if message.why_not:
-                self._led.refusal = f"this node cannot: {message.why_not}"
+                self._leader_state.refusal = f"this node cannot: {message.why_not}"
             else:
-                self._led.stand[peer] = frozenset(message.neighbours)
+                self._leader_state.stand[peer] = frozenset(message.neighbours)
 
 
-def _pieces(neighbours: dict[NodeId, frozenset[NodeId]]) -> int:
+def _count_components(neighbours: dict[NodeId, frozenset[NodeId]]) -> int:
     """Return the number of connected components of a graph. A link counts if either end reports it."""
     links: dict[NodeId, set[NodeId]] = {node: set() for node in neighbours}
     for node, peers in neighbours.items():
         for peer in peers & neighbours.keys():
             links[node].add(peer)
             links[peer].add(node)
-    unseen, pieces = set(links), 0
+    unseen, components = set(links), 0
     while unseen:
-        pieces += 1
+        components += 1
         reached = [unseen.pop()]
         while reached:
             found = links[reached.pop()] & unseen
             unseen -= found
             reached += found
-    return pieces
+    return components

@@ -18,8 +18,8 @@ __all__ = (
     "SegmentHandle",
     "as_handles",
     "handle_frames",
+    "handle_weight",
     "read_handle",
-    "weight",
 )
 
 HANDLE_BYTES: Final = 64  # the approximate size of an encoded handle, as a send queue counts it
@@ -99,7 +99,7 @@ def handle_frames(attachments: Iterable[Any], lender: Lender) -> list[Any]:
     ]
 
 
-def weight(attachments: Iterable[Any]) -> int:
+def handle_weight(attachments: Iterable[Any]) -> int:
     """Return the bytes that the handles among `attachments` cost in credit and in queues, beside their frames.
 
     A handle counts a quarter of the bytes it refers to, because they exist once and fill no buffer. That is enough to

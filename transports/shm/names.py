@@ -13,7 +13,7 @@ import stat
 import time
 from typing import Final
 
-__all__ = ("FOLDER", "create", "is_name", "is_resting", "new_name", "open_shared", "remove_unused", "sweep")
+__all__ = ("FOLDER", "create", "is_cooling_down", "is_name", "new_name", "open_shared", "remove_unused", "sweep")
 
 FOLDER: Final = "/dev/shm"  # Linux; other systems have none, and share no memory
 _PREFIX: Final = "fdn-"
@@ -21,8 +21,8 @@ _NAME: Final = re.compile(r"fdn-[0-9a-f]{32}")
 _TRIES: Final = 8
 _SWEPT_MAX: Final = 4096  # files checked in one sweep
 _FEW_FILES: Final = 64
-_REST_S: Final = 0.2  # the cooldown after a long sweep, for each file in use
-_rests_until: dict[str, float] = {}  # the end of the cooldown, by folder
+_COOLDOWN_S: Final = 0.2  # the cooldown after a long sweep, for each file in use
+_cooldown_until: dict[str, float] = {}  # the end of the cooldown, by folder
 
 
 def is_name(name: str) -> bool:
@@ -105,8 +105,8 @@ def sweep(folder: str) -> int:
     Each node of a machine has a file, and each node's sweep opens all of them. So a long sweep starts a cooldown,
     during which this function does nothing.
     """
-    removed = looked_at = 0
-    if is_resting(folder):
+    removed = checked = 0
+    if is_cooling_down(folder):
         return 0
     try:
         entries = os.scandir(folder)
@@ -116,18 +116,18 @@ def sweep(folder: str) -> int:
         for entry in entries:
             if not is_name(entry.name):
                 continue
-            looked_at += 1
-            if looked_at > _SWEPT_MAX:
+            checked += 1
+            if checked > _SWEPT_MAX:
                 break
             removed += _sweep_one(folder, entry.name)
-    if looked_at - removed > _FEW_FILES:
-        _rests_until[folder] = time.monotonic() + _REST_S * (looked_at - removed)
+    if checked - removed > _FEW_FILES:
+        _cooldown_until[folder] = time.monotonic() + _COOLDOWN_S * (checked - removed)
     return removed
 
 
-def is_resting(folder: str) -> bool:
+def is_cooling_down(folder: str) -> bool:
     """Return whether `sweep` would do nothing, because this process has just finished a long sweep."""
-    return time.monotonic() < _rests_until.get(folder, 0.0)
+    return time.monotonic() < _cooldown_until.get(folder, 0.0)
 
 
 def _sweep_one(folder: str, name: str) -> bool:

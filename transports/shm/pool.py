@@ -21,11 +21,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.shm.mappings import Mappings
-from fdn.transports.shm.names import FOLDER, is_name, is_resting, open_shared, sweep
+from fdn.transports.shm.mappings import MappingCache
+from fdn.transports.shm.names import FOLDER, is_cooling_down, is_name, open_shared, sweep
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
-__all__ = ("Loan", "PoolStats", "SegmentPool")
+__all__ = ("PoolStats", "SegmentLender", "SegmentPool")
 
 _PAGE: Final = 4096
 _WASTE: Final = 2  # a spare may be this many times larger than the request
@@ -52,7 +52,7 @@ class PoolStats:
     unstaged: int = 0  # those sent to a node of this host as frames, because staging was full or not set up
 
 
-class Loan:
+class SegmentLender:
     """The `Lender` of one connection: it lends segments to the connection's peer, which is on this host.
 
     Attributes:
@@ -89,11 +89,11 @@ class SegmentPool:
         self._bytes_max = bytes_max
         self._segments_max = segments_max
         self._spare_bytes_max = spare_bytes_max
-        self._making = threading.Lock()
+        self._allocation_lock = threading.Lock()
         self._own: weakref.WeakSet[Segment] = weakref.WeakSet()
-        self._mappings = Mappings(folder, spare_bytes_max, self._release)
+        self._mappings = MappingCache(folder, spare_bytes_max, self._release)
         self._kept: list[Segment] = []  # the segments kept for reuse, oldest first; the unreferenced ones are spares
-        self._lent: dict[int, tuple[Loan, Segment]] = {}
+        self._lent: dict[int, tuple[SegmentLender, Segment]] = {}
         self._next_token = 1
         self._passed = self._received = self._copied = self._refused = self._lost = self._swept = 0
 
@@ -108,19 +108,19 @@ class SegmentPool:
             SegmentUnavailable: /dev/shm is full or absent, or a limit is reached.
         """
         size = -(-size // _PAGE) * _PAGE
-        with self._making:
-            segment = self._used_again(size)
+        with self._allocation_lock:
+            segment = self._reuse_spare(size)
             if segment is None:
-                segment = self._made(size)
+                segment = self._create(size)
             return segment
 
     # -- lending and receiving
 
-    def lend(self, segment: Segment, loan: "Loan") -> int:
+    def lend(self, segment: Segment, lender: "SegmentLender") -> int:
         """Keep a segment alive while a handle to it is in flight. Return the token with which the peer releases it."""
         token = self._next_token
         self._next_token += 1
-        self._lent[token] = (loan, segment)
+        self._lent[token] = (lender, segment)
         self._passed += 1
         return token
 
@@ -135,9 +135,9 @@ class SegmentPool:
         del self._lent[token]
         return True
 
-    def forget(self, loan: "Loan") -> None:
+    def forget(self, lender: "SegmentLender") -> None:
         """Release the segments lent through a connection that has ended. Their handles will not arrive."""
-        for token in [token for token, (by, _) in self._lent.items() if by is loan]:
+        for token in [token for token, (by, _) in self._lent.items() if by is lender]:
             del self._lent[token]
 
     def receive(self, name: str, offset: int, length: int) -> memoryview:
@@ -165,14 +165,14 @@ class SegmentPool:
 
     def tidy(self) -> None:
         """Drop the idle mappings whose files have been removed. Call it periodically."""
-        self._mappings.end_resting(only_removed=True)
+        self._mappings.drop_idle(only_removed=True)
 
     # -- housekeeping
 
     @property
-    def is_resting(self) -> bool:
+    def is_cooling_down(self) -> bool:
         """Whether `sweep` would do nothing, because a long sweep has just finished."""
-        return is_resting(self._folder)
+        return is_cooling_down(self._folder)
 
     def sweep(self) -> int:
         """Remove the files that killed processes left behind, and return their number.
@@ -184,7 +184,7 @@ class SegmentPool:
         return removed
 
     def stats(self) -> PoolStats:
-        with self._making:
+        with self._allocation_lock:
             spares = self._spares()
             own = [segment for segment in self._own if not any(segment is spare for spare in spares)]
         mapped = list(self._mappings.used.values())
@@ -206,8 +206,8 @@ class SegmentPool:
     def close(self) -> None:
         """Release all unreferenced segments. A segment in use lives until its last reference goes. Idempotent."""
         self._lent.clear()
-        self._mappings.end_resting()
-        with self._making:
+        self._mappings.drop_idle()
+        with self._allocation_lock:
             self._spare_bytes_max = 0
             self._kept.clear()
 
@@ -217,7 +217,7 @@ class SegmentPool:
     def _spares(self) -> list[Segment]:
         return [self._kept[at] for at in range(len(self._kept)) if _references(self._kept, at) <= _UNUSED]
 
-    def _used_again(self, size: int) -> Segment | None:
+    def _reuse_spare(self, size: int) -> Segment | None:
         """Return a spare of a fitting size, renamed for reuse, or None."""
         # The least recently used segment comes first, because it is the likeliest to be free. A reused one moves to the
         # end.
@@ -229,51 +229,51 @@ class SegmentPool:
                 self._kept.append(self._kept.pop(at))
                 return spare
             if spare.is_lost:
-                self._forsake(spare)
+                self._evict(spare)
                 break  # the indexes have shifted, and a new segment serves as well
         return None
 
-    def _made(self, size: int) -> Segment:
+    def _create(self, size: int) -> Segment:
         try:
-            self._check_room(size)
+            self._ensure_capacity(size)
             segment = make_segment(self._folder, size, self._release)
         except SegmentUnavailable:
             self._refused += 1
             raise
         self._own.add(segment)
-        if self._make_room(size):
+        if self._evict_to_keep(size):
             self._kept.append(segment)
         return segment
 
-    def _make_room(self, size: int) -> bool:
+    def _evict_to_keep(self, size: int) -> bool:
         """Evict spares until a segment of this size can be kept for reuse. Return whether it can."""
         for spare in self._spares():
             if sum(kept.nbytes for kept in self._kept) + size <= self._spare_bytes_max:
                 break
-            self._forsake(spare)
+            self._evict(spare)
         return sum(kept.nbytes for kept in self._kept) + size <= self._spare_bytes_max
 
-    def _check_room(self, size: int) -> None:
+    def _ensure_capacity(self, size: int) -> None:
         """Evict spares until a new segment of this size is within the limits, or raise `SegmentUnavailable`."""
         spares = self._spares()
         while spares and (
             sum(segment.nbytes for segment in self._own) + size > self._bytes_max
             or len(self._own) + len(self._mappings) >= self._segments_max
         ):
-            self._forsake(spares.pop(0))
+            self._evict(spares.pop(0))
         own = sum(segment.nbytes for segment in self._own)
         if own + size > self._bytes_max:
             raise SegmentUnavailable(f"{size} bytes more than {own} would exceed shared.bytes_max={self._bytes_max}")
         if len(self._own) + len(self._mappings) >= self._segments_max:
             raise SegmentUnavailable(f"shared.segments_max={self._segments_max} segments are in use")
 
-    def _forsake(self, spare: Segment) -> None:
+    def _evict(self, spare: Segment) -> None:
         self._kept = [kept for kept in self._kept if kept is not spare]
 
     def _view(self, name: str, offset: int, length: int) -> memoryview:
         mappings = self._mappings
         if name not in mappings.used and len(self._own) + len(mappings) >= self._segments_max:
-            mappings.end_resting()
+            mappings.drop_idle()
             if len(self._own) + len(mappings) >= self._segments_max and is_name(name):
                 return self._copy(name, offset, length)
         segment = mappings.map(name, offset + length)

@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.transports.borrowed import RECEIVED_MEMORY
+from fdn.transports.buffer_ownership import RECEIVED_MEMORY
 from fdn.transports.detours import STAGED, STAGING_OFFER, StagingBudget
 from fdn.transports.parcel import Buffer
 from fdn.transports.shm.names import FOLDER, create, is_name
@@ -76,7 +76,7 @@ class StagingWriter:
         self._backed = self._taken.copy()  # blocks that have pages; writing to another one could raise SIGBUS
         self._counts: dict[int, int] = {}  # blocks of each staged message, by its first block
         self._used_blocks = 0  # the end of the highest message since the last timer
-        self._promised = (-1, 0)  # the first block and the number of blocks that `has_room` found
+        self._reserved = (-1, 0)  # the first block and the number of blocks that `try_reserve` found
         self._pid = os.getpid()
         self._timer: asyncio.TimerHandle | None = None
         self.is_staging = False
@@ -87,14 +87,14 @@ class StagingWriter:
         """Whether the receiver has mapped the area."""
         return bool(self._memory[0])
 
-    def has_room(self, size: int) -> bool:
+    def try_reserve(self, size: int) -> bool:
         """Reserve blocks for the next `stage`: a batch frame and one attachment, `size` bytes together.
 
         Return success.
         """
         count = _blocks(size + 2 * _ALIGNMENT)
         first = self._find(count)
-        self._promised = (first, count) if first > 0 else (-1, 0)
+        self._reserved = (first, count) if first > 0 else (-1, 0)
         return first > 0
 
     def stage(self, frames: Sequence[Buffer], joined: bool = False) -> bytes | None:
@@ -105,11 +105,11 @@ class StagingWriter:
         """
         sizes = [sum(map(len, frames))] if joined else list(map(len, frames))
         count = _blocks(sum(sizes) + _ALIGNMENT * len(sizes))
-        (first, promised), self._promised = self._promised, (-1, 0)
-        if count > promised:
+        (first, reserved), self._reserved = self._reserved, (-1, 0)
+        if count > reserved:
             first = self._find(count)
         else:  # a smaller gap would not fit the next equal message, and the area would outgrow the cache
-            count = promised
+            count = reserved
         self.is_staging = first > 0
         if first < 0:
             return None
@@ -141,7 +141,7 @@ class StagingWriter:
             return -1
         self._reclaim()
         first = self._taken.find(bytes(count))  # the lowest blocks are the likeliest to be in the cache
-        return first if first > 0 and self._back(first, count) else -1
+        return first if first > 0 and self._allocate_pages(first, count) else -1
 
     def _reclaim(self) -> None:
         """Mark as free the blocks of each message that the receiver has flagged as released."""
@@ -151,7 +151,7 @@ class StagingWriter:
             count = self._counts.pop(first, 0)
             self._taken[first : first + count] = bytes(count)
 
-    def _back(self, first: int, count: int) -> bool:
+    def _allocate_pages(self, first: int, count: int) -> bool:
         """Reserve pages for these blocks. The last half of the file system is left to programs that depend on it."""
         missing = self._backed.count(0, first, first + count) * _BLOCK_BYTES
         if not missing:
@@ -179,7 +179,7 @@ class StagingWriter:
     def _free_pages(self, start: int) -> None:
         """Return the pages of the free blocks to the kernel, from block `start` on."""
         self._reclaim()
-        self._promised = (-1, 0)
+        self._reserved = (-1, 0)
         for first, end in _gaps(self._taken, start):
             with contextlib.suppress(OSError):  # locked pages stay, and stay counted
                 self._memory.madvise(mmap.MADV_REMOVE, first * _BLOCK_BYTES, (end - first) * _BLOCK_BYTES)

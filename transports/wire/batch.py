@@ -19,7 +19,7 @@ __all__ = (
     "decode_batch",
     "encode_batch",
     "encode_envelope",
-    "encode_pieces",
+    "encode_fragments",
     "join_batch",
 )
 
@@ -49,7 +49,7 @@ class _Received(Envelope, array_like=True, gc=False):
     body: msgspec.Raw = NIL
 
 
-class _Weighed(msgspec.Struct, array_like=True, gc=False):
+class _EnvelopeHead(msgspec.Struct, array_like=True, gc=False):
     """An envelope read only as far as its meta, which is not decoded."""
 
     kind: msgspec.Raw
@@ -63,7 +63,7 @@ _encoder = msgspec.msgpack.Encoder()
 _batches = msgspec.msgpack.Decoder(list[_Received])
 _raw_batches = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _envelopes = msgspec.msgpack.Decoder(_Received)
-_weighed = msgspec.msgpack.Decoder(_Weighed)
+_head_decoder = msgspec.msgpack.Decoder(_EnvelopeHead)
 
 _VERSION = bytes((WIRE_VERSION,))
 # Every error that msgspec raises for invalid input. UnicodeDecodeError is a ValueError, deep nesting is a
@@ -100,17 +100,17 @@ def join_batch(packed: Sequence[bytes]) -> bytes:
     return b"".join((_header(len(packed)), *packed))
 
 
-def encode_pieces(envelopes: Sequence[Envelope]) -> list[bytes]:
+def encode_fragments(envelopes: Sequence[Envelope]) -> list[bytes]:
     """Return the frame of `encode_batch` as fragments to concatenate, without copying large binary bodies."""
-    pieces = [_header(len(envelopes))]
+    fragments = [_header(len(envelopes))]
     for each in envelopes:
         body = each.body
         if type(body) is bytes and len(body) >> 16:
             head = msgspec.Raw(_BIN32 + len(body).to_bytes(4))
-            pieces += (_encoded(msgspec.structs.replace(each, body=head)), body)
+            fragments += (_encoded(msgspec.structs.replace(each, body=head)), body)
         else:
-            pieces.append(_encoded(each))
-    return pieces
+            fragments.append(_encoded(each))
+    return fragments
 
 
 def _header(count: int) -> bytes:
@@ -169,7 +169,7 @@ def _decode_singly(batch: bytes | memoryview, size: int) -> tuple[list[Envelope]
     reason = "it holds no envelope"
     for raw in raws:
         try:
-            meta = len(_weighed.decode(raw).meta) if size > _TRUSTED_BYTES else 0
+            meta = len(_head_decoder.decode(raw).meta) if size > _TRUSTED_BYTES else 0
             if meta > META_BYTES_MAX:
                 reason = f"meta of {meta} bytes exceeds {META_BYTES_MAX}"
                 continue

@@ -10,7 +10,7 @@ import msgspec
 
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("EVENT_RUNS", "HEADER_RUNS", "RUN_BYTES_MAX", "bodies_of", "members", "split_run")
+__all__ = ("EVENT_RUNS", "HEADER_RUNS", "RUN_BYTES_MAX", "bodies_of", "run_length", "split_run")
 
 EVENT_RUNS: Final = "event_runs"  # the feature of nodes and clients that accept a RUN of EVENTs from each other
 HEADER_RUNS: Final = "header_runs"  # the feature for a RUN of EVENTs that share their headers
@@ -20,7 +20,7 @@ _FIXARRAY, _ARRAY16 = 0x90, 0xDC
 _bodies = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
-def members(run: Envelope) -> int:
+def run_length(run: Envelope) -> int:
     """Return the number of messages in a received RUN, without decoding it; 0 if the RUN is invalid."""
     head = memoryview(run.body)
     if len(head) > RUN_BYTES_MAX:

@@ -8,27 +8,27 @@ from collections.abc import Callable, Collection, Sequence
 
 import zmq
 
-from fdn.transports.borrowed import owned
+from fdn.transports.batch_intake import Intake
+from fdn.transports.buffer_ownership import owned
 from fdn.transports.channel import Channel
+from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.detours import DETOUR_BYTES_MIN, StagingBudget, is_large
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
-from fdn.transports.intake import Intake
 from fdn.transports.keys import PEER_LACKS_KEYS, Keys
 from fdn.transports.limits import Limits
-from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer
-from fdn.transports.patience import Patience
 from fdn.transports.resolver import resolver
+from fdn.transports.stall_aware_timeout import StallAwareTimeout
 from fdn.transports.task_start import start_task
 from fdn.transports.transport import WIDE_STRIPES, Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeOutlet
+from fdn.transports.zmq.dial_diagnosis import lacks_keys, probe, resolve
 from fdn.transports.zmq.monitor import Monitor
-from fdn.transports.zmq.probe import lacks_keys, probe, resolve
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.retransmission import backoff_s, bound_backoff
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
-from fdn.transports.zmq.unread import Tally, Traffic, brought, shut
+from fdn.transports.zmq.unread_limit import ConnectionTally, Traffic, received_bytes, shut_down_connection
 
 __all__ = ("ZmqConnection",)
 
@@ -47,7 +47,7 @@ class _State(enum.Enum):
     OVER = enum.auto()
 
 
-class ZmqConnection(Outbox):
+class ZmqConnection(SendQueue):
     """See `fdn.transports.transport.Connection`.
 
     Messages queued for a peer's earlier process must not reach the restarted peer, so libzmq must never reconnect by
@@ -89,7 +89,7 @@ class ZmqConnection(Outbox):
         self._state = _State.DIALLING
         self._descriptor = -1
         self._port = 0  # the local port
-        self._tally = Tally(keys is not None, reactor.loop.time())
+        self._tally = ConnectionTally(keys is not None, reactor.loop.time())
         # Messages that met EAGAIN although the socket had reported that it was writable.
         self._held: deque[tuple[bytes, Sequence[Buffer]]] = deque()
         self._targets: list[Endpoint] = []
@@ -110,7 +110,7 @@ class ZmqConnection(Outbox):
         self._monitor = Monitor(reactor, self._socket, channel, self._on_monitor)
         self._pump = SocketPump(reactor, self._socket, channel, self._read, self._on_writable)
         detail = f"no answer within connect_timeout_s={limits.connect_timeout_s:g}"
-        self._timer = Patience(self._loop, limits.connect_timeout_s, lambda: self._on_timeout(detail))
+        self._timer = StallAwareTimeout(self._loop, limits.connect_timeout_s, lambda: self._on_timeout(detail))
         self._resolving = endpoint.is_name
         if self._resolving:
             self._task = start_task(self._resolve(), self._loop)
@@ -119,7 +119,7 @@ class ZmqConnection(Outbox):
             try:
                 self._attempt()
             except EndpointInvalid:
-                self._shut()
+                self._shut_down()
                 raise
 
     @property
@@ -137,29 +137,32 @@ class ZmqConnection(Outbox):
         """Loop time until which a closed connection may still be sending, or None while it is open."""
         return self._linger_until
 
-    def unread(self, found: Traffic) -> tuple[dict[int, int], int]:
-        """Return the received but unread bytes by descriptor; see `Tallies.look`. Called by another thread."""
+    def unread(self, traffic: Traffic) -> tuple[dict[int, int], int]:
+        """Return the received but unread bytes by descriptor; see `ListenerTallies.measure`.
+
+        Called by another thread.
+        """
         descriptor, tally = self._descriptor, self._tally
-        looked = brought(descriptor, self._endpoint.port)
-        if looked is None:
+        counted = received_bytes(descriptor, self._endpoint.port)
+        if counted is None:
             return {}, 0
-        self._port, tally.brought = looked
-        return {descriptor: tally.waiting(self._loop.time())}, 0
+        self._port, tally.received = counted
+        return {descriptor: tally.unread_bytes(self._loop.time())}, 0
 
     def shut(self, descriptor: int) -> str:
         """Shut the connection down for too much unread data, and return the peer's address.
 
         Called by another thread.
         """
-        return shut(descriptor, self._port)
+        return shut_down_connection(descriptor, self._port)
 
     def stats(self) -> ConnectionStats:
         """See `Connection.stats`."""
         return self._stats(self._intake)
 
-    def agree(self, features: Collection[str]) -> None:
-        """See `Connection.agree`."""
-        super().agree(features)
+    def enable_features(self, features: Collection[str]) -> None:
+        """See `Connection.enable_features`."""
+        super().enable_features(features)
         self._takes_wide = WIDE_STRIPES in features
 
     def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:
@@ -196,36 +199,36 @@ class ZmqConnection(Outbox):
 
     def _takes_whole(self, size: int) -> bool:
         area = self._detour.area if self._detour else None
-        return area is not None and not self._held and area.has_room(size)
+        return area is not None and not self._held and area.try_reserve(size)
 
     def _is_staging(self) -> bool:
         area = self._detour.area if self._detour else None
         return area is not None and area.is_staging
 
-    def _gather(self, pieces: Sequence[bytes]) -> bytes:
+    def _gather(self, fragments: Sequence[bytes]) -> bytes:
         area = self._detour.area if self._detour else None
-        return (area and area.stage(pieces, joined=True)) or b"".join(pieces)
+        return (area and area.stage(fragments, joined=True)) or b"".join(fragments)
 
     def _end_detour(self) -> None:
         detour, self._detour = self._detour, None
         if detour is not None:
             detour.close(max(0.0, (self._linger_until or 0.0) - self._loop.time()))
 
-    def _hush(self) -> None:
+    def _mute_callbacks(self) -> None:
         self._takes_detours = False
         self._end_detour()
         self._on_event = _ignore_event
         self._intake.receive = _ignore_batch
         self._timer.cancel()
 
-    def _spent(self) -> bool:
-        return not self._held and super()._spent()
+    def _is_drained(self) -> bool:
+        return not self._held and super()._is_drained()
 
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
         if (attachments or len(frame) >= DETOUR_BYTES_MIN) and self._detour is not None and not self._held:
-            stand_in = self._detour.divert(frame, attachments) if is_large(frame, attachments) else None
-            if stand_in is not None:
-                frame, attachments = stand_in, ()
+            placeholder = self._detour.divert(frame, attachments) if is_large(frame, attachments) else None
+            if placeholder is not None:
+                frame, attachments = placeholder, ()
         if not self._held:
             try:
                 if attachments:
@@ -240,7 +243,7 @@ class ZmqConnection(Outbox):
         self._pump.writable_after_send()
         return False
 
-    def _turn(self) -> int:
+    def _read_count(self) -> int:
         return self._reactor.turns
 
     def _on_writable(self) -> None:
@@ -302,7 +305,7 @@ class ZmqConnection(Outbox):
                 if self._linger_until is None:
                     self._restart_timer()
             case _State.DIALLING if event == zmq.EVENT_CLOSED and self._task is None:
-                self._task = start_task(self._explain(), self._loop)
+                self._task = start_task(self._diagnose_failure(), self._loop)
             case _State.GREETING if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self._state = _State.CONNECTED
                 self._timer.cancel()
@@ -315,7 +318,7 @@ class ZmqConnection(Outbox):
                     self._try_next_key()
                 else:
                     self._state = _State.DIALLING
-                    self._task = start_task(self._explain_denial(), self._loop)
+                    self._task = start_task(self._diagnose_denial(), self._loop)
             case _State.GREETING if self._key is not None and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
                 self._finish(EventKind.DENIED, PEER_LACKS_KEYS)
             case _State.GREETING if event in _HANDSHAKE_FAILURES:
@@ -331,20 +334,20 @@ class ZmqConnection(Outbox):
         limit = self._limits.handshake_timeout_s
         # The kernel accepts connections for a stopped process. So a missing greeting is UNREACHABLE, and not FAILED.
         detail = f"accepted, but no greeting within handshake_timeout_s={limit:g}"
-        self._timer = Patience(self._loop, limit, lambda: self._on_timeout(detail))
+        self._timer = StallAwareTimeout(self._loop, limit, lambda: self._on_timeout(detail))
 
     def _on_timeout(self, detail: str) -> None:
         if self._resolving:
             detail = f"the name server did not resolve {self._endpoint.host!r}: {detail}"
         self._finish(EventKind.UNREACHABLE, detail)
 
-    async def _explain_denial(self) -> None:
+    async def _diagnose_denial(self) -> None:
         if await lacks_keys(self._targets[0]):
             self._finish(EventKind.DENIED, PEER_LACKS_KEYS)
         else:
             self._finish(EventKind.DENIED, "it hung up on every key that it is authorised to listen with")
 
-    async def _explain(self) -> None:
+    async def _diagnose_failure(self) -> None:
         """Diagnose a failed attempt, and then try the host name's next address, if there is one."""
         target = self._targets.pop(0)
         kind, detail = await probe(target)
@@ -366,10 +369,10 @@ class ZmqConnection(Outbox):
     def _finish(self, kind: EventKind, detail: str) -> None:
         if self._state is not _State.OVER:
             on_event = self._on_event
-            self._shut()
+            self._shut_down()
             on_event(ConnectionEvent(kind, self.endpoint, detail))
 
-    def _shut(self) -> None:
+    def _shut_down(self) -> None:
         if self._state is _State.OVER:
             return
         if self._state is not _State.CONNECTED and self._targets:

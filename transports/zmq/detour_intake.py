@@ -118,7 +118,7 @@ class DetourIntake:
     def _join(self, source: bytes, secret: bytes, number: int) -> None:
         group = self._offers.get(secret)
         if group is None:  # the join may have overtaken the offer
-            self._listener.blame(source, 1)
+            self._listener.count_unexpected(source, 1)
             return
         group.join(source, number)
         self.groups[source] = group

@@ -114,7 +114,7 @@ class StripeOutlet:
         while self._undialled:
             self._open(self._undialled.pop())
         for number in self._joining:
-            self._ask_to_join(number)
+            self._request_join(number)
         self._turns.rotate()
         number = self._turns[0]
         return bytes((STRIPED, number)) if number and self._stripes[number].try_write(frame, attachments) else None
@@ -130,7 +130,7 @@ class StripeOutlet:
                 lambda batch: self._on_joined(number), lambda event: self._on_event(number, event)
             )
 
-    def _ask_to_join(self, number: int) -> None:
+    def _request_join(self, number: int) -> None:
         self._stripes[number].try_write(bytes((STRIPE_JOIN, *self._token, number)))
 
     def _on_joined(self, number: int) -> None:
@@ -141,7 +141,7 @@ class StripeOutlet:
     def _on_event(self, number: int, event: ConnectionEvent) -> None:
         if event.kind is EventKind.CONNECTED:
             self._joining.add(number)
-            self._ask_to_join(number)
+            self._request_join(number)
         elif number in self._turns:
             self._on_lost(f"stripe {number}: {event.detail}")
         else:

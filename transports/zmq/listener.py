@@ -11,27 +11,27 @@ from collections.abc import Callable, Sequence
 
 import zmq
 
-from fdn.transports.answers import ListenerSender, SendOutcome
+from fdn.transports.batch_intake import Intake
 from fdn.transports.channel import Channel
+from fdn.transports.compression import COMPRESSED_MARK
 from fdn.transports.detours import DETOUR_MARKS
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInUse, EndpointInvalid
-from fdn.transports.intake import Intake
 from fdn.transports.keys import OTHER_KEY, Keys
 from fdn.transports.limits import Limits
-from fdn.transports.packing import PACKED
 from fdn.transports.parcel import Buffer
+from fdn.transports.reply_batching import ListenerSender, SendOutcome
 from fdn.transports.transport import ListenerStats, Receive
 from fdn.transports.wire.envelope import Envelope
+from fdn.transports.zmq.admission_control import ListenerAdmission
 from fdn.transports.zmq.detour_intake import DetourIntake
-from fdn.transports.zmq.door import Door
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
+from fdn.transports.zmq.reply_backlog import ListenerReplyBacklog
 from fdn.transports.zmq.retransmission import bound_backoff
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
-from fdn.transports.zmq.unread import Tallies, Tally, Traffic, shut
-from fdn.transports.zmq.untaken import Untaken
-from fdn.transports.zmq.zap import USER_ID, guard
+from fdn.transports.zmq.unread_limit import ConnectionTally, ListenerTallies, Traffic, shut_down_connection
+from fdn.transports.zmq.zap import USER_ID, require_curve
 
 __all__ = ("ZmqListener",)
 
@@ -42,7 +42,7 @@ _UNBIND_MS_MAX = 200
 _KEEPALIVE_S = 5
 _LARGE_BYTES = 64 * 1024  # replies from this size count against `answers_bytes_max`; `answers_hwm` bounds smaller ones
 _NO_KEY = "it has no key, or hung up"  # the side without a key may be the first to notice the mismatch
-_PACKED_WEIGHT = 1000  # a malformed compressed frame costs as much to detect as this many plain ones
+_COMPRESSED_WEIGHT = 1000  # a malformed compressed frame costs as much to detect as this many plain ones
 _HANDSHAKE_ERRORS = {
     int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH): _NO_KEY,
     int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC): OTHER_KEY,
@@ -88,13 +88,13 @@ class ZmqListener:
         # Without it a message to a peer that is gone, or does not read, would vanish silently.
         self._socket.set(zmq.ROUTER_MANDATORY, 1)
         self._keys = keys
-        self._door: Door | None = None
+        self._admission: ListenerAdmission | None = None
         self._first: zmq.Frame | None = None  # the batch frame of the message that is being received
         self._is_without_credit = not channel.carries_payloads
         self._floods = self._shut_unread = 0
-        self._untaken = Untaken(limits.answers_bytes_max)
+        self._reply_backlog = ListenerReplyBacklog(limits.answers_bytes_max)
         if keys is not None:
-            guard(self._socket, keys)
+            require_curve(self._socket, keys)
         self._monitor = Monitor(reactor, self._socket, channel, self._on_monitor)
         try:
             self._socket.bind(str(endpoint))
@@ -109,14 +109,14 @@ class ZmqListener:
             reason = f"cannot be bound ({error.strerror}); give an address of this machine"
             raise EndpointInvalid(str(endpoint), reason) from error
         if math.isfinite(limits.introduction_s):
-            self._door = Door(reactor.loop, self._endpoint, limits, self._monitor.catch_up, is_full)
+            self._admission = ListenerAdmission(reactor.loop, self._endpoint, limits, self._monitor.catch_up, is_full)
         self._port = Endpoint.parse(self._endpoint).port
-        self._tallies = Tallies(self._endpoint, keys is not None, reactor.loop.time)
+        self._tallies = ListenerTallies(self._endpoint, keys is not None, reactor.loop.time)
         self._intake = Intake(self._endpoint, receive, limits, channel.carries_payloads)
         self._detours = DetourIntake(
             self, self._port, limits.unread_bytes_max, self._intake.take, self._hang_up, limits.frame_bytes_max
         )
-        self._answers = ListenerSender(reactor.loop, limits, self._write)
+        self._sender = ListenerSender(reactor.loop, limits, self._write)
         self._pump = SocketPump(reactor, self._socket, channel, self._read if keys is None else self._read_with_key)
 
     @property
@@ -130,7 +130,7 @@ class ZmqListener:
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
-        outcome = self._answers.send(source, envelope, takes_chunks) if self._open else SendOutcome.GONE
+        outcome = self._sender.send(source, envelope, takes_chunks) if self._open else SendOutcome.GONE
         self._gone = outcome is _GONE
         return outcome is _SENT
 
@@ -143,19 +143,23 @@ class ZmqListener:
         """See `Listener.admit`."""
         if not self._is_without_credit:
             self._detours.admitted.add(source)
-        if self._door is not None and self._first is not None:
-            self._door.admit(source, _descriptor(self._first))
+        if self._admission is not None and self._first is not None:
+            self._admission.admit(source, _descriptor(self._first))
 
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
         self._detours.forget(source)
-        if self._door is not None:
-            self._door.expel(source)
+        if self._admission is not None:
+            self._admission.expel(source)
 
-    def blame(self, source: bytes, messages: int) -> None:
-        """See `Listener.blame`."""
-        if self._door is not None and self._first is not None and self._door.blame(source, messages):
-            where = self._door.hang_up(_descriptor(self._first))
+    def count_unexpected(self, source: bytes, messages: int) -> None:
+        """See `Listener.count_unexpected`."""
+        if (
+            self._admission is not None
+            and self._first is not None
+            and self._admission.count_unexpected(source, messages)
+        ):
+            where = self._admission.hang_up(_descriptor(self._first))
             self._floods += where != ""  # otherwise the peer has already disconnected
             # log the 1st, 2nd, 4th... time only, because the peer may redial
             if where and self._floods & (self._floods - 1) == 0:
@@ -166,14 +170,14 @@ class ZmqListener:
                     self._floods,
                 )
 
-    def unread(self, found: Traffic) -> tuple[dict[int, int], int]:
-        """See `Tallies.look`. Called by another thread."""
+    def unread(self, traffic: Traffic) -> tuple[dict[int, int], int]:
+        """See `ListenerTallies.measure`. Called by another thread."""
         was_empty, self._pump.was_empty = self._pump.was_empty, False
-        return self._tallies.look(found, was_empty)
+        return self._tallies.measure(traffic, was_empty)
 
     def shut(self, descriptor: int) -> str:
         """Shut a connection down for too much unread data, and return the peer's address. Called by another thread."""
-        other = shut(descriptor, self._port)
+        other = shut_down_connection(descriptor, self._port)
         self._shut_unread += other != ""
         return other
 
@@ -186,15 +190,15 @@ class ZmqListener:
             bytes_received=intake.bytes,
             malformed=intake.malformed,
             oversized=intake.oversized,
-            refused_sends=self._answers.refused,
-            turned_away=self._shut_unread + (0 if self._door is None else self._door.turned_away),
+            refused_sends=self._sender.refused,
+            turned_away=self._shut_unread + (0 if self._admission is None else self._admission.rejected),
         )
 
     def close(self) -> None:
         """See `Listener.close`. When it returns, the port is free."""
         if not self._open:
             return
-        self._answers.close()
+        self._sender.close()
         self._detours.close()
         self._open = False
         self._pump.close()
@@ -204,7 +208,7 @@ class ZmqListener:
         self._on_closed(self)
 
     def _write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> SendOutcome:
-        if (attachments or len(frame) >= _LARGE_BYTES) and not self._has_room(source, frame, attachments):
+        if (attachments or len(frame) >= _LARGE_BYTES) and not self._has_capacity(source, frame, attachments):
             return SendOutcome.FULL
         try:
             # The first frame fails if the peer is gone or its queue is full; the further frames cannot fail.
@@ -221,9 +225,9 @@ class ZmqListener:
             self._pump.writable_after_send()
         return SendOutcome.SENT
 
-    def _has_room(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> bool:
+    def _has_capacity(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> bool:
         size = len(frame) + sum(map(len, attachments))
-        return self._door is None or self._untaken.admits(source, size, self._door.descriptor(source))
+        return self._admission is None or self._reply_backlog.admits(source, size, self._admission.descriptor(source))
 
     def _read(self) -> None:
         try:
@@ -246,7 +250,7 @@ class ZmqListener:
         self, source: bytes, frame: bytes | memoryview, attachments: Sequence[memoryview], key: bytes | None = None
     ) -> None:
         """Count a received message, pass it to the detours or the intake, and apply the flood limit."""
-        tally = self._tallies.of(source) or self._begin(source)
+        tally = self._tallies.of(source) or self._begin_tally(source)
         tally.on_read(frame, attachments)
         malformed = self._intake.malformed
         if (frame and frame[0] in DETOUR_MARKS) or source in self._detours.groups:
@@ -254,17 +258,17 @@ class ZmqListener:
         else:
             self._intake.take(source, frame, attachments, key)
         if self._is_without_credit:
-            self.blame(source, 1)
+            self.count_unexpected(source, 1)
         elif self._intake.malformed != malformed:
-            is_packed = len(frame) > 0 and frame[0] == PACKED
-            self.blame(source, self._intake.malformed - malformed + is_packed * _PACKED_WEIGHT)
+            is_compressed = len(frame) > 0 and frame[0] == COMPRESSED_MARK
+            self.count_unexpected(source, self._intake.malformed - malformed + is_compressed * _COMPRESSED_WEIGHT)
         self._first = None  # or the frame would stay in memory until the next message
 
     def _hang_up(self, source: bytes) -> None:
-        if self._door is not None:
-            self._door.hang_up(self._door.descriptor(source))
+        if self._admission is not None:
+            self._admission.hang_up(self._admission.descriptor(source))
 
-    def _begin(self, source: bytes) -> Tally:
+    def _begin_tally(self, source: bytes) -> ConnectionTally:
         self._monitor.catch_up()  # the descriptor may be reused, with the old connection's end still unreported
         return self._tallies.begin(source, None if self._first is None else _descriptor(self._first))
 
@@ -273,8 +277,8 @@ class ZmqListener:
             self._tallies.on_ended(value)
         elif event == zmq.EVENT_ACCEPTED:
             bound_backoff(value, self._port, milliseconds(self._limits.heartbeat_stalled_s))
-        if self._door is not None:
-            self._door.on_event(event, value)
+        if self._admission is not None:
+            self._admission.on_event(event, value)
         if self._keys is None:
             return
         if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
@@ -284,8 +288,8 @@ class ZmqListener:
             self._keys.on_refused(self._endpoint, "", _NO_KEY)
 
     def _unwatch(self) -> None:
-        if self._door is not None:
-            self._door.close()
+        if self._admission is not None:
+            self._admission.close()
         self._monitor.close()
 
     def _unbind(self) -> None:

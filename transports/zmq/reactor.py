@@ -32,11 +32,11 @@ __all__ = ("Reactor", "SocketPump")
 _POLLIN = int(zmq.POLLIN)
 _POLLOUT = int(zmq.POLLOUT)
 _EVENTS = zmq.EVENTS
-_LOOKS_PER_PASS = 16
+_POLLS_PER_PASS = 16
 _PASS_S = 0.04  # after a longer wait for its turn, a socket's budget is multiplied by the wait divided by this
-_TIMES_MAX = 25.0
+_BUDGET_FACTOR_MAX = 25.0
 # Yield to the I/O threads and to other threads that wait for this core.
-_give_way: Callable[[], None] = getattr(os, "sched_yield", lambda: None)
+_yield_cpu: Callable[[], None] = getattr(os, "sched_yield", lambda: None)
 
 # (order within a pass, share of `drain_s_max`)
 _WEIGHTS = {
@@ -70,14 +70,14 @@ class Reactor:
         self._spinning = False
         self._spun_turns = 0  # `turns` after the latest `_spin`
 
-    def again(self, pump: "SocketPump") -> None:
+    def reschedule(self, pump: "SocketPump") -> None:
         """Give `pump` another turn, after everything that the loop has ready now."""
         if not self._backlog:
-            self.loop.call_soon(self._turns)
+            self.loop.call_soon(self._run_backlog)
         self._backlog.add(pump)
 
     def watch(self, pump: "SocketPump") -> bool:
-        """Poll this socket while spinning. Return whether this reactor spins at all, and so needs `stir`."""
+        """Poll this socket while spinning. Return whether this reactor spins at all, and so needs `extend_spin`."""
         if self._poller is None or not pump.carries_payloads:
             return False
         self._spun[pump.fd] = pump
@@ -89,7 +89,7 @@ class Reactor:
         if self._poller is not None and self._spun.pop(pump.fd, None) is not None:
             self._poller.unregister(pump.fd)
 
-    def stir(self) -> None:
+    def extend_spin(self) -> None:
         """Start or extend the busy polling after a send or receive, because another message may follow soon."""
         self._spin_until = self.loop.time() + self._spin_s
         if not self._spinning:
@@ -100,12 +100,12 @@ class Reactor:
         assert self._poller is not None
         poll = self._poller.poll
         # If the loop has read a socket since, the tasks that it woke are queued behind this callback.
-        looks = _LOOKS_PER_PASS if self._spun_turns == self.turns else 0
+        polls = _POLLS_PER_PASS if self._spun_turns == self.turns else 0
         try:
             # On a busy machine one yield can outlast `spin_s`.
-            while not (ready := poll(0)) and looks and self.loop.time() < self._spin_until:
-                looks -= 1
-                _give_way()
+            while not (ready := poll(0)) and polls and self.loop.time() < self._spin_until:
+                polls -= 1
+                _yield_cpu()
             for fd, _ in ready:
                 if pump := self._spun.get(fd):
                     pump.turn()
@@ -118,7 +118,7 @@ class Reactor:
         else:
             self._spinning = False
 
-    def _turns(self) -> None:
+    def _run_backlog(self) -> None:
         """Give each socket of the backlog one turn, in the order of their channels."""
         waiting = sorted(self._backlog, key=_rank, reverse=True)
         self._backlog = set()
@@ -127,7 +127,7 @@ class Reactor:
                 waiting.pop().turn()
         finally:
             for pump in waiting:  # left over after an exception; their edges are consumed, so they need another turn
-                self.again(pump)
+                self.reschedule(pump)
 
 
 class SocketPump:
@@ -166,9 +166,9 @@ class SocketPump:
         self.fd = self._get(zmq.FD)
         self._open = True
         self.was_empty = False
-        self._stirs = reactor.watch(self)
+        self._spins = reactor.watch(self)
         reactor.loop.add_reader(self.fd, self.turn)
-        reactor.again(self)  # events from before the registration have left no edge
+        reactor.reschedule(self)  # events from before the registration have left no edge
 
     def turn(self) -> None:
         """Read the waiting messages, up to the budget."""
@@ -191,44 +191,44 @@ class SocketPump:
                     is_first = False
                 else:
                     if not turn_ends:
-                        times = self._times()
-                        left = int(self._messages_max * times) - 1
-                        turn_ends = self._now() + self._turn_s_max * times
+                        factor = self._budget_factor()
+                        left = int(self._messages_max * factor) - 1
+                        turn_ends = self._now() + self._turn_s_max * factor
                     if left <= 0 or self._now() >= turn_ends:
                         self._left_at = self._now()
-                        self._reactor.again(self)
+                        self._reactor.reschedule(self)
                         return
                     left -= 1
                 self._read()
-                if self._stirs:
-                    self._reactor.stir()
+                if self._spins:
+                    self._reactor.extend_spin()
                 if not self._open:
                     return
                 events = self._get(_EVENTS)
         except BaseException:
             # The edge is consumed: without another turn a bug in one handler would silence the socket for ever.
-            self._reactor.again(self)
+            self._reactor.reschedule(self)
             raise
 
-    def _times(self) -> float:
+    def _budget_factor(self) -> float:
         """Return the factor on this turn's budget.
 
         It exceeds 1 only for a control-plane socket that has waited long.
         """
         if not self._left_at or self.carries_payloads:
             return 1.0
-        return min(_TIMES_MAX, max(1.0, (self._now() - self._left_at) / _PASS_S))
+        return min(_BUDGET_FACTOR_MAX, max(1.0, (self._now() - self._left_at) / _PASS_S))
 
     def writable_after_send(self) -> bool:
         """Read the events after a send, and return whether the socket is writable.
 
         Schedule a turn if a message waits.
         """
-        if self._stirs:
-            self._reactor.stir()
+        if self._spins:
+            self._reactor.extend_spin()
         events = self._get(_EVENTS)
         if events & _POLLIN:
-            self._reactor.again(self)
+            self._reactor.reschedule(self)
         return events & _POLLOUT != 0
 
     def readable(self) -> bool:

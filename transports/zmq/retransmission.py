@@ -9,7 +9,7 @@ import struct
 import sys
 from typing import Final
 
-from fdn.transports.zmq.unread import borrowed
+from fdn.transports.zmq.unread_limit import borrowed_socket
 
 __all__ = ("backoff_s", "bound_backoff")
 
@@ -19,7 +19,7 @@ _THIN_LINEAR_TIMEOUTS: Final = 16
 _USER_TIMEOUT: Final = 18
 _RTO_MAX_MS: Final = 44  # since Linux 6.15
 _FIELDS: Final = struct.Struct("=2xBBB3xI56xI")  # tcpi_retransmits, _probes, _backoff, _rto and _rtt
-_PAUSE_MS_MIN: Final = 1000  # the lowest bound that Linux accepts
+_BACKOFF_MS_MIN: Final = 1000  # the lowest bound that Linux accepts
 _ROUND_TRIPS: Final = 50  # the bound is this many round trips, which allows for the queues of a long path
 
 
@@ -33,11 +33,11 @@ def bound_backoff(descriptor: int, port: int, timeout_ms: int) -> None:
     """
     if sys.platform != "linux" or not port:
         return
-    with contextlib.suppress(OSError, struct.error), borrowed(descriptor) as connection:
+    with contextlib.suppress(OSError, struct.error), borrowed_socket(descriptor) as connection:
         *_, rtt_us = _info(connection)
         if port in (connection.getsockname()[1], connection.getpeername()[1]):
             connection.setsockopt(socket.IPPROTO_TCP, _THIN_LINEAR_TIMEOUTS, 1)
-            connection.setsockopt(socket.IPPROTO_TCP, _RTO_MAX_MS, max(_PAUSE_MS_MIN, _ROUND_TRIPS * rtt_us // 1000))
+            connection.setsockopt(socket.IPPROTO_TCP, _RTO_MAX_MS, max(_BACKOFF_MS_MIN, _ROUND_TRIPS * rtt_us // 1000))
             connection.setsockopt(socket.IPPROTO_TCP, _USER_TIMEOUT, timeout_ms)
 
 
@@ -46,7 +46,7 @@ def backoff_s(descriptor: int) -> float:
     if sys.platform != "linux" or descriptor < 0:
         return 0.0
     try:
-        with borrowed(descriptor) as connection:
+        with borrowed_socket(descriptor) as connection:
             retransmits, probes, doublings, rto_us, _ = _info(connection)
     except (OSError, struct.error):
         return 0.0

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import zmq
 
-from fdn.transports.borrowed import RECEIVED_MEMORY, give_to_socket
+from fdn.transports.buffer_ownership import RECEIVED_MEMORY, give_to_socket
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits

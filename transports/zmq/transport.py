@@ -14,11 +14,11 @@ from fdn.transports.limits import Limits
 from fdn.transports.task_start import start_task
 from fdn.transports.transport import OnEvent, Receive
 from fdn.transports.zmq.connection import ZmqConnection
+from fdn.transports.zmq.io_threads import name_threads, set_nice
 from fdn.transports.zmq.listener import ZmqListener
 from fdn.transports.zmq.reactor import Reactor
-from fdn.transports.zmq.threads import be_nice, name_threads
-from fdn.transports.zmq.unread import Traffic, Unread
-from fdn.transports.zmq.watch import watch
+from fdn.transports.zmq.unread_limit import Traffic, UnreadLimit
+from fdn.transports.zmq.unread_watchdog import watch
 from fdn.transports.zmq.zap import ZapHandler
 
 __all__ = ("ZmqTransport",)
@@ -65,7 +65,7 @@ class ZmqTransport:
         self._listeners: set[ZmqListener] = set()
         self._connections: set[ZmqConnection] = set()
         self._linger_until = 0.0
-        self._unread = Unread(self._limits.unread_bytes_max)
+        self._unread = UnreadLimit(self._limits.unread_bytes_max)
         self._floods = 0
         self._all_shut: asyncio.Event | None = None
         self._closing: asyncio.Task[None] | None = None
@@ -96,7 +96,7 @@ class ZmqTransport:
         except zmq.ZMQError as error:
             raise NoSocket(error.strerror or "") from error
         self._listeners.add(listener)
-        self._see_to_threads()
+        self._renice_threads()
         return listener
 
     def dial(
@@ -128,26 +128,26 @@ class ZmqTransport:
         except zmq.ZMQError as error:
             raise NoSocket(error.strerror or "") from error
         self._connections.add(connection)
-        self._see_to_threads()
+        self._renice_threads()
         return connection
 
     @property
     def is_full(self) -> bool:
-        """See `Watched.is_full`."""
+        """See `WatchedTransport.is_full`."""
         return self._unread.is_full
 
-    def relieve(self, found: Traffic) -> None:
-        """See `Watched.relieve`."""
+    def close_flooders(self, found: Traffic) -> None:
+        """See `WatchedTransport.close_flooders`."""
         owners: dict[int, ZmqListener | ZmqConnection] = {}
         waiting: dict[int, int] = {}
         left = 0
         sockets: list[ZmqListener | ZmqConnection] = [*tuple(self._listeners), *tuple(self._connections)]
         for each in sockets:
-            of, of_ended = each.unread(found)
-            owners |= dict.fromkeys(of, each)
-            waiting |= of
-            left += of_ended
-        for descriptor in self._unread.flooding(waiting, left):
+            unread, ended_bytes = each.unread(found)
+            owners |= dict.fromkeys(unread, each)
+            waiting |= unread
+            left += ended_bytes
+        for descriptor in self._unread.choose_to_close(waiting, left):
             owner = owners[descriptor]
             other = owner.shut(descriptor)
             self._floods += other != ""  # otherwise the peer has already disconnected
@@ -169,9 +169,9 @@ class ZmqTransport:
             self._closing = start_task(self._close(), self._loop)
         await asyncio.shield(self._closing)
 
-    def _see_to_threads(self) -> None:
+    def _renice_threads(self) -> None:
         """Set the nice value of the I/O threads, if that is still due. They start only with the first socket."""
-        if self._threads and be_nice(self._threads, self._limits.io_nice, self._io_threads):
+        if self._threads and set_nice(self._threads, self._limits.io_nice, self._io_threads):
             self._threads = 0
 
     def _parse(self, endpoint: str) -> Endpoint:

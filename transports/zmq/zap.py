@@ -12,14 +12,14 @@ from fdn.transports.channel import Channel
 from fdn.transports.keys import Keys
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 
-__all__ = ("USER_ID", "ZapHandler", "guard")
+__all__ = ("USER_ID", "ZapHandler", "require_curve")
 
 USER_ID: Final = "User-Id"  # the message property with the user id of the ZAP reply: the peer's key in hexadecimal
 _ENDPOINT: Final = "inproc://zeromq.zap.01"
 _DOMAIN: Final = b"fdn"
 
 
-def guard(socket: "zmq.Socket[bytes]", keys: Keys) -> None:
+def require_curve(socket: "zmq.Socket[bytes]", keys: Keys) -> None:
     """Make a socket accept only CURVE. Call it before binding; the context needs a `ZapHandler` first."""
     socket.set(zmq.CURVE_SERVER, 1)
     socket.set(zmq.CURVE_SECRETKEY, keys.secret)
@@ -49,7 +49,7 @@ class ZapHandler:
         requester, _, version, request, domain, address, _, mechanism, *credentials = frames
         key = credentials[0] if mechanism == b"CURVE" and domain == _DOMAIN and credentials else b""
         reason = self._keys.refusal(key) if key else "it has no key"
-        answer = (b"400", b"", b"") if reason else (b"200", b"", key.hex().encode())
-        self._socket.send_multipart([requester, b"", version, request, *answer, b""], zmq.NOBLOCK)
+        reply = (b"400", b"", b"") if reason else (b"200", b"", key.hex().encode())
+        self._socket.send_multipart([requester, b"", version, request, *reply, b""], zmq.NOBLOCK)
         if reason:
             self._keys.on_refused("", address.decode("ascii", "replace"), reason)

@@ -16,32 +16,32 @@ import types
 from collections.abc import Mapping
 
 from fdn._dataclass import dataclass
-from fdn.coordination.founding.candidacy import FoundingField
-from fdn.runtime.membership.joining import VACANT
+from fdn.coordination.founding.candidacy import BootstrapElectorate
+from fdn.runtime.membership.join_attempt import VACANT
 from fdn.runtime.membership.view import Member
 from fdn.settings import Settings
 
-__all__ = ("FoundingDecision", "FoundingRule", "obstacle_to_founding")
+__all__ = ("BootstrapDecision", "BootstrapRule", "obstacle_to_bootstrap")
 
 
 @dataclass(frozen=True, slots=True)
-class FoundingDecision:
+class BootstrapDecision:
     """The next step of the bootstrap.
 
     Attributes:
         reason: Why no group is available yet, for error messages.
         voters: The node ids of the initial voters, if this node bootstraps now.
-        founder: The node id of another member, which must be requested to bootstrap.
+        bootstrapper: The node id of another member, which must be requested to bootstrap.
         backs: The candidacy that this node backs from now on. The driver stores it before it bootstraps.
     """
 
     reason: str
     voters: tuple[str, ...] = ()
-    founder: str = ""
+    bootstrapper: str = ""
     backs: str = ""
 
 
-def obstacle_to_founding(settings: Settings, joins_only_itself: bool) -> str:
+def obstacle_to_bootstrap(settings: Settings, joins_only_itself: bool) -> str:
     """Return why a node may not bootstrap a group alone, or "" if it may."""
     if settings.expect:
         return f"has expect={settings.expect}"
@@ -61,7 +61,7 @@ def obstacle_to_founding(settings: Settings, joins_only_itself: bool) -> str:
     return ""
 
 
-class FoundingRule:
+class BootstrapRule:
     """The bootstrap decisions of one process.
 
     Args:
@@ -70,7 +70,7 @@ class FoundingRule:
         now: Monotonic seconds at which this node began to listen.
 
     Attributes:
-        obstacle: The result of `obstacle_to_founding`. The driver updates it once it has resolved `join`.
+        obstacle: The result of `obstacle_to_bootstrap`. The driver updates it once it has resolved `join`.
     """
 
     def __init__(self, me: str, settings: Settings, now: float) -> None:
@@ -80,7 +80,7 @@ class FoundingRule:
         self._wait_s = 2 * settings.links.redial_max_s
         self._started_at = now
         self._met = {me}
-        self.obstacle = obstacle_to_founding(settings, joins_only_itself=False)
+        self.obstacle = obstacle_to_bootstrap(settings, joins_only_itself=False)
         self._vacant_wait_s = settings.links.redial_max_s
         self._silent_wait_s = settings.consensus.founding_wait_s
         self._enough_since: float | None = None
@@ -99,7 +99,7 @@ class FoundingRule:
         now: float,
         backs: str = "",
         seeds: Mapping[str, str] | None = types.MappingProxyType({}),
-    ) -> FoundingDecision:
+    ) -> BootstrapDecision:
         """Decide the next step while consensus is wanted and this node holds no log.
 
         Args:
@@ -111,28 +111,28 @@ class FoundingRule:
             seeds: The node that replied, or `VACANT`, for each listed address; None until discovery has a result.
         """
         if cluster_id:
-            return FoundingDecision(
+            return BootstrapDecision(
                 f"no member that holds the log of cluster {cluster_id} can be reached; start one, or wait until it "
                 "answers; if a log survives on a disk, see `fdn raft recover`; only if every log is lost, stop all "
                 "nodes, stateless ones too, move their data directories aside, start them, and run `fdn restore`"
             )
         if self._expect:
-            return self._decide_together(members, backs, seeds, now)
+            return self._decide_by_election(members, backs, seeds, now)
         live = [it for it in members.values() if it.status in ("alive", "suspect")]
-        able = [it for it in live if it.standing is not None and it.standing.founds]
-        if not able:
+        eligible = [it for it in live if it.standing is not None and it.standing.founds]
+        if not eligible:
             return _not_begun(
                 f"no running node may found it alone, and this node {self.obstacle}; start the first node, "
                 "or set expect=N on N nodes, which address lists, names with several addresses and discovery need"
             )
-        first = min(able, key=lambda it: it.node)
+        first = min(eligible, key=lambda it: it.node)
         if first.node != self._me:
             reason = f"it has not begun: {first.name} founds it once no survivor of an earlier group can answer"
-            return FoundingDecision(reason, founder=first.node)
-        unheard = sorted(pid for node, pid in joiners.items() if node not in self._met)
-        if unheard:
+            return BootstrapDecision(reason, bootstrapper=first.node)
+        silent = sorted(pid for node, pid in joiners.items() if node not in self._met)
+        if silent:
             return _not_begun(
-                f"process {', '.join(map(str, unheard))} on this host may belong to an earlier group, "
+                f"process {', '.join(map(str, silent))} on this host may belong to an earlier group, "
                 "and does not answer; resume or end it"
             )
         if self._is_seed:
@@ -140,28 +140,32 @@ class FoundingRule:
                 return _not_begun(f"this node waits {self._wait_s:g} s from its start for survivors of a group")
             if expecting := [it.name for it in live if it.standing is not None and it.standing.expect]:
                 return _not_begun(f"the nodes with `expect` found it: {', '.join(sorted(expecting))}")
-        return FoundingDecision("it has not begun: this node is opening its log", voters=(self._me,))
+        return BootstrapDecision("it has not begun: this node is opening its log", voters=(self._me,))
 
-    def _decide_together(
+    def _decide_by_election(
         self, members: Mapping[str, Member], backs: str, seeds: Mapping[str, str] | None, now: float
-    ) -> FoundingDecision:
+    ) -> BootstrapDecision:
         """Decide the next step for a node with `expect=N`."""
         if self._me not in members or (me := members[self._me]).standing is None:
-            return FoundingDecision("it has not begun: this node is starting", backs=backs)
-        field = FoundingField(me, members, self._counted(FoundingField(me, members, seeds), seeds, now))
-        backs = field.backed(backs, f"{self._me}/{me.incarnation[0]}/{now:.6f}")
-        reason = field.lack(backs)
-        voters = () if reason else field.voters()
-        return FoundingDecision(reason or "it has not begun: this node is opening its log", voters, backs=backs)
+            return BootstrapDecision("it has not begun: this node is starting", backs=backs)
+        electorate = BootstrapElectorate(
+            me, members, self._counted_seeds(BootstrapElectorate(me, members, seeds), seeds, now)
+        )
+        backs = electorate.choose_candidacy(backs, f"{self._me}/{me.incarnation[0]}/{now:.6f}")
+        reason = electorate.obstacle(backs)
+        voters = () if reason else electorate.voters()
+        return BootstrapDecision(reason or "it has not begun: this node is opening its log", voters, backs=backs)
 
-    def _counted(self, field: FoundingField, seeds: Mapping[str, str] | None, now: float) -> Mapping[str, str] | None:
+    def _counted_seeds(
+        self, electorate: BootstrapElectorate, seeds: Mapping[str, str] | None, now: float
+    ) -> Mapping[str, str] | None:
         """Return the addresses that still count. A list may be mostly dead, so the wait for it is bounded."""
-        if not field.has_enough_nodes():
+        if not electorate.has_enough_nodes():
             self._enough_since = None
             return seeds
         if self._enough_since is None:
             self._enough_since = now
-        unanswered = field.unanswered()
+        unanswered = electorate.unanswered()
         # One silent address suggests a partition, on whose other side a node may start at a vacant address.
         are_vacant = seeds is not None and all(seeds[it] == VACANT for it in unanswered)
         if now - self._enough_since < min(self._silent_wait_s, self._vacant_wait_s if are_vacant else math.inf):
@@ -169,5 +173,5 @@ class FoundingRule:
         return {address: node for address, node in (seeds or {}).items() if address not in unanswered}
 
 
-def _not_begun(why: str) -> FoundingDecision:
-    return FoundingDecision(f"it has not begun: {why}")
+def _not_begun(why: str) -> BootstrapDecision:
+    return BootstrapDecision(f"it has not begun: {why}")

@@ -19,23 +19,23 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel_all, start_task
-from fdn.consensus.claims import ClaimKind, Enter, Leave, Push
+from fdn.consensus.claims import AddClaim, ClaimKind, PushItem, RemoveClaim
 from fdn.consensus.machine import ABSENT, Compare, Delete, Get, Operation, Operator, Property, Put, Txn
-from fdn.coordination.job_queue.failed_items import CHECK_S, describe_second_move, failed_queue
-from fdn.coordination.requests.awaiting import answer_to, carry_out
-from fdn.coordination.requests.messages import LineFor, LineIs, QuestionKind
+from fdn.coordination.job_queue.dead_letter_queue import RETRY_CHECK_S, dead_letter_queue, describe_possible_duplicate
+from fdn.coordination.requests.awaiting import execute_operation, send_request
+from fdn.coordination.requests.messages import ConsensusRequestKind, WaitQueueReply, WaitQueueRequest
 from fdn.coordination.requests.requester import Requester
 from fdn.errors import Error
+from fdn.scopes.background import cancel_all, start_task
 from fdn.values.backoff import Backoff
 
 __all__ = ("ItemRetries",)
 
 _log = logging.getLogger("fdn.coordination.item_retries")
 _PREFIX: Final = "fdn.queues/"
-_PAUSES: Final = Backoff(10.0, 300.0)
-_QUIET_S: Final = 600.0  # the backoff is reset after this time without a failed item
-_SETTLE_S: Final = 3600.0  # an operation on a held item must not end with an unknown outcome
+_BACKOFF: Final = Backoff(10.0, 300.0)
+_BACKOFF_RESET_S: Final = 600.0  # the backoff is reset after this time without a failed item
+_HELD_ITEM_TIMEOUT_S: Final = 3600.0  # an operation on a held item must not end with an unknown outcome
 _QUEUES_MAX: Final = 4096  # the number of queues whose last check is remembered
 
 
@@ -48,7 +48,7 @@ class _Schedule(msgspec.Struct, frozen=True):
     """
 
     at: float = 0.0  # seconds since 1970: of the next retry, or of the last one if no item waits
-    pause_s: float = _PAUSES.first_s
+    pause_s: float = _BACKOFF.first_s
     waits: bool = False
 
 
@@ -57,7 +57,7 @@ class ItemRetries:
 
     def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop, wall: Callable[[], float]) -> None:
         self._requester = requester
-        self._ask = functools.partial(answer_to, requester)
+        self._request = functools.partial(send_request, requester)
         self._loop = loop
         self._wall = wall
         self._checked_at: dict[str, float] = {}
@@ -70,16 +70,16 @@ class ItemRetries:
             Error: The item may be in the dead-letter queue, so the caller must leave it in its queue.
         """
         await self._schedule(name, value, timeout_s)  # fails early without the permission
-        await self._do(Push(failed_queue(name), value), timeout_s)
+        await self._execute(PushItem(dead_letter_queue(name), value), timeout_s)
         await self._schedule(name, value, timeout_s)  # a retry may have ended meanwhile
 
     async def check(self, name: str, wait_s: float = 0.0) -> None:
         """Start the queue's retry if it is due, and wait up to `wait_s` for it.
 
-        The schedule is read at most twice per `CHECK_S`.
+        The schedule is read at most twice per `RETRY_CHECK_S`.
         """
         now = self._loop.time()
-        if name not in self._running and now >= self._checked_at.get(name, now - CHECK_S) + CHECK_S / 2:
+        if name not in self._running and now >= self._checked_at.get(name, now - RETRY_CHECK_S) + RETRY_CHECK_S / 2:
             if len(self._checked_at) >= _QUEUES_MAX:
                 self._checked_at.clear()
             self._checked_at[name] = now
@@ -96,26 +96,26 @@ class ItemRetries:
         while True:
             schedule, revision = await self._read(name, timeout_s)
             if not schedule.waits:
-                pause_s = schedule.pause_s if self._wall() < schedule.at + _QUIET_S else _PAUSES.first_s
-                schedule = _Schedule(self._wall() + pause_s, pause_s, waits=True)
-            if await self._replace(name, revision, schedule, Put(_mark(name, value), b""), timeout_s=timeout_s):
+                backoff_s = schedule.pause_s if self._wall() < schedule.at + _BACKOFF_RESET_S else _BACKOFF.first_s
+                schedule = _Schedule(self._wall() + backoff_s, backoff_s, waits=True)
+            if await self._replace(name, revision, schedule, Put(_marker_key(name, value), b""), timeout_s=timeout_s):
                 return
 
     async def _check(self, name: str) -> None:
         """Run the queue's retry if it is due. A compare-and-set on the schedule picks one node for it."""
         try:
-            schedule, revision = await self._read(name, CHECK_S)
-            now, pause_s = self._wall(), _PAUSES.after(schedule.pause_s)
+            schedule, revision = await self._read(name, RETRY_CHECK_S)
+            now, backoff_s = self._wall(), _BACKOFF.after(schedule.pause_s)
             if not schedule.waits:
-                if revision != ABSENT and now > schedule.at + _QUIET_S:
+                if revision != ABSENT and now > schedule.at + _BACKOFF_RESET_S:
                     await self._replace(name, revision, None)
                 return
-            is_due = not now < schedule.at <= now + 2 * _PAUSES.max_s  # a later time comes from a wrong clock
-            following = _Schedule(now + pause_s, pause_s, waits=True)
+            is_due = not now < schedule.at <= now + 2 * _BACKOFF.max_s  # a later time comes from a wrong clock
+            following = _Schedule(now + backoff_s, backoff_s, waits=True)
             if is_due and (revision := await self._replace(name, revision, following)):
                 await self._retry(name)
                 # If an item has failed meanwhile, the schedule has changed, and all marker keys stay.
-                await self._replace(name, revision, _Schedule(now, pause_s), Delete(_key(name) + "/", True))
+                await self._replace(name, revision, _Schedule(now, backoff_s), Delete(_schedule_key(name) + "/", True))
         except Error as error:  # the next check tries again
             _log.debug("the failed items of queue %r are not retried now: %s", name, error)
         finally:
@@ -123,28 +123,38 @@ class ItemRetries:
 
     async def _retry(self, name: str) -> None:
         """Move the flagged items back to their queue. The other items rotate once, and so keep their order."""
-        failed, moved = failed_queue(name), 0
-        found = (await self._ask(QuestionKind.LINE, LineFor(ClaimKind.QUEUE, failed), CHECK_S)).result
-        assert isinstance(found, LineIs)
-        for _ in range(sum(line.items for line in found.lines)):
-            if (claim := await self._do(Enter(ClaimKind.QUEUE, failed, waits=False), _SETTLE_S)) is None:
+        failed, moved = dead_letter_queue(name), 0
+        found = (
+            await self._request(ConsensusRequestKind.LINE, WaitQueueRequest(ClaimKind.QUEUE, failed), RETRY_CHECK_S)
+        ).result
+        assert isinstance(found, WaitQueueReply)
+        for _ in range(sum(queue.items for queue in found.lines)):
+            if (
+                claim := await self._execute(AddClaim(ClaimKind.QUEUE, failed, waits=False), _HELD_ITEM_TIMEOUT_S)
+            ) is None:
                 break
             if claim.item.attempt > 1:
-                _log.warning("%s", describe_second_move(name, claim.item.value), extra={"queue": name})
+                _log.warning("%s", describe_possible_duplicate(name, claim.item.value), extra={"queue": name})
             is_copied = False
             try:
-                mark = await self._ask(QuestionKind.READ, Get(_mark(name, claim.item.value)), CHECK_S)
+                mark = await self._request(
+                    ConsensusRequestKind.READ, Get(_marker_key(name, claim.item.value)), RETRY_CHECK_S
+                )
                 is_marked = bool(mark.txn_result().rows[0])
-                await self._do(Push(name if is_marked else failed, claim.item.value), _SETTLE_S)
+                await self._execute(PushItem(name if is_marked else failed, claim.item.value), _HELD_ITEM_TIMEOUT_S)
                 is_copied, moved = True, moved + is_marked
             finally:
-                self._requester.do(Leave(ClaimKind.QUEUE, failed, claim.number, is_copied), _SETTLE_S, lambda _: None)
+                self._requester.execute(
+                    RemoveClaim(ClaimKind.QUEUE, failed, claim.number, is_copied), _HELD_ITEM_TIMEOUT_S, lambda _: None
+                )
         if moved:
             _log.info("queue %r: %d failed items are tried again", name, moved, extra={"queue": name})
 
     async def _read(self, name: str, timeout_s: float) -> tuple[_Schedule, int]:
         """Return a queue's schedule and its revision, which is `ABSENT` if none is stored."""
-        for row in (await self._ask(QuestionKind.READ, Get(_key(name)), timeout_s)).txn_result().rows[0]:
+        for row in (
+            (await self._request(ConsensusRequestKind.READ, Get(_schedule_key(name)), timeout_s)).txn_result().rows[0]
+        ):
             try:
                 return msgspec.json.decode(row.value, type=_Schedule), row.modified
             except ValueError:
@@ -152,22 +162,27 @@ class ItemRetries:
         return _Schedule(), ABSENT
 
     async def _replace(
-        self, name: str, revision: int, schedule: _Schedule | None, *more: Put | Delete, timeout_s: float = CHECK_S
+        self,
+        name: str,
+        revision: int,
+        schedule: _Schedule | None,
+        *more: Put | Delete,
+        timeout_s: float = RETRY_CHECK_S,
     ) -> int:
         """Compare and set the schedule. Returns its new revision, or 0 if another node has changed it."""
-        key = _key(name)
+        key = _schedule_key(name)
         write = Delete(key) if schedule is None else Put(key, msgspec.json.encode(schedule))
         unchanged = Compare(key, Property.MODIFIED, Operator.EQUAL, revision)
-        result = await self._do(Txn((unchanged,), (write, *more)), timeout_s)
+        result = await self._execute(Txn((unchanged,), (write, *more)), timeout_s)
         return int(result.revision) if result.succeeded else 0
 
-    async def _do(self, operation: Operation, timeout_s: float) -> Any:
-        return (await carry_out(self._requester, operation, timeout_s)).result
+    async def _execute(self, operation: Operation, timeout_s: float) -> Any:
+        return (await execute_operation(self._requester, operation, timeout_s)).result
 
 
-def _key(name: str) -> str:
+def _schedule_key(name: str) -> str:
     return _PREFIX + urllib.parse.quote(name, safe="")
 
 
-def _mark(name: str, value: bytes) -> str:
-    return f"{_key(name)}/{hashlib.blake2b(value, digest_size=12).hexdigest()}"
+def _marker_key(name: str, value: bytes) -> str:
+    return f"{_schedule_key(name)}/{hashlib.blake2b(value, digest_size=12).hexdigest()}"

@@ -4,28 +4,28 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
-from fdn.consensus.claims import Push
-from fdn.coordination.job_queue.failed_items import (
-    TRIES,
-    describe_second_move,
-    describe_set_aside,
-    failed_queue,
+from fdn.consensus.claims import PushItem
+from fdn.coordination.job_queue.dead_letter_queue import (
+    DEFAULT_TRIES,
+    dead_letter_queue,
+    describe_dead_letter,
+    describe_possible_duplicate,
     valid_tries,
 )
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NoQuorum, NotFound
-from fdn.failures import printable
-from fdn.repetition import repeat
+from fdn.system_requests.retry import with_retries
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.exception_reports import printable
 from fdn.values.raw_values import bytes_of
 
 __all__ = ("Queue",)
 
 _log = logging.getLogger("fdn.coordination.queue")
 _IDLE_S: Final = 3600.0  # after this time, an idle worker leaves the wait queue and joins it again
-_AGAIN_S: Final = 0.2
+_RETRY_S: Final = 0.2
 
 
 class Queue(Claimable):
@@ -48,9 +48,9 @@ class Queue(Claimable):
 
     _KIND = "queue"
 
-    def __init__(self, claim_service: ClaimService, name: str, *, tries: int = TRIES, **options: Any) -> None:
+    def __init__(self, claim_service: ClaimService, name: str, *, tries: int = DEFAULT_TRIES, **options: Any) -> None:
         # This function returns why an item must be dead-lettered without a try or a retry; "" accepts the item.
-        self._objection: Callable[[bytes], str] = options.pop("objection", lambda value: "")
+        self._rejection: Callable[[bytes], str] = options.pop("objection", lambda value: "")
         super().__init__(claim_service, name, **options)
         self._tries = valid_tries(tries)
 
@@ -60,7 +60,7 @@ class Queue(Claimable):
         Asking for the next item finishes the last one, unless it is released. An unreleased item returns to the queue
         when the loop ends by `break` or an exception.
         """
-        while (hold := await self._next_item(self._wait_for_item, self._outlasts)) is not None:
+        while (hold := await self._next_item(self._wait_for_item, self._is_retryable)) is not None:
             error: BaseException | None = None
             try:
                 yield hold
@@ -80,14 +80,14 @@ class Queue(Claimable):
         Raises:
             BadRequest: The item is too large, or the queue is full.
         """
-        said = bytes_of(value)
-        number: int = await self._claim_service.do(Push(self._wanted.name, said), to_seconds("timeout", timeout))
+        data = bytes_of(value)
+        number: int = await self._claim_service.execute(PushItem(self._spec.name, data), to_seconds("timeout", timeout))
         return number
 
     async def size(self) -> int:
         """Return the number of items that wait for a consumer."""
-        line = await self.look()
-        return 0 if line is None else line.items
+        queue = await self.look()
+        return 0 if queue is None else queue.items
 
     async def acquire(self, *, timeout: Duration | None = None) -> Hold:
         """Wait for the next item that has tries left; `timeout` starts again after an item is set aside.
@@ -99,12 +99,12 @@ class Queue(Claimable):
         service = self._claim_service
         wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
         ends_at = service.ends_at(wait)
-        if (hold := await self._next_item(lambda: self._enter(self._wanted, wait))) is not None:
+        if (hold := await self._next_item(lambda: self._acquire(self._spec, wait))) is not None:
             return hold
         # The queue of a draining node seems empty. `ends_at` raises as soon as the node has stopped.
         while service.ends_at(0.0) < ends_at:
-            await service.port.sleep(_AGAIN_S)
-        raise DeadlineExceeded(f"{self._wanted} gave no item, because this node drains", hint="use another node")
+            await service.port.sleep(_RETRY_S)
+        raise DeadlineExceeded(f"{self._spec} gave no item, because this node drains", hint="use another node")
 
     async def try_acquire(self) -> Hold | None:
         """Take the next item that has tries left, or return None if no item waits.
@@ -132,7 +132,7 @@ class Queue(Claimable):
     def failed(self) -> "Queue":
         """The dead-letter queue `NAME.failed`, which holds the items that were set aside."""
         return Queue(
-            self._claim_service, failed_queue(self._wanted.name), ttl=self._ttl, timeout=self._timeout, tries=0
+            self._claim_service, dead_letter_queue(self._spec.name), ttl=self._ttl, timeout=self._timeout, tries=0
         )
 
     async def retry_failed(self) -> int:
@@ -142,88 +142,92 @@ class Queue(Claimable):
             Conflict: This taker has lost an item during its move. The item may be in both queues.
             NoQuorum: No majority can be reached.
         """
-        name = self._wanted.name
+        name = self._spec.name
         failed = self.failed()
         moved, waiting = 0, await failed.size()
         while moved < waiting and (hold := await failed.try_acquire()) is not None:
             async with hold:
                 await self.put(hold.value)
             if hold.attempt > 1:
-                _log.warning("%s", describe_second_move(name, hold.value), extra={"queue": name})
+                _log.warning("%s", describe_possible_duplicate(name, hold.value), extra={"queue": name})
             moved += 1
         return moved
 
     async def _next_item(
-        self, take: Callable[[], Awaitable[Hold | None]], is_passing: Callable[[Error], bool] = lambda _: False
+        self, take: Callable[[], Awaitable[Hold | None]], is_transient: Callable[[Error], bool] = lambda _: False
     ) -> Hold | None:
         """Take items with `take` until one is usable, and dead-letter those that are rejected or out of tries.
 
-        An error during a move is raised, unless `is_passing` accepts it. The item then returns to the queue.
+        An error during a move is raised, unless `is_transient` accepts it. The item then returns to the queue.
         """
-        spent: list[Hold] = []  # an item that cannot be moved stays held until the next one is taken
+        exhausted: list[Hold] = []  # an item that cannot be moved stays held until the next one is taken
         try:
             hold = await take()
-            while hold is not None and (0 < self._tries < hold.attempt or self._objection(hold.value)):
-                spent.append(hold)
-                objection = self._objection(hold.value)
-                is_retried = self._tries is TRIES and not objection
-                reason = objection or f"was not finished in {hold.attempt - 1} tries"
+            while hold is not None and (0 < self._tries < hold.attempt or self._rejection(hold.value)):
+                exhausted.append(hold)
+                rejection = self._rejection(hold.value)
+                is_retried = self._tries is DEFAULT_TRIES and not rejection
+                reason = rejection or f"was not finished in {hold.attempt - 1} tries"
                 try:
-                    if await self._set_aside(hold, reason, is_retried):
-                        spent.pop()
+                    if await self._dead_letter(hold, reason, is_retried):
+                        exhausted.pop()
                 except Error as error:
-                    if not is_passing(error):
+                    if not is_transient(error):
                         raise
-                    spent.pop()._ticket.leave()
+                    exhausted.pop()._ticket.release_in_background()
                 # Nothing else would ever return an unmoved item with the default tries to a worker.
-                if unmoved := [it for it in spent if self._tries is TRIES and not self._objection(it.value)]:
+                if unmoved := [
+                    it for it in exhausted if self._tries is DEFAULT_TRIES and not self._rejection(it.value)
+                ]:
                     if (hold := await super().try_acquire()) is None:
-                        return spent.pop(spent.index(unmoved[-1]))
+                        return exhausted.pop(exhausted.index(unmoved[-1]))
                 else:
                     hold = await take()
             return hold
         finally:
-            for each in spent:
-                each._ticket.leave()
+            for each in exhausted:
+                each._ticket.release_in_background()
 
     async def _wait_for_item(self) -> Hold | None:
         """Wait through idle times and outages. Return None when the node drains, or the client is closed."""
         service = self._claim_service
         problem: type = DeadlineExceeded
 
-        def goes_on(error: Error) -> bool:
+        def should_retry(error: Error) -> bool:
             nonlocal problem
-            if service.is_ending() or not self._outlasts(error):
+            if service.is_ending() or not self._is_retryable(error):
                 return False
             if not isinstance(error, DeadlineExceeded) and problem is not (problem := type(error)):
-                _log.warning("the worker of %s waits: %s", self._wanted, error)
-            return service.ends_at(_IDLE_S) > service.port.steady() + _AGAIN_S  # a handler's deadline ends the wait
+                _log.warning("the worker of %s waits: %s", self._spec, error)
+            return service.ends_at(_IDLE_S) > service.port.steady() + _RETRY_S  # a handler's deadline ends the wait
 
         try:
-            return await repeat(lambda: self._enter(self._wanted, _IDLE_S), _AGAIN_S, when=goes_on, clock=service.port)
+            return await with_retries(
+                lambda: self._acquire(self._spec, _IDLE_S), _RETRY_S, when=should_retry, clock=service.port
+            )
         except Error as error:
             if service.is_ending() or error.facts.get("closed"):
                 return None
             raise
 
-    def _outlasts(self, error: Error) -> bool:
+    def _is_retryable(self, error: Error) -> bool:
         """Return whether a worker that iterates over this queue retries after `error`."""
-        is_passing = isinstance(error, Conflict) or self._claim_service.port.may_recover(error)
-        return is_passing and not error.facts.get("closed")
+        is_transient = isinstance(error, Conflict) or self._claim_service.port.may_recover(error)
+        return is_transient and not error.facts.get("closed")
 
     async def _fail(self, hold: Hold, cause: str = "") -> None:
         """Dead-letter an item if its last try has failed."""
         if 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
-            await self._set_aside(hold, f"failed in try {hold.attempt}{cause}", self._tries is TRIES)
+            await self._dead_letter(hold, f"failed in try {hold.attempt}{cause}", self._tries is DEFAULT_TRIES)
 
-    async def _set_aside(self, hold: Hold, reason: str, is_retried: bool) -> bool:
+    async def _dead_letter(self, hold: Hold, reason: str, is_retried: bool) -> bool:
         """Move an item to the dead-letter queue. Return False if that queue refuses it."""
         refusal = None
         try:
             await (self._claim_service.postpone(hold.name, hold.value) if is_retried else self.failed().put(hold.value))
         except (BadRequest, Denied, NotFound) as error:
             refusal = error
-        text = describe_set_aside(hold.name, hold.value, reason, refusal, is_retried)
+        text = describe_dead_letter(hold.name, hold.value, reason, refusal, is_retried)
         _log.log(logging.ERROR if refusal else logging.WARNING, "%s", text, extra={"queue": hold.name})
         if refusal is None:
             await hold.release()

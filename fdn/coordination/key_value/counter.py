@@ -6,7 +6,7 @@ from typing import Final
 from fdn.consensus.machine import Add, KeyValue
 from fdn.coordination.key_value.kv import Kv
 from fdn.errors import BadRequest
-from fdn.handle import Handle
+from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
 
 __all__ = ("RESTORED_MIN", "Counter", "Sequence")
@@ -30,15 +30,15 @@ class Counter(Handle):
 
     async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
         """Add `amount`, and return the new value. A counter starts at 0."""
-        return int((await self._added(amount, timeout)).value)
+        return int((await self._increment(amount, timeout)).value)
 
-    async def _added(self, amount: int, timeout: Duration | None = None) -> KeyValue:
+    async def _increment(self, amount: int, timeout: Duration | None = None) -> KeyValue:
         return (await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)).rows[0][0]
 
     async def get(self, *, timeout: Duration | None = None) -> int:
         """Return the current value."""
-        row = await self._kv.get(self._key, timeout=timeout)
-        return 0 if row is None else int(row.value)
+        entry = await self._kv.get(self._key, timeout=timeout)
+        return 0 if entry is None else int(entry.value)
 
 
 class Sequence(Handle):
@@ -47,7 +47,7 @@ class Sequence(Handle):
     In a restored cluster, the numbers continue above all numbers that the backed-up cluster can have given out.
     """
 
-    _NEEDS_TURNS = True
+    _NEEDS_LOCK = True
 
     def __init__(self, kv: Kv, name: str, block: int = 100) -> None:
         if block < 1:
@@ -73,5 +73,5 @@ class Sequence(Handle):
 
     async def _reserve(self) -> int:
         """Return the last number of a new block. A key that was created after a restore counts from its revision."""
-        row = await self._counter._added(self._block)
-        return int(row.value) + (row.created if row.created >= RESTORED_MIN else 0)
+        entry = await self._counter._increment(self._block)
+        return int(entry.value) + (entry.created if entry.created >= RESTORED_MIN else 0)

@@ -30,9 +30,9 @@ class OwnEphemeralKeys(dict[str, None]):
                 self.pop(oldest, None)
 
 
-def report_permanence(warnings: "WarningLog", verb: str, *, is_done: bool = False) -> None:
+def report_permanence(warnings: "WarningLog", method: str, *, is_done: bool = False) -> None:
     """Warn that a write makes an ephemeral key permanent. Unless the write `is_done`, `strict` raises `BadRequest`."""
     from fdn.runtime.diagnostics.call_site import call_site
 
     report = warnings.warn if is_done else warnings.warn_or_refuse
-    report(EPHEMERAL_KEY_MADE_PERMANENT, verb + call_site(), "the write makes an ephemeral key permanent")
+    report(EPHEMERAL_KEY_MADE_PERMANENT, method + call_site(), "the write makes an ephemeral key permanent")

@@ -25,17 +25,17 @@ from fdn.consensus.machine import (
     Txn,
     TxnResult,
 )
-from fdn.coordination.key_value.rows import EXPIRIES
-from fdn.coordination.raft_group.group import Group
-from fdn.coordination.requests.messages import Answer
+from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
+from fdn.coordination.raft_group.raft_driver import RaftDriver
+from fdn.coordination.requests.messages import ConsensusReply
 from fdn.coordination.requests.requester import Requester
 from fdn.errors import Error
 
-__all__ = ("Sweeper", "with_expiry", "without_expiry")
+__all__ = ("ExpirySweeper", "with_expiry", "without_expiry")
 
 _BATCH_KEYS: Final = 64  # each takes two of a transaction's 128 operations
 _FOLLOWER_DELAY_S: Final = 1.0  # a follower acts only if the leader does not, such as a leader of version 0.1.0
-_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 _TIMEOUT_S: Final = 5.0
 
 
@@ -51,7 +51,7 @@ def with_expiry(txn: Txn, ttl_s: float, now: float) -> Txn:
     """Return `txn` with an expiry record for each key that it writes. `now` is the wall clock."""
     value = msgspec.json.encode(_Expiry(ttl_s, now + ttl_s))
     then, otherwise = (
-        (*branch, *(Put(EXPIRIES + it.key, value) for it in branch if isinstance(it, Put | Add)))
+        (*branch, *(Put(EXPIRY_PREFIX + it.key, value) for it in branch if isinstance(it, Put | Add)))
         for branch in (txn.then, txn.otherwise)
     )
     return Txn(txn.when, then, otherwise, txn.guards)
@@ -63,7 +63,7 @@ def without_expiry(txn: Txn, result: TxnResult) -> TxnResult:
     return TxnResult(result.succeeded, result.rows[:count], result.revision)
 
 
-class Sweeper:
+class ExpirySweeper:
     """Deletes expired keys. Every log replica runs one, on the control plane's loop.
 
     A replica counts the `ttl` on its own monotonic clock, from the moment at which it applies the write. For records
@@ -73,18 +73,18 @@ class Sweeper:
 
     def __init__(
         self,
-        group: Group,
+        group: RaftDriver,
         requester: Requester,
         loop: asyncio.AbstractEventLoop,
         wall: Callable[[], float],
-        leads: Callable[[], bool],
+        is_leader: Callable[[], bool],
         is_time_confirmed: Callable[[], bool] = lambda: True,
     ) -> None:
         self._machine = group.machine
         self._requester = requester
         self._loop = loop
         self._wall = wall
-        self._leads = leads
+        self._is_leader = is_leader
         self._is_time_confirmed = is_time_confirmed
         self._has_guessed = False  # whether a record got its whole `ttl` because the time was unconfirmed
         self._replayed = group.log.last_index  # the log up to here was written before this start
@@ -105,7 +105,7 @@ class Sweeper:
         """Update the schedule from the expiry records that have changed."""
         seen, self._seen = self._seen, self._machine.index
         try:
-            changes = self._machine.history.since(seen + 1, EXPIRIES)
+            changes = self._machine.history.since(seen + 1, EXPIRY_PREFIX)
         except Compacted:
             self._scan()
         else:
@@ -114,7 +114,7 @@ class Sweeper:
             for change in changes:
                 self._due.pop(change.key, None)
                 if change.now is not None:
-                    self._note(change.now, is_fresh=change.revision - self._machine.skipped > self._replayed)
+                    self._track(change.now, is_fresh=change.revision - self._machine.skipped > self._replayed)
         if len(self._heap) > 2 * len(self._due) + _BATCH_KEYS:
             self._heap = sorted((at, key) for key, at in self._due.items())
         self._arm()
@@ -135,23 +135,23 @@ class Sweeper:
     def _scan(self) -> None:
         self._due.clear()
         start = ""
-        while rows := self._machine.get(Get(EXPIRIES, True, start)):
-            for row in rows:
-                self._note(row, is_fresh=False)
-            start = rows[-1].key + "\0"
+        while entries := self._machine.get(Get(EXPIRY_PREFIX, True, start)):
+            for entry in entries:
+                self._track(entry, is_fresh=False)
+            start = entries[-1].key + "\0"
 
-    def _note(self, row: KeyValue, is_fresh: bool) -> None:
+    def _track(self, entry: KeyValue, is_fresh: bool) -> None:
         """Schedule the deletion for an expiry record. `is_fresh` means that it was written just now, not replayed."""
         try:
-            expiry = _decode(row.value)
+            expiry = _decode(entry.value)
         except ValueError:
             return  # a user's own entry under the prefix
         is_guess = not is_fresh and not self._is_time_confirmed()
         self._has_guessed |= is_guess
         left_s = expiry.ttl_s if is_fresh or is_guess else min(expiry.ttl_s, expiry.at - self._wall())
-        self._plan(row.key, self._loop.time() + left_s)
+        self._schedule(entry.key, self._loop.time() + left_s)
 
-    def _plan(self, key: str, at: float) -> None:
+    def _schedule(self, key: str, at: float) -> None:
         self._due[key] = at
         heapq.heappush(self._heap, (at, key))
 
@@ -166,7 +166,7 @@ class Sweeper:
 
     def _sweep(self) -> None:
         assert self._timer is not None
-        delay_s = 0.0 if self._leads() else _FOLLOWER_DELAY_S
+        delay_s = 0.0 if self._is_leader() else _FOLLOWER_DELAY_S
         now, self._timer = max(self._loop.time(), self._timer.when()), None
         keys: dict[str, float] = {}
         while self._heap and self._heap[0][0] + delay_s <= now and len(keys) < _BATCH_KEYS:
@@ -177,23 +177,23 @@ class Sweeper:
             self._arm(delay_s)
             return
         self._is_busy = True
-        self._requester.do(self._deletion(keys), _TIMEOUT_S, lambda answer: self._on_answer(keys, answer))
+        self._requester.execute(self._deletion(keys), _TIMEOUT_S, lambda reply: self._on_reply(keys, reply))
 
     def _deletion(self, expiries: dict[str, float]) -> Txn:
         """Return the transaction that deletes these expiry records, and each key that has not been rewritten."""
         when, then = [], []
-        for expiry in (row for key in expiries for row in self._machine.get(Get(key))):
-            key = expiry.key.removeprefix(EXPIRIES)
-            is_current = any(row.modified == expiry.modified for row in self._machine.get(Get(key)))
+        for expiry in (entry for key in expiries for entry in self._machine.get(Get(key))):
+            key = expiry.key.removeprefix(EXPIRY_PREFIX)
+            is_current = any(entry.modified == expiry.modified for entry in self._machine.get(Get(key)))
             when.append(Compare(key if is_current else expiry.key, Property.MODIFIED, Operator.EQUAL, expiry.modified))
             then += [Delete(expiry.key), Delete(key)] if is_current else [Delete(expiry.key)]
         return Txn(tuple(when), tuple(then))
 
-    def _on_answer(self, keys: dict[str, float], answer: Answer | Error) -> None:
+    def _on_reply(self, keys: dict[str, float], reply: ConsensusReply | Error) -> None:
         """Reschedule the remaining keys: a key of the batch was written meanwhile, or no majority replied."""
         self._is_busy = False
-        was_raced = isinstance(answer, Answer) and isinstance(answer.result, TxnResult) and self._leads()
+        was_raced = isinstance(reply, ConsensusReply) and isinstance(reply.result, TxnResult) and self._is_leader()
         for key, at in keys.items():
             if self._due.get(key) == at:
-                self._plan(key, self._loop.time() + (0.0 if was_raced else _AGAIN_S))
+                self._schedule(key, self._loop.time() + (0.0 if was_raced else _RETRY_S))
         self._arm()

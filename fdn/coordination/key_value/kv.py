@@ -1,7 +1,7 @@
 """`node.kv`: the key-value store over a node's own session.
 
-`fdn.coordination.key_value.verbs` holds the methods that it shares with clients. Requests go straight to `Bridge` as
-structs, because a system request would convert each of them twice.
+`fdn.coordination.key_value.verbs` holds the methods that it shares with clients. Requests go straight to
+`ConsensusBridge` as structs, because a system request would convert each of them twice.
 """
 
 import asyncio
@@ -13,18 +13,18 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.machine import Get, Guard, KeyChange, KeyValue, Put, Txn, TxnResult
-from fdn.coordination.key_value.cursor import next_cursor, revision_of
 from fdn.coordination.key_value.expiry import without_expiry
+from fdn.coordination.key_value.idle_watches import IdleWatch, IdleWatchPoller
 from fdn.coordination.key_value.kv_requests import read_kind, transaction_of
-from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
-from fdn.coordination.key_value.resting import Rest, RestingWatches
+from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
+from fdn.coordination.key_value.reserved_keys import covers_reserved_keys, spare_reserved_keys
 from fdn.coordination.key_value.results import RowTuple
-from fdn.coordination.key_value.rows import guard_of, ttl_seconds
-from fdn.coordination.key_value.verbs import Compacted, Consistency, Guarding, KvVerbs
-from fdn.coordination.requests.bridge import Bridge
-from fdn.coordination.requests.messages import OTHER_HISTORY, Changes, QuestionKind, WatchFor
+from fdn.coordination.key_value.verbs import Compacted, Consistency, Guarding, KvMethods
+from fdn.coordination.key_value.watch_cursor import next_cursor, revision_of
+from fdn.coordination.requests.loop_bridge import ConsensusBridge
+from fdn.coordination.requests.messages import OTHER_HISTORY, ConsensusRequestKind, KeyWatchReply, KeyWatchRequest
 from fdn.coordination.requests.time_limit import before_deadline
-from fdn.port import Port
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("Compacted", "Consistency", "Guarding", "Kv")
@@ -32,7 +32,7 @@ __all__ = ("Compacted", "Consistency", "Guarding", "Kv")
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
+class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
     """The cluster's key-value store: `node.kv`. Use it on the node's event loop.
 
     An acknowledged write survives the loss of any minority of voters. Keys are strings, and values are bytes or typed
@@ -47,12 +47,12 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
     _LISTING = RowTuple
     _DELETION_NUMBER = "count"
 
-    def __init__(self, port: Port, bridge: Bridge, check: Callable[[], None]) -> None:
+    def __init__(self, port: Port, bridge: ConsensusBridge, check: Callable[[], None]) -> None:
         super().__init__(port)
         self._bridge = bridge
         self._check = check
         self._timeout_s = port.timeout_s
-        self._resting = RestingWatches(self._ask_changes, self._WAIT_S)
+        self._idle_watches = IdleWatchPoller(self._request_changes, self._WAIT_S)
 
     def _timeout(self, timeout: Duration | None) -> float:
         self._check()  # every request computes its time limit first, so the check belongs here
@@ -61,66 +61,71 @@ class Kv(KvVerbs[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
     async def _read(
         self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = "linearizable", max_age: Any = None
     ) -> dict[str, Any]:
-        question = _encode(Get(**wanted))
+        body = _encode(Get(**wanted))
         max_age_s = 0.0 if max_age is None else to_seconds("max_age", max_age)
-        answer: Any = await self._bridge.ask(read_kind(consistency), question, self._timeout(timeout), max_age_s)
-        return {"rows": answer.result.rows[0], "revision": answer.result.revision, "age_s": answer.age_s}
+        reply: Any = await self._bridge.send_request(read_kind(consistency), body, self._timeout(timeout), max_age_s)
+        return {"rows": reply.result.rows[0], "revision": reply.result.revision, "age_s": reply.age_s}
 
     def _put(self, key: str, value: bytes, ephemeral: bool, *options: Any) -> Awaitable[TxnResult]:
         """Commit one write. This commonest case builds the `Txn` directly, without the maps of `_commit`."""
         ttl, guard, timeout = options
-        return self._do(Txn(then=(Put(key, value, ephemeral),), guards=_guards(guard)), timeout, ttl)
+        return self._execute(Txn(then=(Put(key, value, ephemeral),), guards=_guards(guard)), timeout, ttl)
 
     async def _commit(self, steps: dict[str, Any], ttl: Any, guard: Any, timeout: Duration | None) -> TxnResult:
-        return await self._do(transaction_of(steps, _guards(guard)), timeout, ttl)
+        return await self._execute(transaction_of(steps, _guards(guard)), timeout, ttl)
 
-    async def _do(self, operation: Txn, timeout: Duration | None, ttl: Duration | None = None) -> TxnResult:
+    async def _execute(self, operation: Txn, timeout: Duration | None, ttl: Duration | None = None) -> TxnResult:
         timeout_s = self._timeout(timeout)
         if ttl is not None and (ttl_s := ttl_seconds(ttl)) is not None:
-            return without_expiry(operation, await self._do(await self._bridge.expiring(operation, ttl_s), timeout))
-        if covers_own_keys(operation):
-            commit = functools.partial(self._do, timeout=timeout)
-            return await spare_own_keys(
-                operation, lambda get: self._bridge.ask(QuestionKind.READ, _encode(get), timeout_s), commit, commit
+            return without_expiry(
+                operation, await self._execute(await self._bridge.expiring(operation, ttl_s), timeout)
             )
-        return (await self._bridge.do(operation, timeout_s)).txn_result()
+        if covers_reserved_keys(operation):
+            commit = functools.partial(self._execute, timeout=timeout)
+            return await spare_reserved_keys(
+                operation,
+                lambda get: self._bridge.send_request(ConsensusRequestKind.READ, _encode(get), timeout_s),
+                commit,
+                commit,
+            )
+        return (await self._bridge.execute(operation, timeout_s)).txn_result()
 
     async def _next_revision(self, key: str, prefix: bool) -> int:
-        found: Changes = await super()._next_changes(key, prefix, 0)
+        found: KeyWatchReply = await super()._next_changes(key, prefix, 0)
         return found.next
 
-    async def _next_changes(self, key: str, prefix: bool, since: int, timeout_s: float = math.inf) -> Changes:
+    async def _next_changes(self, key: str, prefix: bool, since: int, timeout_s: float = math.inf) -> KeyWatchReply:
         """Wait for changes. After an empty reply, the watch shares one long poll with the other idle watches."""
         if timeout_s < math.inf:
             async with asyncio.timeout(timeout_s):
                 return await self._next_changes(key, prefix, since)
-        rest: Rest | None = None
+        idle: IdleWatch | None = None
         try:
             while True:
-                found: Changes = await super()._next_changes(key, prefix, since)
+                found: KeyWatchReply = await super()._next_changes(key, prefix, since)
                 if found.changes or found.compacted:
                     return found
                 since = found.next
-                if rest is None:
-                    if self._resting.is_full:
-                        self._resting = RestingWatches(self._ask_changes, self._WAIT_S)
-                    rest = self._resting.add(key, prefix, since)
-                elif rest.is_covered or rest.woken.done():
-                    if not (unchanged_before := await rest.woken):
+                if idle is None:
+                    if self._idle_watches.is_full:
+                        self._idle_watches = IdleWatchPoller(self._request_changes, self._WAIT_S)
+                    idle = self._idle_watches.add(key, prefix, since)
+                elif idle.is_covered or idle.woken.done():
+                    if not (unchanged_before := await idle.woken):
                         return OTHER_HISTORY
-                    since, rest = max(since, unchanged_before), None
+                    since, idle = max(since, unchanged_before), None
         finally:
-            if rest is not None:
-                rest.woken.cancel()
+            if idle is not None:
+                idle.woken.cancel()
 
-    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> Changes:
+    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> KeyWatchReply:
         self._check()
-        return await self._ask_changes(WatchFor(key, prefix, since, wait_s if since else 0.0, skip=skip))
+        return await self._request_changes(KeyWatchRequest(key, prefix, since, wait_s if since else 0.0, skip=skip))
 
-    async def _ask_changes(self, wanted: WatchFor) -> Changes:
-        question = _encode(msgspec.structs.replace(wanted, since=revision_of(wanted.since)))
-        changes = (await self._bridge.ask(QuestionKind.WATCH, question, 2 * self._WAIT_S)).result
-        assert isinstance(changes, Changes)
+    async def _request_changes(self, wanted: KeyWatchRequest) -> KeyWatchReply:
+        body = _encode(msgspec.structs.replace(wanted, since=revision_of(wanted.since)))
+        changes = (await self._bridge.send_request(ConsensusRequestKind.WATCH, body, 2 * self._WAIT_S)).result
+        assert isinstance(changes, KeyWatchReply)
         cursor = next_cursor(wanted.since, changes.next, changes.nonces)
         return OTHER_HISTORY if cursor is None else msgspec.structs.replace(changes, next=cursor)
 

@@ -18,7 +18,6 @@ from fdn.consensus.machine import (
     CloseSession,
     Compare,
     Delete,
-    Do,
     Get,
     Guard,
     KeyChange,
@@ -27,32 +26,37 @@ from fdn.consensus.machine import (
     Operator,
     Property,
     Put,
+    SessionCommand,
     Txn,
     TxnResult,
 )
 from fdn.coordination.key_value.expiry import without_expiry
-from fdn.coordination.key_value.own_keys import covers_own_keys, spare_own_keys
-from fdn.coordination.key_value.rows import is_shown
-from fdn.coordination.requests.awaiting import answer_to, carry_out
-from fdn.coordination.requests.messages import Answer, Changes, QuestionKind, WatchFor
+from fdn.coordination.key_value.kv_validation import is_shown
+from fdn.coordination.key_value.reserved_keys import covers_reserved_keys, spare_reserved_keys
+from fdn.coordination.requests.awaiting import execute_operation, send_request
+from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind, KeyWatchReply, KeyWatchRequest
 from fdn.coordination.requests.requester import Requester, new_handle
 from fdn.errors import BadRequest, Overloaded
-from fdn.runtime.control.control_requests import asking
+from fdn.runtime.control.control_requests import requester_var
 from fdn.runtime.control.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_of, read
 
 __all__ = ("KvRequests", "Seconds", "read_kind", "transaction_of")
 
 _SWEEP_S: Final = 60.0  # between two searches for sessions that their clients have abandoned
-_READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
+_READS: Final = {
+    "linearizable": ConsensusRequestKind.READ,
+    "lease": ConsensusRequestKind.LEASE_READ,
+    "local": ConsensusRequestKind.LOCAL_READ,
+}
 
 Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]  # NaN is refused, too: a timer set to it upsets all others
 
 
-class _Asked(msgspec.Struct, forbid_unknown_fields=True):
+class _KvPayload(msgspec.Struct, forbid_unknown_fields=True):
     timeout_s: float = TIMEOUT_S
 
 
-class _Get(_Asked):
+class _Get(_KvPayload):
     key: str = ""
     prefix: bool = False
     start: str = ""
@@ -91,7 +95,7 @@ class _Guard(msgspec.Struct, forbid_unknown_fields=True):
     kind: ClaimKind = ClaimKind.LOCK
 
 
-class _Txn(_Asked):
+class _Txn(_KvPayload):
     when: tuple[_Condition, ...] = ()
     then: tuple[_Operation, ...] = ()
     otherwise: tuple[_Operation, ...] = ()
@@ -103,7 +107,7 @@ class _Txn(_Asked):
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
 
 
-class _Watch(_Asked):
+class _Watch(_KvPayload):
     key: str = ""
     prefix: bool = True
     since: int = 0
@@ -111,14 +115,14 @@ class _Watch(_Asked):
     skip: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
-class _Session(_Asked):
+class _Session(_KvPayload):
     session: int = 0
     owner: str = "client"
     ttl_s: Seconds = 15.0
     delay_s: Seconds = 0.0
 
 
-class _Opened(NamedTuple):
+class _OpenedSession(NamedTuple):
     """A session that a client has opened at this node, tracked for the limits on their number."""
 
     owner: bytes | str
@@ -145,10 +149,10 @@ class KvRequests:
         self._requester = requester
         self._loop = loop
         self._sessions_max = sessions_max
-        self._opened: dict[int, _Opened] = {}  # by handle
+        self._opened: dict[int, _OpenedSession] = {}  # by handle
         self._sweep_at = 0.0
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         """Serve one request, and return the payload of its reply.
 
         Raises:
@@ -164,76 +168,83 @@ class KvRequests:
                 return await self._watch(read(payload, _Watch))
         return await self._session(name, read(payload, _Session))
 
-    async def _get(self, wanted: _Get) -> dict[str, Any]:
-        question = Get(wanted.key, wanted.prefix, wanted.start, wanted.limit)
-        answer = await self._ask(read_kind(wanted.consistency), question, wanted.timeout_s, wanted.max_age_s)
-        result = answer.txn_result()
-        age_s = answer.age_s if answer.age_s < TIMEOUT_MAX_S else None
-        return {"rows": _rows(result.rows[0]), "count": result.totals[0], "revision": result.revision, "age_s": age_s}
+    async def _get(self, fields: _Get) -> dict[str, Any]:
+        request = Get(fields.key, fields.prefix, fields.start, fields.limit)
+        reply = await self._request(read_kind(fields.consistency), request, fields.timeout_s, fields.max_age_s)
+        result = reply.txn_result()
+        age_s = reply.age_s if reply.age_s < TIMEOUT_MAX_S else None
+        return {
+            "rows": _entry_maps(result.rows[0]),
+            "count": result.totals[0],
+            "revision": result.revision,
+            "age_s": age_s,
+        }
 
-    async def _txn(self, wanted: _Txn) -> dict[str, Any]:
-        asked = _transaction(wanted, tuple(Guard(guard.kind, guard.name, guard.token) for guard in wanted.guards))
-        operation = asked if wanted.ttl_s is None else self._expiring(asked, wanted.ttl_s)
-        if covers_own_keys(operation):
-            read_rows = functools.partial(self._ask, QuestionKind.READ, timeout_s=wanted.timeout_s)
-            unnumbered = functools.partial(self._commit, _Txn(wanted.timeout_s))
-            result = await spare_own_keys(operation, read_rows, functools.partial(self._commit, wanted), unnumbered)
+    async def _txn(self, fields: _Txn) -> dict[str, Any]:
+        requested = _transaction(fields, tuple(Guard(guard.kind, guard.name, guard.token) for guard in fields.guards))
+        operation = requested if fields.ttl_s is None else self._expiring(requested, fields.ttl_s)
+        if covers_reserved_keys(operation):
+            read_entries = functools.partial(self._request, ConsensusRequestKind.READ, timeout_s=fields.timeout_s)
+            unnumbered = functools.partial(self._commit, _Txn(fields.timeout_s))
+            result = await spare_reserved_keys(
+                operation, read_entries, functools.partial(self._commit, fields), unnumbered
+            )
         else:
-            result = await self._commit(wanted, operation)
-        result = without_expiry(asked, result)
+            result = await self._commit(fields, operation)
+        result = without_expiry(requested, result)
         return {
             "succeeded": result.succeeded,
-            "rows": list(map(_rows, result.rows)),
+            "rows": list(map(_entry_maps, result.rows)),
             "count": sum(result.totals),
             "revision": result.revision,
         }
 
-    async def _commit(self, wanted: _Txn, operation: Txn) -> TxnResult:
-        if not wanted.session:
-            return (await carry_out(self._requester, operation, bounded(wanted.timeout_s))).txn_result()
-        command = Do(wanted.session, wanted.sequence, wanted.acknowledged, operation)
-        return (await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)).txn_result()
+    async def _commit(self, fields: _Txn, operation: Txn) -> TxnResult:
+        if not fields.session:
+            return (await execute_operation(self._requester, operation, bounded(fields.timeout_s))).txn_result()
+        command = SessionCommand(fields.session, fields.sequence, fields.acknowledged, operation)
+        return (await self._request(ConsensusRequestKind.COMMAND, command, fields.timeout_s)).txn_result()
 
-    async def _watch(self, wanted: _Watch) -> dict[str, Any]:
-        if not wanted.since and wanted.wait_s:  # a retried poll must start at the same revision
-            now = await self._watch(msgspec.structs.replace(wanted, wait_s=0.0))
-            wanted = msgspec.structs.replace(wanted, since=now["next"])
-        question = WatchFor(
-            wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s), skip=wanted.skip
+    async def _watch(self, fields: _Watch) -> dict[str, Any]:
+        if not fields.since and fields.wait_s:  # a retried poll must start at the same revision
+            now = await self._watch(msgspec.structs.replace(fields, wait_s=0.0))
+            fields = msgspec.structs.replace(fields, since=now["next"])
+        request = KeyWatchRequest(
+            fields.key, fields.prefix, fields.since, min(fields.wait_s, fields.timeout_s), skip=fields.skip
         )
-        answer = await self._ask(QuestionKind.WATCH, question, wanted.timeout_s)
-        changes = answer.result
-        assert isinstance(changes, Changes)
-        shown = [_change(each) for each in changes.changes if is_shown(each.key, wanted.key)]
+        reply = await self._request(ConsensusRequestKind.WATCH, request, fields.timeout_s)
+        changes = reply.result
+        assert isinstance(changes, KeyWatchReply)
+        shown = [_change(each) for each in changes.changes if is_shown(each.key, fields.key)]
         found = {"changes": shown, "next": changes.next, "compacted": changes.compacted, "nonces": changes.nonces}
-        return found if wanted.skip is None else found | {"skip": changes.skip}
+        return found if fields.skip is None else found | {"skip": changes.skip}
 
-    async def _session(self, name: str, wanted: _Session) -> Any:
+    async def _session(self, name: str, fields: _Session) -> Any:
         if name == "fdn.session.open":
-            return await self._open(wanted)
+            return await self._open(fields)
         if name == "fdn.session.renew":
-            answer = await self._ask(QuestionKind.RENEW, wanted.session, wanted.timeout_s)
-            if answer.result and wanted.session in self._opened:
-                opened = self._opened[wanted.session]
-                self._opened[wanted.session] = opened._replace(ends_at=self._loop.time() + opened.ttl_s)
-            return bool(answer.result)
-        answer = await self._ask(QuestionKind.COMMAND, CloseSession(wanted.session), wanted.timeout_s)
-        self._opened.pop(wanted.session, None)
-        return answer.result
+            reply = await self._request(ConsensusRequestKind.RENEW, fields.session, fields.timeout_s)
+            if reply.result and fields.session in self._opened:
+                opened = self._opened[fields.session]
+                self._opened[fields.session] = opened._replace(ends_at=self._loop.time() + opened.ttl_s)
+            return bool(reply.result)
+        reply = await self._request(ConsensusRequestKind.COMMAND, CloseSession(fields.session), fields.timeout_s)
+        self._opened.pop(fields.session, None)
+        return reply.result
 
-    async def _open(self, wanted: _Session) -> Any:
-        owner = asking.get()
-        self._make_room(owner)
+    async def _open(self, fields: _Session) -> Any:
+        owner = requester_var.get()
+        self._check_session_limits(owner)
         handle = new_handle()
-        self._opened[handle] = _Opened(owner, wanted.ttl_s, self._loop.time() + wanted.ttl_s)
-        command = OpenSession(wanted.owner, wanted.ttl_s, wanted.delay_s, handle)
+        self._opened[handle] = _OpenedSession(owner, fields.ttl_s, self._loop.time() + fields.ttl_s)
+        command = OpenSession(fields.owner, fields.ttl_s, fields.delay_s, handle)
         try:
-            return (await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)).result
+            return (await self._request(ConsensusRequestKind.COMMAND, command, fields.timeout_s)).result
         except BadRequest:  # after any other error, the session may exist
             self._opened.pop(handle, None)
             raise
 
-    def _make_room(self, owner: bytes | str) -> None:
+    def _check_session_limits(self, owner: bytes | str) -> None:
         """Forget the expired sessions, and raise `Overloaded` if `owner` may not open another."""
         each_max = self._sessions_max // 2
         now = self._loop.time()
@@ -251,11 +262,13 @@ class KvRequests:
             f"{whose} have opened {count} sessions at this node, {bound}", hint="close some, or ask another node"
         )
 
-    async def _ask(self, about: QuestionKind, question: Any, timeout_s: float, max_age_s: float = 0.0) -> Answer:
-        return await answer_to(self._requester, about, question, bounded(timeout_s), max_age_s)
+    async def _request(
+        self, kind: ConsensusRequestKind, request: Any, timeout_s: float, max_age_s: float = 0.0
+    ) -> ConsensusReply:
+        return await send_request(self._requester, kind, request, bounded(timeout_s), max_age_s)
 
 
-def read_kind(consistency: str) -> QuestionKind:
+def read_kind(consistency: str) -> ConsensusRequestKind:
     """Return the kind of request for a read with this `consistency=`."""
     if consistency not in _READS:
         raise BadRequest(f"consistency={consistency!r}", hint=f"expected one of {', '.join(_READS)}")
@@ -267,39 +280,39 @@ def transaction_of(steps: Mapping[str, Any], guards: tuple[Guard, ...]) -> Txn:
     return _transaction(read(steps, _Txn), guards)
 
 
-def _transaction(said: _Txn, guards: tuple[Guard, ...]) -> Txn:
-    when = tuple(map(_condition, said.when))
-    return Txn(when, tuple(map(_operation, said.then)), tuple(map(_operation, said.otherwise)), guards)
+def _transaction(fields: _Txn, guards: tuple[Guard, ...]) -> Txn:
+    when = tuple(map(_condition, fields.when))
+    return Txn(when, tuple(map(_operation, fields.then)), tuple(map(_operation, fields.otherwise)), guards)
 
 
-def _condition(said: _Condition) -> Compare:
-    operator = Operator[said.operator.upper()]
-    if said.value is not None:
-        return Compare(said.key, Property.VALUE, operator, value=bytes_of(said.value))
-    if said.modified is not None:
-        return Compare(said.key, Property.MODIFIED, operator, said.modified)
-    if said.version is not None:
-        return Compare(said.key, Property.VERSION, operator, said.version)
-    if said.created is not None:
-        return Compare(said.key, Property.CREATED, operator, said.created)
-    raise BadRequest(f"a condition about {said.key!r} without value, modified or version")
+def _condition(fields: _Condition) -> Compare:
+    operator = Operator[fields.operator.upper()]
+    if fields.value is not None:
+        return Compare(fields.key, Property.VALUE, operator, value=bytes_of(fields.value))
+    if fields.modified is not None:
+        return Compare(fields.key, Property.MODIFIED, operator, fields.modified)
+    if fields.version is not None:
+        return Compare(fields.key, Property.VERSION, operator, fields.version)
+    if fields.created is not None:
+        return Compare(fields.key, Property.CREATED, operator, fields.created)
+    raise BadRequest(f"a condition about {fields.key!r} without value, modified or version")
 
 
-def _operation(said: _Operation) -> Put | Delete | Get | Add:
-    match said.op:
+def _operation(fields: _Operation) -> Put | Delete | Get | Add:
+    match fields.op:
         case "put":
-            return Put(said.key, bytes_of(said.value), said.ephemeral)
+            return Put(fields.key, bytes_of(fields.value), fields.ephemeral)
         case "delete":
-            return Delete(said.key, said.prefix)
+            return Delete(fields.key, fields.prefix)
         case "get":
-            return Get(said.key, said.prefix, said.start, said.limit)
+            return Get(fields.key, fields.prefix, fields.start, fields.limit)
         case "add":
-            return Add(said.key, said.amount)
-    raise BadRequest(f"op={said.op!r}", hint="expected put, add, delete or get")
+            return Add(fields.key, fields.amount)
+    raise BadRequest(f"op={fields.op!r}", hint="expected put, add, delete or get")
 
 
-def _rows(rows: tuple[KeyValue, ...]) -> list[dict[str, Any]]:
-    return list(map(asdict, rows))
+def _entry_maps(entries: tuple[KeyValue, ...]) -> list[dict[str, Any]]:
+    return list(map(asdict, entries))
 
 
 def _change(change: KeyChange) -> Mapping[str, Any]:

@@ -3,14 +3,14 @@
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
-from fdn.coordination.key_value.rows import is_shown
+from fdn.coordination.key_value.kv_validation import is_shown
 from fdn.errors import BadRequest, Error
-from fdn.reasons import reason_of
+from fdn.system_requests.reason_codes import reason_of
 from fdn.values.raw_values import valid_text
 
-__all__ = ("ROWS_MAX", "pages")
+__all__ = ("PAGE_ENTRIES_MAX", "pages")
 
-ROWS_MAX: Final = 1000  # `MachineLimits.rows_max`: a shorter page is the last one
+PAGE_ENTRIES_MAX: Final = 1000  # `MachineLimits.rows_max`: a shorter page is the last one
 
 
 async def pages(
@@ -26,21 +26,21 @@ async def pages(
     """
     if type(limit) is not int or limit < 0:
         raise BadRequest(f"limit={limit!r}", hint="expected a number of rows, or 0 for all")
-    wanted = {"key": valid_text("the prefix", prefix), "prefix": True, "start": valid_text("start", start)}
+    fields = {"key": valid_text("the prefix", prefix), "prefix": True, "start": valid_text("start", start)}
     left = limit or 2**63
-    size = ROWS_MAX
-    while size := min(size, left, ROWS_MAX):
+    size = PAGE_ENTRIES_MAX
+    while size := min(size, left, PAGE_ENTRIES_MAX):
         try:
-            page = await read(wanted | {"limit": size})
+            page = await read(fields | {"limit": size})
         except Error as error:
             if size == 1 or reason_of(error) != "too_large":
                 raise
             size = max(1, size // 8)
             continue
-        shown = [row for row in page["rows"] if is_shown(row["key"], prefix)]
+        shown = [entry for entry in page["rows"] if is_shown(entry["key"], prefix)]
         yield page | {"rows": shown}
         if len(page["rows"]) < size:
             return
-        wanted["start"] = page["rows"][-1]["key"] + "\0"
+        fields["start"] = page["rows"][-1]["key"] + "\0"
         left -= len(shown)
         size += size // 4 + 1

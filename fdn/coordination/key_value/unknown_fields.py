@@ -15,25 +15,25 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
-from fdn.messages.row_codec import encode_row, row_decoder
+from fdn.messages.kv_codec import encode_kv_value, kv_value_decoder
 
 __all__ = ("with_unknown_fields",)
 
 _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode  # a decimal keeps all its digits
-_spell: Final = msgspec.json.encode
+_encode: Final = msgspec.json.encode
 
 
 def with_unknown_fields(stored: bytes, new: bytes, kind: Any, on_loss: Callable[[], None]) -> bytes:
     """Return `new` with the fields of `stored` that `kind` lacks. Call `on_loss` if some of them cannot be kept."""
     if kind in (bytes, str) or not new.startswith((b"{", b"[")):
         return new
-    decode = row_decoder(kind)
+    decode = kv_value_decoder(kind)
     unplaced: list[Any] = []
     try:
-        if (known := encode_row(decode("", stored), kind)) == stored:
+        if (known := encode_kv_value(decode("", stored), kind)) == stored:
             return new
-        merged = _spell(_merged(_parse(stored), _parse(known), _parse(new), unplaced))
-        is_equivalent = encode_row(decode("", merged), kind) == encode_row(decode("", new), kind)
+        merged = _encode(_merged(_parse(stored), _parse(known), _parse(new), unplaced))
+        is_equivalent = encode_kv_value(decode("", merged), kind) == encode_kv_value(decode("", new), kind)
     except (BadRequest, RecursionError):
         is_equivalent = False
     if unplaced or not is_equivalent:
@@ -71,10 +71,10 @@ def _origins(items: list[Any], former: list[Any]) -> dict[int, int]:
     free = set(range(len(former))) - origins.keys()
     owners = collections.defaultdict(list)
     for at, item in enumerate(former):
-        for mark in (_spell(item), *_texts(item)):
+        for mark in (_encode(item), *_texts(item)):
             owners[mark].append(at)
     for at, item in enumerate(items):
-        if at not in origins and (equal := next((it for it in owners[_spell(item)] if it in free), None)) is not None:
+        if at not in origins and (equal := next((it for it in owners[_encode(item)] if it in free), None)) is not None:
             free.remove(origins.setdefault(at, equal))
     for at, item in enumerate(items):
         named = {owners[mark][0] for mark in _texts(item) if len(owners[mark]) == 1} & free

@@ -14,33 +14,33 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from fdn.background import done_within
 from fdn.coordination.key_value.ephemeral import report_permanence
-from fdn.coordination.key_value.rows import EXPIRIES, cas_condition, ttl_seconds
+from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, cas_condition, ttl_seconds
 from fdn.coordination.key_value.unknown_fields import with_unknown_fields
 from fdn.errors import BadRequest, DeadlineExceeded, Denied
-from fdn.messages.row_codec import encode_row, row_decoder
+from fdn.messages.kv_codec import encode_kv_value, kv_value_decoder
+from fdn.scopes.background import done_within
 from fdn.values.durations import Duration
 from fdn.values.raw_values import valid_text
 from fdn.warnings.state import UPDATE_DROPS_EXPIRY, UPDATE_DROPS_FIELDS
 
 if TYPE_CHECKING:
-    from fdn.coordination.key_value.verbs import KvVerbs
+    from fdn.coordination.key_value.verbs import KvMethods
 
-__all__ = ("Updates",)
+__all__ = ("KvUpdater",)
 
 # Delays are counted in round trips of a write. A process near the leader wins every race that it enters. For fairness,
 # a winner leaves a gap before its next write. The gap doubles while other processes write the key too.
-_GAP_TRIPS_LEAST: Final = 6
+_GAP_TRIPS_MIN: Final = 6
 _GAP_TRIPS_MAX: Final = 48
 _TURNS_MAX: Final = 16  # writes of one process between two gaps, while its callers wait or it has no rival
 _BACKOFF_TRIPS: Final = 6
-_TRIP_S_LEAST: Final = 0.0005
+_TRIP_S_MIN: Final = 0.0005
 _TRIP_S_MAX: Final = 0.1
 _KEY_BYTES_MAX: Final = 1024  # `MachineLimits.key_bytes_max`
 
 
-class _Written(NamedTuple):
+class _LastWrite(NamedTuple):
     """The latest successful write of a handle. It can stand in for the stored entry, which saves a read.
 
     Attributes:
@@ -58,23 +58,23 @@ class _Written(NamedTuple):
     session: bool = False  # true for an ephemeral key, like `KeyValue.session`
 
 
-_NOTHING: Final = _Written("", b"", 0, -math.inf, 0.0)
+_NOTHING: Final = _LastWrite("", b"", 0, -math.inf, 0.0)
 
 
-class Updates:
+class KvUpdater:
     """The running updates of one `kv` handle. On a blocking client, the callers are threads."""
 
-    def __init__(self, kv: "KvVerbs[Any, Any, Any, Any]") -> None:
+    def __init__(self, kv: "KvMethods[Any, Any, Any, Any]") -> None:
         self._kv = kv
         self._warnings = kv._port.warnings
         self._may_read_expiries = True
         self._clock = clock = kv._port.steady
         self._blocks = blocks = kv._port.blocks
         # seeded from the clock, so that runs in virtual time are reproducible
-        self._chance = (random.Random() if blocks else random.Random(clock())).random
+        self._random = (random.Random() if blocks else random.Random(clock())).random
         self._lock = threading.Lock()
         self._queues: dict[str, collections.deque[Any]] = {}  # an event for each caller; the first caller has its turn
-        self._written: dict[str, _Written] = {}  # for the keys in `_queues`
+        self._written: dict[str, _LastWrite] = {}  # for the keys in `_queues`
         self._last = _NOTHING
 
     async def run(self, key: str, kind: Any, function: Callable[[Any], Any], default: Any, **options: Any) -> Any:
@@ -88,45 +88,47 @@ class Updates:
             raise BadRequest(f"update({key!r}): {function!r:.80} is not a function", hint="such as lambda n: n + 1")
         if timeout_s <= 0:
             raise BadRequest(f"timeout={timeout_s:g}", hint="expected seconds above 0; math.inf sets no limit")
-        decode, initial = row_decoder(kind), None if default is None else encode_row(default, kind)
+        decode, initial = kv_value_decoder(kind), None if default is None else encode_kv_value(default, kind)
         began_at, conflicts = self._clock(), 0
         turn = self._enter(key)
         try:
             await self._wait(turn, timeout_s)
             last = await self._after_gap(key)
-            row: Any = last if last.sent_at > began_at else None  # as fresh as a read
+            entry: Any = last if last.sent_at > began_at else None  # as fresh as a read
             while turn.is_set() and (left_s := began_at + timeout_s - self._clock()) > 0:
-                row = row or await self._kv.get(key, timeout=left_s if conflicts else timeout_s)
-                current = initial if row is None else row.value
-                new = await self._new(function, None if current is None else decode(key, current))
-                data = encode_row(new, kind, self._warnings.warn)
-                if row is not None:
-                    data = with_unknown_fields(row.value, data, kind, lambda: self._warn_of_fields(function))
+                entry = entry or await self._kv.get(key, timeout=left_s if conflicts else timeout_s)
+                current = initial if entry is None else entry.value
+                new = await self._compute(function, None if current is None else decode(key, current))
+                data = encode_kv_value(new, kind, self._warnings.warn)
+                if entry is not None:
+                    data = with_unknown_fields(entry.value, data, kind, lambda: self._warn_of_fields(function))
                 sent_at = self._clock()
-                former = 0 if row is None else row.modified
-                is_ephemeral = bool(former and row.session) and self._stays_ephemeral(key, options["ttl"])
+                former = 0 if entry is None else entry.modified
+                is_ephemeral = bool(former and entry.session) and self._stays_ephemeral(key, options["ttl"])
                 put = {"op": "put", "key": key, "value": data, "ephemeral": is_ephemeral}
                 result = await self._write(key, put, former, options)
                 if not result.succeeded:
-                    row = next(iter(result.rows[0]), None)
+                    entry = next(iter(result.rows[0]), None)
                     conflicts += 1
                     # every second attempt starts at once, from the entry that the failed one read
                     if conflicts % 2 == 0:
-                        trips = self._chance() * _BACKOFF_TRIPS
+                        trips = self._random() * _BACKOFF_TRIPS
                         await self._wait(self._event(), trips * self._trip_s(sent_at))
-                        row = None
+                        entry = None
                 else:
-                    if any(expiry.modified == former for rows in result.rows[1:] for expiry in rows):
+                    if any(expiry.modified == former for entries in result.rows[1:] for expiry in entries):
                         self._warnings.warn(
                             UPDATE_DROPS_EXPIRY, _place_of(function), "an expiring key has become permanent"
                         )
-                    has_rivals = conflicts or (last.modified and row is not None and row.modified != last.modified)
+                    is_contended = conflicts or (
+                        last.modified and entry is not None and entry.modified != last.modified
+                    )
                     gap = (
-                        min(2 * last.gap_trips + _GAP_TRIPS_LEAST, _GAP_TRIPS_MAX)
-                        if has_rivals
+                        min(2 * last.gap_trips + _GAP_TRIPS_MIN, _GAP_TRIPS_MAX)
+                        if is_contended
                         else last.gap_trips // 2
                     )
-                    self._last = _Written(
+                    self._last = _LastWrite(
                         key, data, result.revision, sent_at, self._trip_s(sent_at), gap, last.turns + 1, is_ephemeral
                     )
                     self._written[key] = self._last
@@ -142,25 +144,30 @@ class Updates:
 
     def _stays_ephemeral(self, key: str, ttl: Duration | None) -> bool:
         """Return whether the update keeps a key ephemeral. Warn if it makes another process's key permanent."""
-        if ttl is None and key not in self._kv._own:
+        if ttl is None and key not in self._kv._ephemeral_keys:
             report_permanence(self._warnings, "kv.update")
-        return key in self._kv._own and (ttl is None or ttl_seconds(ttl) is not None)
+        return key in self._kv._ephemeral_keys and (ttl is None or ttl_seconds(ttl) is not None)
 
     async def _write(self, key: str, put: dict[str, Any], revision: int, options: dict[str, Any]) -> Any:
         """Compare and set. If the write may end an expiry, the same transaction reads the expiry record."""
         when = [cas_condition(key, revision, None)]
         transact = functools.partial(self._kv.txn, when, otherwise=[{"op": "get", "key": key}], **options)
         has_ttl = options["ttl"] is not None
-        if has_ttl or not revision or not self._may_read_expiries or len((EXPIRIES + key).encode()) > _KEY_BYTES_MAX:
+        if (
+            has_ttl
+            or not revision
+            or not self._may_read_expiries
+            or len((EXPIRY_PREFIX + key).encode()) > _KEY_BYTES_MAX
+        ):
             return await transact(then=[put])
         try:
-            return await transact(then=[put, {"op": "get", "key": EXPIRIES + key}])
+            return await transact(then=[put, {"op": "get", "key": EXPIRY_PREFIX + key}])
         except Denied:  # an older node requires a separate permission for the expiry record
             result = await transact(then=[put])
             self._may_read_expiries = False
             return result
 
-    async def _after_gap(self, key: str) -> _Written:
+    async def _after_gap(self, key: str) -> _LastWrite:
         """Leave a gap for other processes if one is due, and return this handle's recent write of the key."""
         last = self._written.get(key, self._last)
         idle_s = self._clock() - last.sent_at - last.trip_s
@@ -168,11 +175,11 @@ class Updates:
             return _NOTHING
         if last.turns < _TURNS_MAX and (len(self._queues[key]) > 1 or not last.gap_trips):
             return last
-        trips = max(self._chance() * last.gap_trips, _GAP_TRIPS_LEAST)
+        trips = max(self._random() * last.gap_trips, _GAP_TRIPS_MIN)
         await self._wait(self._event(), trips * last.trip_s - idle_s)
         return last._replace(sent_at=-math.inf, turns=0)
 
-    async def _new(self, function: Callable[[Any], Any], current: Any) -> Any:
+    async def _compute(self, function: Callable[[Any], Any], current: Any) -> Any:
         new = function(current)
         if not inspect.isawaitable(new):
             return new
@@ -185,7 +192,7 @@ class Updates:
         self._warnings.warn(UPDATE_DROPS_FIELDS, _place_of(function), "the write drops fields that the type lacks")
 
     def _trip_s(self, sent_at: float) -> float:
-        return min(max(self._clock() - sent_at, _TRIP_S_LEAST), _TRIP_S_MAX)
+        return min(max(self._clock() - sent_at, _TRIP_S_MIN), _TRIP_S_MAX)
 
     def _event(self) -> Any:
         return threading.Event() if self._blocks else asyncio.Event()

@@ -15,20 +15,20 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from fdn.coordination.key_value.ephemeral import OwnEphemeralKeys, report_permanence
-from fdn.coordination.key_value.paging import pages
-from fdn.coordination.key_value.results import Deletion, ValueDict
-from fdn.coordination.key_value.rows import (
+from fdn.coordination.key_value.kv_validation import (
     Storable,
     cas_condition,
     condition_maps,
+    encode_value,
     is_shown,
     operation_maps,
-    stored,
     warn_of_ignored_fields,
 )
+from fdn.coordination.key_value.paging import pages
+from fdn.coordination.key_value.results import Deletion, ValueDict
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error
-from fdn.handle import Handle
-from fdn.reasons import reason_of
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.reason_codes import reason_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import valid_text
 from fdn.values.tables import AttributeDict
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, Put
-    from fdn.coordination.key_value.updates import Updates
-    from fdn.port import Port
+    from fdn.coordination.key_value.updates import KvUpdater
+    from fdn.system_requests.typed import Port
 
-__all__ = ("Compacted", "Consistency", "Guarding", "KvVerbs")
+__all__ = ("Compacted", "Consistency", "Guarding", "KvMethods")
 
 T = TypeVar("T")
 Row = TypeVar("Row")
@@ -67,7 +67,7 @@ class Guarding(Protocol):
     def guard(self) -> "Guard": ...
 
 
-class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
+class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     """The base of `fdn.Kv` and `fdn.ClientKv`."""
 
     _WAIT_S: float  # the longest wait of one poll of a watch
@@ -76,7 +76,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
 
     def __init__(self, port: "Port") -> None:
         self._port = port
-        self._own = OwnEphemeralKeys()
+        self._ephemeral_keys = OwnEphemeralKeys()
 
     def __repr__(self) -> str:
         return f"<key-value store timeout={self._port.timeout_s:g}s>"
@@ -123,10 +123,10 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
         """
         decode = None if returns is None else _decoder(returns)
-        rows = (await self._read({"key": valid_text("the key", key)}, timeout, consistency, max_age))["rows"]
-        if not rows:
+        entries = (await self._read({"key": valid_text("the key", key)}, timeout, consistency, max_age))["rows"]
+        if not entries:
             return None
-        return rows[0] if decode is None else decode(key, rows[0].value)
+        return entries[0] if decode is None else decode(key, entries[0].value)
 
     async def age(self, *, timeout: Duration | None = None) -> float:
         """Return the maximum staleness of `local` reads at the node, in seconds; infinity if unknown."""
@@ -188,8 +188,8 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         decode = None if returns is None else _decoder(returns)
         read = functools.partial(self._read, timeout=timeout, consistency=consistency, max_age=max_age)
         found = [page async for page in pages(read, prefix, start, limit)]
-        rows = [row for page in found for row in page["rows"]]
-        listing = ValueDict({it.key: decode(it.key, it.value) for it in rows}) if decode else self._LISTING(rows)
+        entries = [entry for page in found for entry in page["rows"]]
+        listing = ValueDict({it.key: decode(it.key, it.value) for it in entries}) if decode else self._LISTING(entries)
         listing.revision = min(page["revision"] for page in found)
         return listing
 
@@ -220,9 +220,9 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             VersionMismatch: All voters are too old for `ttl`.
         """
         if ephemeral:
-            self._own.note(valid_text("the key", key))
+            self._ephemeral_keys.note(valid_text("the key", key))
         try:
-            data = stored(value, lambda: self._port.warnings)
+            data = encode_value(value, lambda: self._port.warnings)
             result = await self._put(valid_text("the key", key), data, bool(ephemeral), ttl, guard, timeout)
         except BadRequest as error:
             result = _oversized_result(error)
@@ -308,7 +308,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             result: Any = await self._commit({"then": [deletion]}, None, guard, timeout)
         except BadRequest as error:
             result = _oversized_result(error)
-        self._own.pop(key, None)
+        self._ephemeral_keys.pop(key, None)
         count = result["count"] if "count" in result else len(result["rows"][0])  # version 0.1.0 does not count
         return Deletion._of(result[self._DELETION_NUMBER], count, result["revision"], lambda: self._port.warnings)
 
@@ -344,7 +344,11 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         when = cas_condition(key, revision, expected)
         put = {"op": "put", "key": valid_text("the key", key), "value": value, "ephemeral": bool(ephemeral)}
         is_lifetime_stated = ephemeral is not None or ttl is not None
-        if not is_lifetime_stated and key in self._own and self._port.warnings.refuses(EPHEMERAL_KEY_MADE_PERMANENT):
+        if (
+            not is_lifetime_stated
+            and key in self._ephemeral_keys
+            and self._port.warnings.refuses(EPHEMERAL_KEY_MADE_PERMANENT)
+        ):
             await self._check_permanence(key, "kv.cas", timeout)
         result: Any = await self.txn([when], [put], [{"op": "get", "key": key}], ttl=ttl, guard=guard, timeout=timeout)
         if not result.succeeded:
@@ -386,7 +390,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         }
         warn_of_ignored_fields(steps.values(), lambda: self._port.warnings)
         for step in steps["then"] + steps["otherwise"]:
-            if step.get("op") == "add" and ttl is None and step.get("key") in self._own:
+            if step.get("op") == "add" and ttl is None and step.get("key") in self._ephemeral_keys:
                 await self._check_permanence(step["key"], "fdn.Add", timeout)
         result: Any = None
         try:
@@ -394,9 +398,9 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
         finally:  # a write that has raised may still take effect; after a result, only its branch has run
             for step in steps["then" if result is None or result.succeeded else "otherwise"]:
                 if step.get("ephemeral"):
-                    self._own.note(step.get("key", ""))
+                    self._ephemeral_keys.note(step.get("key", ""))
                 elif result is not None and step["op"] != "get":
-                    self._own.pop(step["key"], None)
+                    self._ephemeral_keys.pop(step["key"], None)
         return cast("Result", result)
 
     async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change, None]:
@@ -431,7 +435,7 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
     async def wait(
         self, key: str, wanted: Callable[[Row | None], bool], *, timeout: Duration | None = None
     ) -> Row | None:
-        """Return the row of `key` as soon as `wanted(row)` is true. The row of a missing key is None.
+        """Return the row of `key` as soon as `wanted(entry)` is true. The row of a missing key is None.
 
         Raises:
             DeadlineExceeded: The condition did not hold within `timeout`.
@@ -444,11 +448,11 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
             try:
                 if since:
                     found = await self._next_changes(key, False, since, left_s)
-                    rows: list[Row | None] = [change.now for change in found.changes]
+                    entries: list[Row | None] = [change.now for change in found.changes]
                     since = 0 if found.compacted else found.next
                 else:
                     page = await self._read({"key": key}, left_s)
-                    rows = page["rows"] or [None]
+                    entries = page["rows"] or [None]
                     since = page["revision"] + 1
             except TimeoutError:
                 break
@@ -456,21 +460,21 @@ class KvVerbs(Handle, Generic[Row, Rows, Change, Result]):
                 if since and self._port.may_recover(error):  # an outage has lasted to the end
                     break
                 raise
-            for row in rows:
-                if wanted(row):
-                    return row
+            for entry in entries:
+                if wanted(entry):
+                    return entry
         raise DeadlineExceeded(f"{key!r} did not reach the wanted state within {limit_s:g} s", hint="wait longer")
 
     @functools.cached_property
-    def _updates(self) -> "Updates":
-        from fdn.coordination.key_value.updates import Updates
+    def _updates(self) -> "KvUpdater":
+        from fdn.coordination.key_value.updates import KvUpdater
 
-        return Updates(self)
+        return KvUpdater(self)
 
-    async def _check_permanence(self, key: str, verb: str, timeout: Duration | None) -> None:
+    async def _check_permanence(self, key: str, method: str, timeout: Duration | None) -> None:
         with contextlib.suppress(Denied):  # a writer need not have the right to read
-            if any(row.session for row in (await self._read({"key": key}, timeout))["rows"]):
-                report_permanence(self._port.warnings, verb)
+            if any(entry.session for entry in (await self._read({"key": key}, timeout))["rows"]):
+                report_permanence(self._port.warnings, method)
 
     def _timeout(self, timeout: Duration | None) -> float:
         return self._port.timeout_s if timeout is None else to_seconds("timeout", timeout)
@@ -540,6 +544,6 @@ def _oversized_result(error: BadRequest) -> Any:
 
 
 def _decoder(returns: Any) -> Callable[[str, bytes], Any]:
-    from fdn.messages.row_codec import row_decoder  # here, because it loads msgspec
+    from fdn.messages.kv_codec import kv_value_decoder  # here, because it loads msgspec
 
-    return row_decoder(returns)
+    return kv_value_decoder(returns)

@@ -18,7 +18,7 @@ from fdn.runtime.parts.backup_hooks import BackupRecord, BackupRun, PartBackup, 
 __all__ = ("LeaderlessBackup",)
 
 _EVENTUAL: Final = "eventual"
-_LIVING: Final = ("alive", "suspect")
+_LIVE_STATUSES: Final = ("alive", "suspect")
 _STORES_MAX: Final = 64
 _encode = msgspec.msgpack.Encoder().encode
 _decode_register = msgspec.msgpack.Decoder(Register).decode
@@ -38,10 +38,10 @@ class LeaderlessBackup(PartBackup):
             if member.status == "left" or member.is_stateless:
                 continue
             try:
-                if member.status not in _LIVING:
+                if member.status not in _LIVE_STATUSES:
                     raise Error("it is not running")
-                root = await self.ask(member.node, "begin", roots)
-                while root is not None and (record := await self.ask(member.node, "page")):
+                root = await self.send_request(member.node, "begin", roots)
+                while root is not None and (record := await self.send_request(member.node, "page")):
                     yield msgspec.convert(record, BackupRecord)
             except Error as error:
                 notes.append(f"leaderless data that only {member.name} holds is missing: {error.message}")
@@ -53,9 +53,11 @@ class LeaderlessBackup(PartBackup):
     async def restore(self, record: BackupRecord) -> None:
         nodes = [it.node for it in self.kernel.view().members.values() if it.status == "alive" and not it.is_stateless]
         for start in range(0, len(nodes), _STORES_MAX):
-            await asyncio.gather(*(self.ask(node, "store", record) for node in nodes[start : start + _STORES_MAX]))
+            await asyncio.gather(
+                *(self.send_request(node, "store", record) for node in nodes[start : start + _STORES_MAX])
+            )
 
-    async def answer(self, verb: str, payload: Any) -> Any:
+    async def handle_request(self, verb: str, payload: Any) -> Any:
         if verb == "begin":
             part = self.kernel.started(self.part)
             return None if part is None else await self.kernel.host.run(self._begin(part, payload))
@@ -64,7 +66,7 @@ class LeaderlessBackup(PartBackup):
                 raise Conflict("it has restarted during the backup")
             return next(self._records, None)
         if verb != "store":
-            return await super().answer(verb, payload)
+            return await super().handle_request(verb, payload)
         record = msgspec.convert(payload, BackupRecord)
         return await self.kernel.host.run(self._store(await self.kernel.load(LeaderlessPart), record))
 
@@ -72,7 +74,7 @@ class LeaderlessBackup(PartBackup):
         """Prepare this member's records, and return its CRDT root hash. A known root skips the CRDT entries."""
         root = part.eventual.root()
         bodies = () if root in known_roots else part.eventual.batches()
-        registers = sorted(part.registers.bequests(""), key=lambda it: it["key"])
+        registers = sorted(part.registers.export(""), key=lambda it: it["key"])
         self._records = itertools.chain(
             (BackupRecord(self.part, _EVENTUAL, "", page, len(page)) for page in paged(("", it) for it in bodies)),
             (

@@ -15,20 +15,29 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import TaskSet, cancel_all, settle, start_task
-from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, StoreCopy
+from fdn.consensus.registers import (
+    CopiesFull,
+    LoadRegister,
+    Quorum,
+    QuorumOperation,
+    Register,
+    RegisterStore,
+    ReplicaRequest,
+    StoreRegister,
+)
 from fdn.consensus.storage import Copy, Forget
-from fdn.coordination.leaderless.eventual import Keep
+from fdn.coordination.leaderless.crdt_driver import PersistWrite
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, Overloaded
 from fdn.runtime.control.request_fields import TIMEOUT_S, bounded, read
+from fdn.scopes.background import TaskSet, cancel_all, settle, start_task
 from fdn.settings import ReplicaSettings
-from fdn.topologies.anti_entropy.tree import digest_of
+from fdn.topologies.anti_entropy.merkle_tree import digest_of
 
 __all__ = ("RegisterNetwork", "RegisterRequest", "Registers")
 
-_OWN: Final = "own"  # the namespace on the disk; hints use `_FOR` and their owner's name
-_FOR: Final = "for "
-_PAUSE_S: Final = 0.05  # before a request to a replica is retried
+_OWN_SPACE: Final = "own"  # the namespace on the disk; hints use `_HINT_SPACE_PREFIX` and their owner's name
+_HINT_SPACE_PREFIX: Final = "for "
+_BACKOFF_S: Final = 0.05  # before a request to a replica is retried
 _ATTEMPT_S: Final = 1.0  # the timeout of one attempt
 _HAND_OVER_S: Final = 1.0
 _REPLICAS_MAX: Final = 1024  # each replica costs a task, and receives the names of all replicas
@@ -65,11 +74,11 @@ class _Load(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     page: bool = False  # requests the registers of `name` whose keys follow `key`
 
 
-_Half = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_StampHalf = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class _Store(_Load, forbid_unknown_fields=True, kw_only=True):
-    stamp: tuple[_Half, _Half]
+    stamp: tuple[_StampHalf, _StampHalf]
     value: bytes | None
     owner: str = ""
 
@@ -79,12 +88,12 @@ class RegisterNetwork:
     """The access to the cluster that `Registers` needs.
 
     Attributes:
-        ask: Sends a system request to a member by name, which may be this node, with a timeout in seconds.
-        living: Returns the names of the live members that are not retiring.
+        send_request: Sends a system request to a member by name, which may be this node, with a timeout in seconds.
+        live_members: Returns the names of the live members that are not retiring.
     """
 
-    ask: Callable[[str, str, Any, float], Awaitable[Any]]
-    living: Callable[[], Iterable[str]]
+    send_request: Callable[[str, str, Any, float], Awaitable[Any]]
+    live_members: Callable[[], Iterable[str]]
 
 
 class Registers:
@@ -93,7 +102,7 @@ class Registers:
     Args:
         cluster: Reaches the other members.
         settings: The section `replicas`.
-        keep: Persists a write. Returns a future of its completion, or None if the node has no disk.
+        persist: Persists a write. Returns a future of its completion, or None if the node has no disk.
         wall: Returns the seconds since 1970.
     """
 
@@ -101,66 +110,69 @@ class Registers:
         self,
         cluster: RegisterNetwork,
         settings: ReplicaSettings,
-        keep: Keep,
+        persist: PersistWrite,
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         wall: Callable[[], float],
     ) -> None:
         self._cluster = cluster
         self._settings = settings
-        self._keep = keep
+        self._persist = persist
         self._loop = loop
         self._rng = rng
         self._wall = wall
-        self._copies = Copies(settings.registers_max, settings.hints_max, settings.effective_bytes_max())
-        self._known: dict[str, frozenset[str]] = {}  # the replicas of the registers held here, by name
+        self._copies = RegisterStore(settings.registers_max, settings.hints_max, settings.effective_bytes_max())
+        self._replica_sets: dict[str, frozenset[str]] = {}  # the replicas of the registers held here, by name
         self._tasks = TaskSet()
-        self._handing: asyncio.Task[None] | None = None
+        self._handoff_task: asyncio.Task[None] | None = None
 
     def restore(self, copy: Copy) -> None:
         """Load a value that was stored on the disk."""
-        owner = copy.space.removeprefix(_FOR) if copy.space.startswith(_FOR) else ""
+        owner = copy.space.removeprefix(_HINT_SPACE_PREFIX) if copy.space.startswith(_HINT_SPACE_PREFIX) else ""
         self._copies.store(copy.key.decode(), Register(copy.version, copy.value), owner)
         if owner:
             self._hand_over_soon()
 
     async def close(self) -> None:
         """Cancel the requests in flight and the hinted handoff."""
-        await cancel_all(*self._tasks, self._handing)
+        await cancel_all(*self._tasks, self._handoff_task)
 
     @property
     def hint_count(self) -> int:
         """The number of values that this node keeps for other replicas."""
         return self._copies.hint_count
 
-    def bequests(self, me: str) -> list[dict[str, Any]]:
+    def export(self, me: str) -> list[dict[str, Any]]:
         """Return a payload of `fdn.quorum.store` for each value here. This node's own values become hints for `me`."""
-        held = [(me, self._copies.own()), *((owner, [*self._copies.owed(owner)]) for owner in self._copies.owners())]
+        held = [
+            (me, self._copies.own()),
+            *((owner, [*self._copies.hints_for(owner)]) for owner in self._copies.owners()),
+        ]
         return [
             {"key": key, "stamp": register.stamp, "value": register.value, "owner": owner}
             for owner, registers in held
             for key, register in registers
         ]
 
-    def fellow_replicas(self) -> set[str]:
+    def peer_replicas(self) -> set[str]:
         """Return the names of the replicas of all registers that were written here since the start."""
-        return set().union(*self._known.values())
+        return set().union(*self._replica_sets.values())
 
     # -- as a replica
 
     def load(self, payload: Any) -> Any:
         """Serve `fdn.quorum.load`: return the stamp and value of one register, or a page of registers."""
-        asked = read(payload, _Load)
-        self._check_replicas(asked)
-        if asked.page:
-            return self._page(asked.name, asked.key)
-        register = self._copies.load(asked.key)
+        request = read(payload, _Load)
+        self._check_replicas(request)
+        if request.page:
+            return self._page(request.name, request.key)
+        register = self._copies.load(request.key)
         return [list(register.stamp), register.value]
 
     async def fetch(self, name: str, replica: str) -> None:
         """Fetch and store all registers of a name that another replica holds."""
         fields = {"name": name, "key": "", "page": True}
-        while page := await self._cluster.ask(replica, "fdn.quorum.load", fields, TIMEOUT_S):
+        while page := await self._cluster.send_request(replica, "fdn.quorum.load", fields, TIMEOUT_S):
             await asyncio.gather(*(self.store({"key": key, "stamp": stamp, "value": it}) for key, stamp, it in page))
             fields["key"] = page[-1][0]
 
@@ -175,36 +187,36 @@ class Registers:
 
     async def store(self, payload: Any) -> bool:
         """Serve `fdn.quorum.store`: store a value, and return once it is on the disk, if there is one."""
-        asked = read(payload, _Store)
-        self._check_replicas(asked)
+        request = read(payload, _Store)
+        self._check_replicas(request)
         try:
-            self._copies.check(asked.key, asked.owner, asked.value)
+            self._copies.check(request.key, request.owner, request.value)
         except CopiesFull as error:
             raise Overloaded(
                 str(error), hint="raise replicas.registers_max, replicas.hints_max or replicas.bytes_max"
             ) from None
-        if asked.replicas:
-            self._known[asked.name] = frozenset(asked.replicas)
-        keeping = self._keep(Copy(_space(asked.owner), asked.key.encode(), asked.stamp, asked.value))
-        if keeping is not None:
-            await keeping  # not readable before it is on the disk: a crash could lose it
-        self._copies.store(asked.key, Register(asked.stamp, asked.value), asked.owner)
-        if asked.owner:
+        if request.replicas:
+            self._replica_sets[request.name] = frozenset(request.replicas)
+        write = self._persist(Copy(_space(request.owner), request.key.encode(), request.stamp, request.value))
+        if write is not None:
+            await write  # not readable before it is on the disk: a crash could lose it
+        self._copies.store(request.key, Register(request.stamp, request.value), request.owner)
+        if request.owner:
             self._hand_over_soon()
         return True
 
-    def _check_replicas(self, asked: _Load) -> None:
-        replicas = frozenset(asked.replicas)
-        known = self._known.get(asked.name, replicas)
+    def _check_replicas(self, request: _Load) -> None:
+        replicas = frozenset(request.replicas)
+        known = self._replica_sets.get(request.name, replicas)
         if replicas and known != replicas:
             raise Conflict(
-                f"registers {asked.name!r} are on {', '.join(sorted(known))}, not on {', '.join(sorted(replicas))}",
+                f"registers {request.name!r} are on {', '.join(sorted(known))}, not on {', '.join(sorted(replicas))}",
                 hint="pass the same replicas on every node, or use another name for these registers",
             )
 
     # -- quorum reads and writes
 
-    async def operate(self, asked: RegisterRequest, new: tuple[bytes | None] | None) -> Operation:
+    async def operate(self, request: RegisterRequest, new: tuple[bytes | None] | None) -> QuorumOperation:
         """Run a quorum read if `new` is None, and else write its one element. Return the finished operation.
 
         Raises:
@@ -212,25 +224,27 @@ class Registers:
             Conflict: Other callers have named different replicas.
             BadRequest: The quorum is invalid, or the value is too large.
         """
-        if len(asked.replicas) > _REPLICAS_MAX:
-            message = f"registers {asked.name!r} have {len(asked.replicas):,} replicas"
+        if len(request.replicas) > _REPLICAS_MAX:
+            message = f"registers {request.name!r} have {len(request.replicas):,} replicas"
             raise BadRequest(message, hint=f"name at most {_REPLICAS_MAX:,}; three or five are usual")
-        majority = len(asked.replicas) // 2 + 1
+        majority = len(request.replicas) // 2 + 1
         try:
-            quorum = Quorum(asked.replicas, asked.r or majority, asked.w or majority)
+            quorum = Quorum(request.replicas, request.r or majority, request.w or majority)
         except ValueError as error:
-            raise BadRequest(f"registers {asked.name!r}: {error}") from None
+            raise BadRequest(f"registers {request.name!r}: {error}") from None
         if new is not None and new[0] is not None and len(new[0]) > self._settings.value_bytes_max:
             raise BadRequest(f"{len(new[0])} bytes exceed replicas.value_bytes_max={self._settings.value_bytes_max}")
-        operation = Operation(
+        operation = QuorumOperation(
             quorum,
             new,
             self._rng.getrandbits(62),
-            counter_min=int(self._wall() * 1000) if asked.sloppy else 0,
-            stand_ins=self._stand_ins(asked) if asked.sloppy else None,
+            counter_min=int(self._wall() * 1000) if request.sloppy else 0,
+            stand_ins=self._stand_ins(request) if request.sloppy else None,
         )
-        run = _Run(operation, asked, self._loop.create_future(), self._loop.time() + bounded(asked.timeout_s))
-        self._see_to(run, operation.begin())
+        run = _PendingQuorumOperation(
+            operation, request, self._loop.create_future(), self._loop.time() + bounded(request.timeout_s)
+        )
+        self._send_all(run, operation.begin())
         try:
             async with asyncio.timeout_at(run.ends_at):
                 await run.done
@@ -238,40 +252,42 @@ class Registers:
             raise run.failure() from None
         return operation
 
-    def _stand_ins(self, asked: RegisterRequest) -> list[str]:
+    def _stand_ins(self, request: RegisterRequest) -> list[str]:
         """Return the stand-ins in an order that depends on the register, so that all nodes choose the same ones."""
-        spare = [name for name in self._cluster.living() if name not in asked.replicas]
-        return sorted(spare, key=lambda name: digest_of(f"{asked.name}/{asked.key}/{name}".encode()))
+        spare = [name for name in self._cluster.live_members() if name not in request.replicas]
+        return sorted(spare, key=lambda name: digest_of(f"{request.name}/{request.key}/{name}".encode()))
 
-    def _see_to(self, run: "_Run", asks: Sequence[Ask]) -> None:
-        for ask in asks:
-            self._tasks.keep(start_task(self._see_to_one(run, ask), self._loop))
+    def _send_all(self, run: "_PendingQuorumOperation", steps: Sequence[ReplicaRequest]) -> None:
+        for step in steps:
+            self._tasks.keep(start_task(self._send_with_retries(run, step), self._loop))
 
-    async def _see_to_one(self, run: "_Run", ask: Ask) -> None:
+    async def _send_with_retries(self, run: "_PendingQuorumOperation", step: ReplicaRequest) -> None:
         """Send one request to a replica, and retry until it replies. Stop retrying once the operation has ended."""
-        asked, operation = run.asked, run.operation
-        fields = {"name": asked.name, "key": f"{asked.name}/{asked.key}", "replicas": asked.replicas}
+        request, operation = run.request, run.operation
+        fields = {"name": request.name, "key": f"{request.name}/{request.key}", "replicas": request.replicas}
         while self._loop.time() < run.ends_at:
-            patience_s = min(_ATTEMPT_S, run.ends_at - self._loop.time())
+            timeout_s = min(_ATTEMPT_S, run.ends_at - self._loop.time())
             try:
-                if isinstance(ask, Load):
-                    stamp, value = await self._cluster.ask(ask.node, "fdn.quorum.load", fields, patience_s)
-                    self._see_to(run, operation.loaded(ask, Register((stamp[0], stamp[1]), value)))
+                if isinstance(step, LoadRegister):
+                    stamp, value = await self._cluster.send_request(step.node, "fdn.quorum.load", fields, timeout_s)
+                    self._send_all(run, operation.loaded(step, Register((stamp[0], stamp[1]), value)))
                 else:
-                    await self._cluster.ask(ask.node, "fdn.quorum.store", fields | _told(ask), patience_s)
-                    operation.stored(ask)
+                    await self._cluster.send_request(
+                        step.node, "fdn.quorum.store", fields | _store_fields(step), timeout_s
+                    )
+                    operation.stored(step)
             except Conflict as error:
                 settle(run.done, error)
                 return
             except Error as error:
                 if run.done.done():
                     return
-                run.why[ask.replica] = error.message
-                instead = operation.failed(ask)
+                run.errors[step.replica] = error.message
+                instead = operation.failed(step)
                 if instead is None:
-                    await asyncio.sleep(_PAUSE_S)
+                    await asyncio.sleep(_BACKOFF_S)
                 else:
-                    ask = instead
+                    step = instead
                 continue
             if operation.is_done and not run.done.done():
                 run.done.set_result(None)
@@ -280,40 +296,41 @@ class Registers:
     # -- hinted handoff
 
     def _hand_over_soon(self) -> None:
-        if self._handing is None or self._handing.done():
-            self._handing = start_task(self._hand_over(), self._loop)
+        if self._handoff_task is None or self._handoff_task.done():
+            self._handoff_task = start_task(self._hand_over(), self._loop)
 
     async def _hand_over(self) -> None:
         while self._copies.hint_count:
             await asyncio.sleep(_HAND_OVER_S)
-            living = {*self._cluster.living()}
-            for owner in sorted(living.intersection(self._copies.owners())):
+            live = {*self._cluster.live_members()}
+            for owner in sorted(live.intersection(self._copies.owners())):
                 with contextlib.suppress(Error):  # the next round retries
-                    for key, register in self._copies.owed(owner):
-                        told = {"key": key, "stamp": register.stamp, "value": register.value}
-                        await self._cluster.ask(owner, "fdn.quorum.store", told, _ATTEMPT_S)
-                        if self._copies.handed_over(owner, key, register.stamp):
-                            self._keep(Forget(_space(owner), key.encode(), register.stamp))
+                    for key, register in self._copies.hints_for(owner):
+                        fields = {"key": key, "stamp": register.stamp, "value": register.value}
+                        await self._cluster.send_request(owner, "fdn.quorum.store", fields, _ATTEMPT_S)
+                        if self._copies.drop_hint(owner, key, register.stamp):
+                            self._persist(Forget(_space(owner), key.encode(), register.stamp))
 
 
-class _Run:
-    """A quorum operation with a waiting caller. `why` holds the latest error of each replica."""
+class _PendingQuorumOperation:
+    """A quorum operation with a waiting caller. `errors` holds the latest error of each replica."""
 
     def __init__(
-        self, operation: Operation, asked: RegisterRequest, done: asyncio.Future[None], ends_at: float
+        self, operation: QuorumOperation, request: RegisterRequest, done: asyncio.Future[None], ends_at: float
     ) -> None:
         self.operation = operation
-        self.asked = asked
+        self.request = request
         self.done = done
         self.ends_at = ends_at
-        self.why: dict[str, str] = {}
+        self.errors: dict[str, str] = {}
 
     def failure(self) -> NoQuorum:
         """Return the error for the waiting caller."""
         missing = self.operation.missing
-        reasons = "; ".join(f"{replica}: {self.why.get(replica, 'no answer')}" for replica in missing)
+        reasons = "; ".join(f"{replica}: {self.errors.get(replica, 'no answer')}" for replica in missing)
         return NoQuorum(
-            f"{self.asked.name}/{self.asked.key}: too few of {len(self.asked.replicas)} replicas answered in time; "
+            f"{self.request.name}/{self.request.key}: too few of {len(self.request.replicas)} replicas answered in "
+            "time; "
             f"missing are {', '.join(missing)}",
             hint=reasons,
             missing=list(missing),
@@ -321,10 +338,10 @@ class _Run:
         )
 
 
-def _told(ask: StoreCopy) -> dict[str, Any]:
-    owner = "" if ask.node == ask.replica else ask.replica
-    return {"stamp": ask.register.stamp, "value": ask.register.value, "owner": owner}
+def _store_fields(step: StoreRegister) -> dict[str, Any]:
+    owner = "" if step.node == step.replica else step.replica
+    return {"stamp": step.register.stamp, "value": step.register.value, "owner": owner}
 
 
 def _space(owner: str) -> str:
-    return f"{_FOR}{owner}" if owner else _OWN
+    return f"{_HINT_SPACE_PREFIX}{owner}" if owner else _OWN_SPACE

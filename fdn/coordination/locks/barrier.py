@@ -50,4 +50,4 @@ class Barrier(Claimable):
         """
         await super().end(hold, error)
         if error is None:
-            await self._claim_service.wait_left(self._wanted, hold.token, self._timeout)
+            await self._claim_service.wait_left(self._spec, hold.token, self._timeout)

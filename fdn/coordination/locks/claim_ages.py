@@ -23,31 +23,31 @@ class ClaimAges:
         self._marks = [(0, now)]  # a log index, and the time at which it was applied
         self._held_since: dict[tuple[ClaimKind, str], dict[int, float]] = {}  # by the number of the claim
 
-    def on_line(self, line: ClaimQueue, now: float) -> None:
+    def on_queue_changed(self, queue: ClaimQueue, now: float) -> None:
         """Record a change of a lock, semaphore, election, barrier or job queue."""
         if now - self._marks[-1][1] >= _RESOLUTION_S:
-            self._marks.append((line.changed, now))
+            self._marks.append((queue.changed, now))
             if len(self._marks) > _MARKS_MAX:
                 self._thin(now)
-        known = self._held_since.pop((line.kind, line.name), {})
-        if line.holders:
-            self._held_since[line.kind, line.name] = {it.number: known.get(it.number, now) for it in line.holders}
+        known = self._held_since.pop((queue.kind, queue.name), {})
+        if queue.holders:
+            self._held_since[queue.kind, queue.name] = {it.number: known.get(it.number, now) for it in queue.holders}
 
-    def held_s(self, line: ClaimQueue, now: float) -> float:
+    def held_s(self, queue: ClaimQueue, now: float) -> float:
         """Return the seconds since the oldest holder was admitted; 0 without a holder."""
-        if not line.holders:
+        if not queue.holders:
             return 0.0
-        known = self._held_since.setdefault((line.kind, line.name), {})
+        known = self._held_since.setdefault((queue.kind, queue.name), {})
         # a holder that came from a snapshot has no recorded time
-        return now - known.setdefault(line.holders[0].number, self._applied_at(line.changed))
+        return now - known.setdefault(queue.holders[0].number, self._applied_at(queue.changed))
 
-    def waited_s(self, line: ClaimQueue, now: float) -> float:
+    def waited_s(self, queue: ClaimQueue, now: float) -> float:
         """Return the seconds for which the oldest waiter has waited; 0 without a waiter."""
-        return now - self._applied_at(min(it.number for it in line.waiting)) if line.waiting else 0.0
+        return now - self._applied_at(min(it.number for it in queue.waiting)) if queue.waiting else 0.0
 
-    def oldest_item_s(self, line: ClaimQueue, now: float) -> float:
+    def oldest_item_s(self, queue: ClaimQueue, now: float) -> float:
         """Return the age of a queue's oldest item that no consumer holds; 0 without such an item."""
-        return now - self._applied_at(line.items[0].number) if line.items else 0.0
+        return now - self._applied_at(queue.items[0].number) if queue.items else 0.0
 
     def _applied_at(self, index: int) -> float:
         return self._marks[bisect.bisect_right(self._marks, index, key=lambda mark: mark[0]) - 1][1]

@@ -6,11 +6,11 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import done_within
 from fdn.consensus.claims import Claim, ClaimKind, ClaimQueue
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Machine
-from fdn.coordination.requests.messages import LineFor, LineIs, LineShown, Until
+from fdn.coordination.requests.messages import LineShown, WaitCondition, WaitQueueReply, WaitQueueRequest
+from fdn.scopes.background import done_within
 
 __all__ = ("ClaimWaits",)
 
@@ -26,63 +26,69 @@ class ClaimWaits:
 
     def __init__(self, machine: Machine, loop: asyncio.AbstractEventLoop) -> None:
         self._machine = machine
-        self._lines = machine.lines
+        self._table = machine.wait_queues
         self._loop = loop
-        self._waiting: dict[tuple[ClaimKind, str], dict[asyncio.Future[None], LineFor]] = {}
+        self._waiting: dict[tuple[ClaimKind, str], dict[asyncio.Future[None], WaitQueueRequest]] = {}
 
     def __len__(self) -> int:
         return sum(map(len, self._waiting.values()))
 
-    def on_line(self, line: ClaimQueue, settled: Collection[int]) -> None:
+    def on_queue_changed(self, queue: ClaimQueue, settled: Collection[int]) -> None:
         """Wake the polls whose condition a change has met. `settled` lists the admitted and the removed claims."""
-        for future, wanted in self._waiting.get((line.kind, line.name), {}).items():
-            if wanted.until in (Until.HELD, Until.GONE) and wanted.number not in settled:
+        for future, request in self._waiting.get((queue.kind, queue.name), {}).items():
+            if request.until in (WaitCondition.HELD, WaitCondition.GONE) and request.number not in settled:
                 continue
-            if not future.done() and _is_met(line, wanted):
+            if not future.done() and _is_met(queue, request):
                 future.set_result(None)
 
-    async def wait(self, wanted: LineFor) -> LineIs:
+    async def wait(self, request: WaitQueueRequest) -> WaitQueueReply:
         """Wait for the requested condition, at most for the request's `wait_s`, and return the wait queue's state."""
-        key = (wanted.kind, wanted.name)
-        if wanted.until is not Until.NOW and wanted.wait_s > 0 and not _is_met(self._lines.get(*key), wanted):
+        key = (request.kind, request.name)
+        if (
+            request.until is not WaitCondition.NOW
+            and request.wait_s > 0
+            and not _is_met(self._table.get(*key), request)
+        ):
             future = self._loop.create_future()
             waiting = self._waiting.setdefault(key, {})
-            waiting[future] = wanted
+            waiting[future] = request
             try:
-                await done_within(wanted.wait_s, future)
+                await done_within(request.wait_s, future)
             finally:
                 del waiting[future]
                 if not waiting and self._waiting.get(key) is waiting:
                     del self._waiting[key]
-        return self._answer(wanted)
+        return self._reply(request)
 
-    def _answer(self, wanted: LineFor) -> LineIs:
-        line = self._lines.get(wanted.kind, wanted.name)
-        met = _is_met(line, wanted)
-        match wanted.until:
-            case Until.HELD | Until.GONE:
-                return LineIs(met, None if line is None else line.find(wanted.number))
-            case Until.LEFT:
-                return LineIs(met)
-            case _ if wanted.name:
-                return LineIs(met, lines=() if line is None else (self._shown(line),))
+    def _reply(self, request: WaitQueueRequest) -> WaitQueueReply:
+        queue = self._table.get(request.kind, request.name)
+        met = _is_met(queue, request)
+        match request.until:
+            case WaitCondition.HELD | WaitCondition.GONE:
+                return WaitQueueReply(met, None if queue is None else queue.find(request.number))
+            case WaitCondition.LEFT:
+                return WaitQueueReply(met)
+            case _ if request.name:
+                return WaitQueueReply(met, lines=() if queue is None else (self._snapshot(queue),))
             case _:
-                return LineIs(met, lines=tuple(self._shown(line) for line in self._lines if line.kind is wanted.kind))
+                return WaitQueueReply(
+                    met, lines=tuple(self._snapshot(queue) for queue in self._table if queue.kind is request.kind)
+                )
 
-    def _shown(self, line: ClaimQueue) -> LineShown:
-        holders = tuple(map(_without_item, line.holders[:_SHOWN_MAX]))
-        waiting = tuple(line.waiting[:_SHOWN_MAX])
+    def _snapshot(self, queue: ClaimQueue) -> LineShown:
+        holders = tuple(map(_without_item, queue.holders[:_SHOWN_MAX]))
+        waiting = tuple(queue.waiting[:_SHOWN_MAX])
         return LineShown(
-            line.kind,
-            line.name,
-            line.size,
+            queue.kind,
+            queue.name,
+            queue.size,
             holders,
             waiting,
-            len(line.holders),
-            len(line.waiting),
-            len(line.items),
+            len(queue.holders),
+            len(queue.waiting),
+            len(queue.items),
             self._owners((*holders, *waiting)),
-            line.changed,
+            queue.changed,
         )
 
     def _owners(self, claims: Iterable[Claim]) -> dict[int, str]:
@@ -97,17 +103,17 @@ def _without_item(claim: Claim) -> Claim:
     return msgspec.structs.replace(claim, item=msgspec.structs.replace(claim.item, value=b""))
 
 
-def _is_met(line: ClaimQueue | None, wanted: LineFor) -> bool:
-    match wanted.until:
-        case Until.NOW:
+def _is_met(queue: ClaimQueue | None, request: WaitQueueRequest) -> bool:
+    match request.until:
+        case WaitCondition.NOW:
             return True
-        case Until.HELD:
-            claim = None if line is None else line.find(wanted.number)
+        case WaitCondition.HELD:
+            claim = None if queue is None else queue.find(request.number)
             return claim is None or claim.token != 0
-        case Until.GONE:
-            claim = None if line is None else line.find(wanted.number)
+        case WaitCondition.GONE:
+            claim = None if queue is None else queue.find(request.number)
             return claim is None or claim.token < 0
-        case Until.LEFT:
-            return line is None or not any(holder.token == wanted.number for holder in line.holders)
-        case Until.CHANGED:
-            return (0 if line is None or line.is_over else line.changed) != wanted.number
+        case WaitCondition.LEFT:
+            return queue is None or not any(holder.token == request.number for holder in queue.holders)
+        case WaitCondition.CHANGED:
+            return (0 if queue is None or queue.is_unused else queue.changed) != request.number

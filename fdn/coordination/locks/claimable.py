@@ -5,13 +5,13 @@ import logging
 from types import TracebackType
 from typing import Any, Final
 
-from fdn.coordination.locks.blocks import OpenBlocks, block_place
+from fdn.coordination.locks.claim_ticket import ClaimSpec, lost_hold_error
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
-from fdn.coordination.locks.ticket import ClaimWanted, lost
+from fdn.coordination.locks.with_blocks import OpenBlocks, block_place
 from fdn.coordination.requests.messages import LineShown
 from fdn.errors import BadRequest, Error, NoQuorum
-from fdn.handle import Handle
+from fdn.system_requests.handle import Handle
 from fdn.values.durations import TTL_S_MAX, Duration, to_seconds
 from fdn.values.raw_values import valid_text
 
@@ -38,14 +38,14 @@ class Claimable(Handle):
         **fields: Any,
     ) -> None:
         self._claim_service = claim_service
-        self._wanted = ClaimWanted(self._KIND, valid_text("the name", name), **fields)
+        self._spec = ClaimSpec(self._KIND, valid_text("the name", name), **fields)
         self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
         self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
         self._timeout = self._TIMEOUT_S if timeout is None else to_seconds("timeout", timeout)
         self._blocks: OpenBlocks[Hold] = OpenBlocks()
 
     def __repr__(self) -> str:
-        return f"<{self._wanted}>"
+        return f"<{self._spec}>"
 
     async def acquire(self, *, timeout: Duration | None = None) -> Hold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it.
@@ -59,23 +59,23 @@ class Claimable(Handle):
             Conflict: Other users give this name different parameters.
         """
         wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        hold = await self._enter(self._wanted, wait)
+        hold = await self._acquire(self._spec, wait)
         assert hold is not None
         return hold
 
     async def try_acquire(self) -> Hold | None:
         """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
-        return await self._enter(self._wanted._replace(waits=False), None)
+        return await self._acquire(self._spec._replace(waits=False), None)
 
-    async def _enter(self, wanted: ClaimWanted, timeout: float | None) -> Hold | None:
-        hold = await self._claim_service.enter(wanted, self._ttl, self._delay, timeout)
+    async def _acquire(self, spec: ClaimSpec, timeout: float | None) -> Hold | None:
+        hold = await self._claim_service.acquire_claim(spec, self._ttl, self._delay, timeout)
         if hold is not None:
             hold._on_exit = self.end
         return hold
 
     async def look(self) -> LineShown | None:
         """Return the holders and waiters, or None if the name is unused."""
-        found = await self._claim_service.look(self._wanted.kind, self._wanted.name)
+        found = await self._claim_service.inspect(self._spec.kind, self._spec.name)
         return found[0] if found else None
 
     async def __aenter__(self) -> Hold:
@@ -84,7 +84,7 @@ class Claimable(Handle):
             await asyncio.sleep(_CLOSING_S)
         if self._blocks.has_user(task):
             raise BadRequest(
-                f"this task has {self._wanted} already, and would wait for itself",
+                f"this task has {self._spec} already, and would wait for itself",
                 hint="release it first; a shared hold cannot be upgraded to an exclusive one",
             )
         self._blocks.add(block_place(task), hold := await self.acquire())
@@ -105,14 +105,15 @@ class Claimable(Handle):
         was_held = hold.state is not LeaseState.EXPIRED  # an expiry is known without a majority, too
         try:
             if isinstance(error, NoQuorum):
-                hold._ticket.leave()  # waiting for the reply would delay this error past the caller's deadline
+                # waiting for the reply would delay this error past the caller's deadline
+                hold._ticket.release_in_background()
             else:
                 was_held = await hold.release(done=error is None)
         except Error as late:
-            _log.warning("%s will be released later: %s", self._wanted, late)
+            _log.warning("%s will be released later: %s", self._spec, late)
         if was_held:
             return
-        problem = lost(self._wanted)
+        problem = lost_hold_error(self._spec)
         if error is None:
             raise problem
         error.add_note(str(problem))

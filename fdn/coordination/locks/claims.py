@@ -13,17 +13,17 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, lost_hold_error
 from fdn.coordination.locks.lease import LeaseState
-from fdn.coordination.locks.ticket import ClaimTicket, ClaimWanted, lost
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NoQuorum
-from fdn.handle import Handle
+from fdn.system_requests.handle import Handle
 from fdn.values.raw_values import bytes_of
 
 if TYPE_CHECKING:
-    from fdn.consensus.claims import Push, Resize
+    from fdn.consensus.claims import PushItem, ResizeSemaphore
     from fdn.consensus.machine import Guard
-    from fdn.coordination.requests.messages import LineIs, LineShown
-    from fdn.port import Port
+    from fdn.coordination.requests.messages import LineShown, WaitQueueReply
+    from fdn.system_requests.typed import Port
 
 __all__ = ("ClaimService", "Hold", "on_hold_var")
 
@@ -49,7 +49,7 @@ class Hold(Handle):
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
 
     def __init__(self, ticket: ClaimTicket) -> None:
-        self.name: str = ticket.wanted.name
+        self.name: str = ticket.spec.name
         self.token: int = ticket.token
         self.value: bytes = ticket.value
         self.attempt: int = ticket.attempt
@@ -57,7 +57,7 @@ class Hold(Handle):
 
     async def __aenter__(self) -> Self:
         if self._ticket.is_released:
-            raise BadRequest(f"{self._ticket.wanted} was released already", hint="acquire it again")
+            raise BadRequest(f"{self._ticket.spec} was released already", hint="acquire it again")
         self._ticket.note_worker()
         return self
 
@@ -65,7 +65,7 @@ class Hold(Handle):
         await self._on_exit(self, error)
 
     def __repr__(self) -> str:
-        return f"<{self._ticket.wanted} token={self.token} {self.state}>"
+        return f"<{self._ticket.spec} token={self.token} {self.state}>"
 
     @property
     def state(self) -> LeaseState:
@@ -81,7 +81,7 @@ class Hold(Handle):
         from fdn.consensus.claims import ClaimKind
         from fdn.consensus.machine import Guard
 
-        return Guard(ClaimKind(self._ticket.wanted.kind), self.name, self.token)
+        return Guard(ClaimKind(self._ticket.spec.kind), self.name, self.token)
 
     async def states(self) -> AsyncIterator[LeaseState]:
         """Yield the current state and each change, up to `expired`.
@@ -89,14 +89,14 @@ class Hold(Handle):
         `expired` precedes the next holder's acquisition, unless an operator forces the release or this process is
         paused.
         """
-        told = None
-        with self._ticket.watched() as pause:
-            while told is not LeaseState.EXPIRED:
-                if self.state is not told:
-                    told = self.state
-                    yield told
+        reported = None
+        with self._ticket.watched() as sleep:
+            while reported is not LeaseState.EXPIRED:
+                if self.state is not reported:
+                    reported = self.state
+                    yield reported
                 else:
-                    await pause(self._ticket.lease.next_change_s() or 0.0)
+                    await sleep(self._ticket.lease.next_change_s() or 0.0)
 
     async def wait_lost(self) -> None:
         """Wait until the hold is lost or released."""
@@ -127,10 +127,10 @@ class Hold(Handle):
         Raises:
             Conflict: The hold is lost.
         """
-        said = bytes_of(value)
-        if not await self._ticket.tell(said):
-            raise lost(self._ticket.wanted)
-        self.value = said
+        data = bytes_of(value)
+        if not await self._ticket.set_value(data):
+            raise lost_hold_error(self._ticket.spec)
+        self.value = data
 
     async def aclose(self) -> None:
         """Release the hold. An unreleased item returns to its queue."""
@@ -145,11 +145,13 @@ class ClaimService(abc.ABC):
     def __init__(self, port: "Port") -> None:
         self.port = port
 
-    async def enter(self, wanted: ClaimWanted, ttl: float | None, delay: float, timeout: float | None) -> Hold | None:
+    async def acquire_claim(
+        self, spec: ClaimSpec, ttl: float | None, delay: float, timeout: float | None
+    ) -> Hold | None:
         """Wait until the claim is admitted. Return None if it must not wait, or if a draining node takes no item.
 
         Args:
-            wanted: The parameters of the claim.
+            spec: The parameters of the claim.
             ttl: The seconds of the lease; None uses the default.
             delay: The lock delay: seconds for which the lock stays unavailable after the lease expires.
             timeout: The seconds to wait; None uses the default.
@@ -160,45 +162,45 @@ class ClaimService(abc.ABC):
             Conflict: Other users give this name different parameters, or the waiting claim was revoked.
         """
         ends_at = self.ends_at(timeout)
-        while (ticket := await self._open(wanted, ttl, delay, ends_at)) is not None:
+        while (ticket := await self._new_ticket(spec, ttl, delay, ends_at)) is not None:
             try:
-                if await ticket.join(ends_at) and not ticket.token:
-                    await self._wait_turn(ticket, ends_at)
+                if await ticket.enqueue(ends_at) and not ticket.token:
+                    await self._wait_for_admission(ticket, ends_at)
                 if ticket.is_unseen and ticket.state is not LeaseState.EXPIRED:
-                    await ticket.tell(b"")
+                    await ticket.set_value(b"")
                 is_valid = ticket.state is not LeaseState.EXPIRED
                 if is_valid and ticket.token and ticket.hand_over(hold := Hold(ticket)):
-                    if (note := on_hold_var.get()) is not None:
-                        note(ticket)
+                    if (on_hold := on_hold_var.get()) is not None:
+                        on_hold(ticket)
                     return hold
             except BaseException:
                 await ticket.withdraw()
                 raise
             await ticket.withdraw()
-            if is_valid and not wanted.waits:
+            if is_valid and not spec.waits:
                 break
             if self.port.steady() >= ends_at:
-                raise await self._too_late(wanted)
+                raise await self._timeout_error(spec)
         return None
 
-    async def watch(self, wanted: ClaimWanted) -> "AsyncIterator[LineShown | None]":
+    async def watch(self, spec: ClaimSpec) -> "AsyncIterator[LineShown | None]":
         """Yield a wait queue's state now and after each change; None while it is unused."""
         seen = -1
         while seen < 0 or not self.port.is_closed():  # another poll would reopen the client
-            poll = functools.partial(self.poll_line, wanted, "changed", seen)
-            line = next(iter((await self.port.poll(poll, _is_met, wait_s=self.WAIT_S)).lines), None)
-            seen = 0 if line is None else line.changed
-            yield line
+            poll = functools.partial(self.poll_queue, spec, "changed", seen)
+            queue = next(iter((await self.port.poll(poll, _is_met, wait_s=self.WAIT_S)).lines), None)
+            seen = 0 if queue is None else queue.changed
+            yield queue
         raise Error("this client was closed during a watch", hint="end the watch before closing the client")
 
-    async def wait_left(self, wanted: ClaimWanted, token: int, timeout: float | None) -> None:
-        """Return when no claim holds the primitive with this token. It raises as `enter` does."""
-        poll = functools.partial(self.poll_line, wanted, "left", token)
+    async def wait_left(self, spec: ClaimSpec, token: int, timeout: float | None) -> None:
+        """Return when no claim holds the primitive with this token. It raises as `acquire_claim` does."""
+        poll = functools.partial(self.poll_queue, spec, "left", token)
         left_s = self.ends_at(timeout) - self.port.steady()
         if not (await self.port.poll(poll, _is_met, timeout_s=left_s, wait_s=self.WAIT_S)).met:
             raise DeadlineExceeded(
-                f"{wanted}: other participants were still there, and did not leave in time",
-                hint=f"give the barrier a longer timeout=, or list the participants with `fdn {wanted.kind} ls`",
+                f"{spec}: other participants were still there, and did not leave in time",
+                hint=f"give the barrier a longer timeout=, or list the participants with `fdn {spec.kind} ls`",
             )
 
     def ends_at(self, timeout: float | None) -> float:
@@ -207,47 +209,47 @@ class ClaimService(abc.ABC):
             raise BadRequest(f"timeout={timeout}", hint="expected seconds, 0 or more")
         return self.port.steady() + (self.port.timeout_s if timeout is None else timeout)
 
-    async def _wait_turn(self, ticket: ClaimTicket, ends_at: float) -> None:
+    async def _wait_for_admission(self, ticket: ClaimTicket, ends_at: float) -> None:
         """Return when the claim holds, or has expired. It keeps its place through outages, as long as its lease."""
 
         async def is_settled(wait_s: float) -> bool:
             is_gone = ticket.state is LeaseState.EXPIRED or not await ticket.poll("held", wait_s)
             if is_gone and ticket.state is not LeaseState.EXPIRED:
-                raise lost(ticket.wanted)
+                raise lost_hold_error(ticket.spec)
             return is_gone or ticket.token > 0
 
         if not await self.port.poll(is_settled, timeout_s=ends_at - self.port.steady(), wait_s=self.WAIT_S):
-            raise await self._too_late(ticket.wanted)
+            raise await self._timeout_error(ticket.spec)
 
-    async def _too_late(self, wanted: ClaimWanted) -> Error:
+    async def _timeout_error(self, spec: ClaimSpec) -> Error:
         """Return the error for a wait that has timed out. It names the holders if they can be read quickly."""
         try:
-            lines = await self.look(wanted.kind, wanted.name, _EXPLAIN_S)
+            queues = await self.inspect(spec.kind, spec.name, _EXPLAIN_S)
         except NoQuorum as error:
             return error
         except Error:
-            lines = ()
-        if not lines:
-            return DeadlineExceeded(f"{wanted} was not acquired in time", hint="pass a longer timeout=")
-        line = lines[0]
-        holders = ", ".join(line.owners.get(claim.session, "?") for claim in line.holders)
-        match wanted.kind:
+            queues = ()
+        if not queues:
+            return DeadlineExceeded(f"{spec} was not acquired in time", hint="pass a longer timeout=")
+        queue = queues[0]
+        holders = ", ".join(queue.owners.get(claim.session, "?") for claim in queue.holders)
+        match spec.kind:
             case "barrier" if not holders:
-                why = f"{line.waits} of {line.size} were there"
+                why = f"{queue.waits} of {queue.size} were there"
             case "queue":
-                why = f"the queue is empty, {line.waits - 1} others wait"
+                why = f"the queue is empty, {queue.waits - 1} others wait"
             case _:
-                why = f"{holders or 'nobody'} has it, {line.waits - 1} others wait"
+                why = f"{holders or 'nobody'} has it, {queue.waits - 1} others wait"
         return DeadlineExceeded(
-            f"{wanted} was not acquired in time: {why}",
-            hint=f"pass a longer timeout=, or list the holders with `fdn {wanted.kind} ls`",
+            f"{spec} was not acquired in time: {why}",
+            hint=f"pass a longer timeout=, or list the holders with `fdn {spec.kind} ls`",
             holders=holders,
         )
 
     # -- the access to consensus, which a subclass implements
 
     @abc.abstractmethod
-    async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClaimTicket | None:
+    async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClaimTicket | None:
         """Return a ticket with a safe lease, or None if a draining node takes no item."""
 
     @abc.abstractmethod
@@ -255,7 +257,7 @@ class ClaimService(abc.ABC):
         """Return whether a queue's worker must stop, because its node drains or its client is closed."""
 
     @abc.abstractmethod
-    async def do(self, operation: "Push | Resize", timeout: float | None = None) -> Any:
+    async def execute(self, operation: "PushItem | ResizeSemaphore", timeout: float | None = None) -> Any:
         """Execute an operation that adds a queue item or resizes a semaphore, and return its result."""
 
     @abc.abstractmethod
@@ -263,13 +265,13 @@ class ClaimService(abc.ABC):
         """Copy a job queue item to the dead-letter queue, and schedule its automatic retry."""
 
     @abc.abstractmethod
-    async def look(self, kind: str, name: str = "", timeout: float | None = None) -> "tuple[LineShown, ...]":
+    async def inspect(self, kind: str, name: str = "", timeout: float | None = None) -> "tuple[LineShown, ...]":
         """Return the state of one wait queue, or of all of this kind. An unused name has no wait queue."""
 
     @abc.abstractmethod
-    async def poll_line(self, wanted: ClaimWanted, until: str, number: int, wait_s: float) -> "LineIs":
+    async def poll_queue(self, spec: ClaimSpec, until: str, number: int, wait_s: float) -> "WaitQueueReply":
         """Long-poll a wait queue until it has `changed` from revision `number`, or that token's holders have `left`."""
 
 
-def _is_met(found: "LineIs") -> bool:
+def _is_met(found: "WaitQueueReply") -> bool:
     return found.met

@@ -55,16 +55,16 @@ class Election(Claimable):
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
-        told: Leader | object | None = self
-        async for line in self._claim_service.watch(self._wanted):
-            leader = _leader_of(line)
-            if leader != told:
-                told = leader
+        reported: Leader | object | None = self
+        async for queue in self._claim_service.watch(self._spec):
+            leader = _leader_of(queue)
+            if leader != reported:
+                reported = leader
                 yield leader
 
 
-def _leader_of(line: LineShown | None) -> Leader | None:
-    if line is None or not line.holders or line.holders[0].token < 0:
+def _leader_of(queue: LineShown | None) -> Leader | None:
+    if queue is None or not queue.holders or queue.holders[0].token < 0:
         return None
-    claim = line.holders[0]
-    return Leader(line.owners.get(claim.session, ""), claim.value, claim.token)
+    claim = queue.holders[0]
+    return Leader(queue.owners.get(claim.session, ""), claim.value, claim.token)

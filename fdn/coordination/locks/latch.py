@@ -6,7 +6,7 @@ from typing import Final
 from fdn.consensus.machine import ABSENT, Add, Compare, Delete, Get, Operator, Property, Put
 from fdn.coordination.key_value.kv import Kv
 from fdn.errors import BadRequest, Denied, Error
-from fdn.handle import Handle
+from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
 from fdn.values.entropy import random_bytes
 
@@ -29,7 +29,7 @@ class Latch(Handle):
         self._receipts = f"{self._key}/fdn.counted/"
         self._count = count
         # the latch's key, by the receipt of a failed countdown
-        self._failed: dict[str, str] = kv._port.kept(Latch, lambda _: {})
+        self._failed: dict[str, str] = kv._port.cached_handle(Latch, lambda _: {})
 
     def __repr__(self) -> str:
         return f"<latch {self._key!r} count={self._count}>"
@@ -60,10 +60,10 @@ class Latch(Handle):
             result = await self._kv.txn(when, then, [Get(receipt), Get(self._key)], timeout=timeout)
         except (Denied, BadRequest):  # a rule may allow only the latch's own key, and a key's length is limited
             return await self._count_without_receipt(timeout)
-        receipts, rows = result.rows
-        if result.succeeded or (rows and (receipts or is_retry)):
-            return int(rows[0].value)
-        if rows:
+        receipts, entries = result.rows
+        if result.succeeded or (entries and (receipts or is_retry)):
+            return int(entries[0].value)
+        if entries:
             return await self._count_without_receipt(timeout)
         then = [Put(receipt, b""), self._first_countdown()]
         if (await self._kv.txn([self._is_new()], then, timeout=timeout)).succeeded:
@@ -94,7 +94,7 @@ class Latch(Handle):
     async def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the latch is open, or raise `DeadlineExceeded` after `timeout`."""
         await self._kv.wait(
-            self._key, lambda row: (self._count if row is None else int(row.value)) <= 0, timeout=timeout
+            self._key, lambda entry: (self._count if entry is None else int(entry.value)) <= 0, timeout=timeout
         )
 
     async def reset(self) -> None:
@@ -128,4 +128,4 @@ class Gate(Handle):
 
     async def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the gate is open, or raise `DeadlineExceeded` after `timeout`."""
-        await self._kv.wait(self._key, lambda row: row is None, timeout=timeout)
+        await self._kv.wait(self._key, lambda entry: entry is None, timeout=timeout)

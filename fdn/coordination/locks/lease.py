@@ -20,7 +20,7 @@ __all__ = ("HeldLease", "Lease", "LeaseState")
 _DRIFT_MAX: Final = 0.01  # the largest relative difference between the rates of two clocks
 _TICK_S: Final = 0.001  # added to a wait, so that the waiter wakes after the change and does not spin
 # The share of the TTL for which a lease is safe. Renewals go out at each third, so a confirmation is overdue by then.
-_CALM: Final = 0.6
+_SAFE_SHARE: Final = 0.6
 
 
 class LeaseState(enum.StrEnum):
@@ -68,13 +68,13 @@ class Lease:
         """Return the state of the lease at the time `now`."""
         if self.is_over or now >= self._expires_at:
             return LeaseState.EXPIRED
-        return LeaseState.SAFE if now < self.sent_at + self.ttl_s * _CALM else LeaseState.JEOPARDY
+        return LeaseState.SAFE if now < self.sent_at + self.ttl_s * _SAFE_SHARE else LeaseState.JEOPARDY
 
     def next_deadline(self, now: float) -> float | None:
         """Return when the state changes unless a renewal is confirmed; None once the lease has expired."""
         match self.state(now):
             case LeaseState.SAFE:
-                return self.sent_at + self.ttl_s * _CALM
+                return self.sent_at + self.ttl_s * _SAFE_SHARE
             case LeaseState.JEOPARDY:
                 return self._expires_at
             case LeaseState.EXPIRED:

@@ -13,7 +13,7 @@ import msgspec
 
 from fdn.consensus.machine import CloseSession, Failure, OpenSession, encode_command
 from fdn.coordination.locks.lease import HeldLease, Lease, LeaseState
-from fdn.coordination.requests.messages import Answer, QuestionKind
+from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind
 from fdn.coordination.requests.requester import Requester, error_of, new_handle
 from fdn.errors import DeadlineExceeded, Error, NoQuorum
 
@@ -21,8 +21,8 @@ __all__ = ("HeldLease", "LeaseKeeper")
 
 _log = logging.getLogger("fdn.coordination.lease_keeper")
 _RENEWALS: Final = 3  # per session TTL
-_OPEN_S: Final = 5.0  # the minimum timeout for opening a session
-_GOODBYE_S: Final = 0.25  # for closing the sessions when the node stops; otherwise they expire
+_OPEN_TIMEOUT_S_MIN: Final = 5.0  # the minimum timeout for opening a session
+_CLOSE_TIMEOUT_S: Final = 0.25  # for closing the sessions when the node stops; otherwise they expire
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -32,7 +32,7 @@ class LeaseKeeper:
     Args:
         name: This node's name, shown as the owner of its claims.
         clock: Returns seconds of a clock that advances while the machine sleeps.
-        is_well: Whether the user's loop is running.
+        is_responsive: Whether the user's loop is running.
     """
 
     def __init__(
@@ -41,15 +41,15 @@ class LeaseKeeper:
         requester: Requester,
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float],
-        is_well: Callable[[], bool],
+        is_responsive: Callable[[], bool],
     ) -> None:
         self._name = name
         self._requester = requester
         self._loop = loop
         self._clock = clock
-        self._is_well = is_well
-        self._kept: dict[tuple[float, float], asyncio.Future[HeldLease]] = {}  # by TTL and lock delay
-        self._timers: dict[HeldLease, asyncio.TimerHandle] = {}  # includes the leases that `_kept` has replaced
+        self._is_responsive = is_responsive
+        self._leases: dict[tuple[float, float], asyncio.Future[HeldLease]] = {}  # by TTL and lock delay
+        self._timers: dict[HeldLease, asyncio.TimerHandle] = {}  # includes the leases that `_leases` has replaced
 
     async def take(self, ttl_s: float, delay_s: float, timeout_s: float) -> HeldLease:
         """Return a session for a claim. It is renewed while claims use it, and for one TTL longer.
@@ -66,12 +66,12 @@ class LeaseKeeper:
         """
         key, ends_at = (ttl_s, delay_s), self._loop.time() + timeout_s
         while True:
-            known = self._kept.get(key)
+            known = self._leases.get(key)
             if known is None or (known.done() and (known.exception() or known.result().state is not LeaseState.SAFE)):
-                known = self._kept[key] = self._open(ttl_s, delay_s)
+                known = self._leases[key] = self._open(ttl_s, delay_s)
             await asyncio.wait([known], timeout=max(0.0, ends_at - self._loop.time()))
             if not known.done():
-                raise self._requester.late(False)
+                raise self._requester.timeout_error(False)
             if isinstance(known.exception(), NoQuorum | DeadlineExceeded):
                 continue  # the shared attempt timed out before this caller's deadline
             if known.result().state is not LeaseState.EXPIRED:
@@ -84,32 +84,34 @@ class LeaseKeeper:
             held.lease = held.lease.ended()
         sessions = [held.session for held in self._timers]
         self._timers.clear()
-        self._kept.clear()
-        answers = asyncio.Queue[Answer | Error]()
+        self._leases.clear()
+        replies = asyncio.Queue[ConsensusReply | Error]()
         for session in sessions:
-            self._end(session, answers.put_nowait)
+            self._end(session, replies.put_nowait)
         for _ in sessions:
-            await answers.get()
+            await replies.get()
 
     def _open(self, ttl_s: float, delay_s: float) -> "asyncio.Future[HeldLease]":
         sent_at = self._clock()
         opened: asyncio.Future[HeldLease] = self._loop.create_future()
 
-        def answered(answer: Answer | Error) -> None:
-            if isinstance(answer, Answer) and isinstance(answer.result, Failure):
-                answer = error_of(answer.result)
-            if isinstance(answer, Error):
-                opened.set_exception(answer)
+        def answered(reply: ConsensusReply | Error) -> None:
+            if isinstance(reply, ConsensusReply) and isinstance(reply.result, Failure):
+                reply = error_of(reply.result)
+            if isinstance(reply, Error):
+                opened.set_exception(reply)
                 opened.exception()  # mark the error as retrieved: the caller may be gone
                 return
-            assert isinstance(answer.result, int)
-            held = HeldLease(answer.result, Lease(ttl_s, sent_at), self._clock)
+            assert isinstance(reply.result, int)
+            held = HeldLease(reply.result, Lease(ttl_s, sent_at), self._clock)
             self._timers[held] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, self._clock())
             opened.set_result(held)
 
         opening = OpenSession(self._name, ttl_s, delay_s, new_handle())
         # Other callers wait for it too, each with its own timeout. After its own `ttl` the session is useless.
-        self._requester.ask(QuestionKind.COMMAND, encode_command(opening), max(_OPEN_S, ttl_s), answered)
+        self._requester.send_request(
+            ConsensusRequestKind.COMMAND, encode_command(opening), max(_OPEN_TIMEOUT_S_MIN, ttl_s), answered
+        )
         return opened
 
     def _renew(self, held: HeldLease, used_at: float) -> None:
@@ -125,18 +127,20 @@ class LeaseKeeper:
         elif now - used_at > ttl_s:
             del self._timers[held]
             held.lease = held.lease.ended()
-            self._end(held.session, lambda answer: None)
+            self._end(held.session, lambda reply: None)
             return
         self._timers[held] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, used_at)
-        if not self._is_well():
+        if not self._is_responsive():
             return
 
-        def renewed(answer: Answer | Error) -> None:
-            if isinstance(answer, Answer):
+        def renewed(reply: ConsensusReply | Error) -> None:
+            if isinstance(reply, ConsensusReply):
                 lease = held.lease
-                held.lease = lease.renewed(now, self._clock()) if answer.result else lease.ended()
+                held.lease = lease.renewed(now, self._clock()) if reply.result else lease.ended()
 
-        self._requester.ask(QuestionKind.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)
+        self._requester.send_request(ConsensusRequestKind.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)
 
-    def _end(self, session: int, done: Callable[[Answer | Error], None]) -> None:
-        self._requester.ask(QuestionKind.COMMAND, encode_command(CloseSession(session)), _GOODBYE_S, done)
+    def _end(self, session: int, done: Callable[[ConsensusReply | Error], None]) -> None:
+        self._requester.send_request(
+            ConsensusRequestKind.COMMAND, encode_command(CloseSession(session)), _CLOSE_TIMEOUT_S, done
+        )

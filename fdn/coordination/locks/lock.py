@@ -4,7 +4,7 @@ from typing import Any
 
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService
-from fdn.handle import Handle
+from fdn.system_requests.handle import Handle
 
 __all__ = ("Lock", "RwLock")
 
@@ -49,7 +49,7 @@ class RwLock(Handle):
         self._exclusive._blocks = self._shared._blocks  # a reader must not wait for itself as a writer
 
     def __repr__(self) -> str:
-        return f"<rwlock {self._shared._wanted.name!r}>"
+        return f"<rwlock {self._shared._spec.name!r}>"
 
     def shared(self) -> Lock:
         """Return the read lock."""

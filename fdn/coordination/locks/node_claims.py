@@ -13,29 +13,36 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import start_task
-from fdn.consensus.claims import UNSEEN, Claim, ClaimKind, Enter, Leave, LineOperation, Tell
-from fdn.coordination.job_queue.failed_items import CHECK_S
-from fdn.coordination.job_queue.queue_takers import QueueTakers
+from fdn.consensus.claims import UNSEEN, AddClaim, Claim, ClaimKind, ClaimOperation, RemoveClaim, SetClaimValue
+from fdn.coordination.job_queue.dead_letter_queue import RETRY_CHECK_S
+from fdn.coordination.job_queue.queue_consumers import QueueConsumers
+from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, InterruptibleSleep
 from fdn.coordination.locks.claims import ClaimService
 from fdn.coordination.locks.leak_watch import watch_for_leak
 from fdn.coordination.locks.lease import HeldLease, LeaseState
-from fdn.coordination.locks.ticket import ClaimTicket, ClaimWanted, Pause
-from fdn.coordination.requests.bridge import Bridge
-from fdn.coordination.requests.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
+from fdn.coordination.requests.loop_bridge import ConsensusBridge
+from fdn.coordination.requests.messages import (
+    ConsensusReply,
+    ConsensusRequestKind,
+    LineShown,
+    WaitCondition,
+    WaitQueueReply,
+    WaitQueueRequest,
+)
 from fdn.coordination.requests.time_limit import before_deadline
 from fdn.errors import Conflict, Error, Overloaded
-from fdn.port import Port
+from fdn.scopes.background import start_task
 from fdn.scopes.context import current_scope
+from fdn.system_requests.typed import Port
 from fdn.values.entropy import wall_ms
 
 __all__ = ("NodeClaimService",)
 
 _QUEUES_MAX: Final = 4096  # the number of job queues whose last check for retries is remembered
 # The timeout of an operation that must complete without a waiting caller. The lease ends long before.
-_SETTLE_S: Final = 3600.0
-_REFUSED_PAUSE_S: Final = 0.1  # before the retry of a release that an overloaded node has refused
-_WATCHED: Final = frozenset({"lock", "semaphore", "queue"})  # checked for leaks; leadership is meant to last
+_BACKGROUND_TIMEOUT_S: Final = 3600.0
+_REFUSED_BACKOFF_S: Final = 0.1  # before the retry of a release that an overloaded node has refused
+_LEAK_CHECKED_KINDS: Final = frozenset({"lock", "semaphore", "queue"})  # checked for leaks; leadership is meant to last
 _KINDS: Final = {kind.value: kind for kind in ClaimKind}
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -51,13 +58,15 @@ class NodeClaimService(ClaimService):
 
     WAIT_S = 10.0
 
-    def __init__(self, port: Port, bridge: Bridge, check: Callable[[], None], ttl_s: float, hold_warn_s: float) -> None:
+    def __init__(
+        self, port: Port, bridge: ConsensusBridge, check: Callable[[], None], ttl_s: float, hold_warn_s: float
+    ) -> None:
         super().__init__(port)
         self.bridge = bridge
         self.hold_warn_s = hold_warn_s
         self.timeout_s = port.timeout_s
-        self.takers = QueueTakers()
-        self.asked_ms = 0  # the time of the latest claim; strictly increasing
+        self.consumers = QueueConsumers()
+        self.requested_ms = 0  # the time of the latest claim; strictly increasing
         # By wait queue: one future for each abandoned claim, which resolves when that claim is gone.
         self.leftovers: dict[tuple[ClaimKind, str], set[asyncio.Future[None]]] = {}
         self._check = check
@@ -72,127 +81,133 @@ class NodeClaimService(ClaimService):
         scope = current_scope()
         return min(ends_at, scope.deadline_at) if scope is not None and scope.deadline_at else ends_at
 
-    async def _open(self, wanted: ClaimWanted, ttl: float | None, delay: float, ends_at: float) -> ClaimTicket | None:
-        if wanted.kind == "queue" and self.is_ending():
+    async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClaimTicket | None:
+        if spec.kind == "queue" and self.is_ending():
             return None
         terms = (self._ttl_s if ttl is None else ttl, delay)
         lease = self._leases.get(terms)
         if lease is None or lease.state is not LeaseState.SAFE:
             lease = self._leases[terms] = await self.bridge.take_lease(*terms, ends_at - self.port.steady())
-        return (_ItemTicket if wanted.kind == "queue" else _NodeTicket)(self, wanted, lease)
+        return (_ItemTicket if spec.kind == "queue" else _NodeTicket)(self, spec, lease)
 
     def is_ending(self) -> bool:
-        return not self.takers.may_take()
+        return not self.consumers.may_take()
 
-    async def do(self, operation: LineOperation, timeout: float | None = None) -> Any:
-        return (await self.bridge.do(operation, self.ends_at(timeout) - self.port.steady())).result
+    async def execute(self, operation: ClaimOperation, timeout: float | None = None) -> Any:
+        return (await self.bridge.execute(operation, self.ends_at(timeout) - self.port.steady())).result
 
     async def postpone(self, name: str, value: bytes) -> None:
         await self.bridge.postpone(name, value, self.ends_at(None) - self.port.steady())
 
-    async def look(self, kind: str, name: str = "", timeout: float | None = None) -> tuple[LineShown, ...]:
-        patience_s = timeout or self.ends_at(None) - self.port.steady()
-        return (await self._ask(LineFor(_KINDS[kind], name), patience_s)).lines
+    async def inspect(self, kind: str, name: str = "", timeout: float | None = None) -> tuple[LineShown, ...]:
+        limit_s = timeout or self.ends_at(None) - self.port.steady()
+        return (await self._request(WaitQueueRequest(_KINDS[kind], name), limit_s)).lines
 
-    async def poll_line(self, wanted: ClaimWanted, until: str, number: int, wait_s: float) -> LineIs:
+    async def poll_queue(self, spec: ClaimSpec, until: str, number: int, wait_s: float) -> WaitQueueReply:
         if until == "changed":  # an observer ends with its node, but a holder may wait while its node stops
             self._check()
-        question = LineFor(_KINDS[wanted.kind], wanted.name, Until[until.upper()], number, wait_s)
-        return await self._ask(question, wait_s and wait_s + self.timeout_s)
+        request = WaitQueueRequest(_KINDS[spec.kind], spec.name, WaitCondition[until.upper()], number, wait_s)
+        return await self._request(request, wait_s and wait_s + self.timeout_s)
 
     async def check_retries(self, name: str, wait_s: float = 0.0) -> None:
         """Start the retry of a job queue's failed items if it is due, and wait up to `wait_s` for it."""
         now = self.port.steady()
-        if now >= self._checked_at.get(name, now - CHECK_S) + CHECK_S / 2:
+        if now >= self._checked_at.get(name, now - RETRY_CHECK_S) + RETRY_CHECK_S / 2:
             if len(self._checked_at) >= _QUEUES_MAX:
                 self._checked_at.clear()
             self._checked_at[name] = now
             await self.bridge.check_retries(name, wait_s)
 
-    async def _ask(self, question: LineFor, patience_s: float) -> LineIs:
-        answer = await self.bridge.ask(QuestionKind.LINE, _encode(question), before_deadline(patience_s, 0.5))
-        assert isinstance(answer.result, LineIs)
-        return answer.result
+    async def _request(self, request: WaitQueueRequest, limit_s: float) -> WaitQueueReply:
+        reply = await self.bridge.send_request(
+            ConsensusRequestKind.LINE, _encode(request), before_deadline(limit_s, 0.5)
+        )
+        assert isinstance(reply.result, WaitQueueReply)
+        return reply.result
 
 
 class _NodeTicket(ClaimTicket):
-    """A claim of this node. Its operations go through `Bridge`, and continue after their caller has given up."""
+    """A claim of this node.
 
-    _left: "asyncio.Future[Answer]"  # the reply to the release, once that has begun
+    Its operations go through `ConsensusBridge`, and continue after their caller has given up.
+    """
+
+    _release_reply: "asyncio.Future[ConsensusReply]"  # the reply to the release, once that has begun
     _leftover: "asyncio.Future[None] | None" = None  # set while an abandoned claim may still exist
-    _has_left = False
+    _is_removed = False
     _end_watch: Callable[[], object] = bool
 
-    def __init__(self, service: NodeClaimService, wanted: ClaimWanted, lease: HeldLease) -> None:
-        super().__init__(wanted, lease)
+    def __init__(self, service: NodeClaimService, spec: ClaimSpec, lease: HeldLease) -> None:
+        super().__init__(spec, lease)
         self._service = service
-        self._line = (_KINDS[wanted.kind], wanted.name)
+        self._queue_key = (_KINDS[spec.kind], spec.name)
         lease.users += 1
 
-    async def join(self, ends_at: float) -> bool:
-        if leftovers := self._service.leftovers.get(self._line):
+    async def enqueue(self, ends_at: float) -> bool:
+        if leftovers := self._service.leftovers.get(self._queue_key):
             _, pending = await asyncio.wait(leftovers, timeout=max(0.0, ends_at - self._service.port.steady()))
             if pending:
-                raise await self._service.bridge.why_late(maybe=False)
-        self._service.asked_ms = max(self._service.asked_ms + 1, wall_ms())  # `again` finds the claim by this time
-        fields = self.wanted._asdict() | {"kind": self._line[0]}
-        operation = Enter(**fields, asked_ms=self._service.asked_ms, session=self.lease.session)
+                raise await self._service.bridge.timeout_error(maybe_applied=False)
+        # `again` finds the claim by this time
+        self._service.requested_ms = max(self._service.requested_ms + 1, wall_ms())
+        fields = self.spec._asdict() | {"kind": self._queue_key[0]}
+        operation = AddClaim(**fields, asked_ms=self._service.requested_ms, session=self.lease.session)
         while True:
-            entered = self._settle(operation)
+            added = self._execute(operation)
             try:
-                return self._take(await self._within(entered, ends_at))
+                return self._update_from(await self._result_by(added, ends_at))
             except Conflict as error:
                 if error.facts.get("reason") == "fenced":
                     self.lease.lease = self.lease.lease.ended()
                     return False
-                if not _is_forgotten(error):
+                if not _is_outcome_unknown(error):
                     raise
                 operation = msgspec.structs.replace(operation, again=True)
             except BaseException:
                 self._note_leftover()
-                entered.add_done_callback(functools.partial(self._undo, operation))
+                added.add_done_callback(functools.partial(self._undo, operation))
                 raise
 
     async def poll(self, until: str, wait_s: float) -> bool:
-        return self._take((await self._service.poll_line(self.wanted, until, self.number, wait_s)).claim)
+        return self._update_from((await self._service.poll_queue(self.spec, until, self.number, wait_s)).claim)
 
-    async def tell(self, value: bytes) -> bool:
-        if not (exists := await self._service.do(Tell(*self._line, self.number, value)) is not None):
+    async def set_value(self, value: bytes) -> bool:
+        if not (exists := await self._service.execute(SetClaimValue(*self._queue_key, self.number, value)) is not None):
             self._set_over()
         return exists
 
     def hand_over(self, hold: object) -> bool:
-        if self.wanted.kind in _WATCHED:
-            self._end_watch = watch_for_leak(hold, self.wanted, self.lease, self._service.hold_warn_s)
+        if self.spec.kind in _LEAK_CHECKED_KINDS:
+            self._end_watch = watch_for_leak(hold, self.spec, self.lease, self._service.hold_warn_s)
         return True
 
     async def withdraw(self) -> None:
         self.lease.users -= 1
-        self._give_back()
+        self._abandon()
 
     async def release(self, done: bool) -> bool:
         ends_at = self._service.port.steady() + before_deadline(self._service.timeout_s)
         try:
-            left = await self._within(self._release(done), ends_at)
+            left = await self._result_by(self._release(done), ends_at)
         except BaseException:
             self._note_leftover()
             raise
         return left is not None and left.token > 0
 
-    def leave(self) -> None:
+    def release_in_background(self) -> None:
         self._release(done=False)
         self._note_leftover()
 
-    def _release(self, done: bool) -> "asyncio.Future[Answer]":
+    def _release(self, done: bool) -> "asyncio.Future[ConsensusReply]":
         if not self.is_released:
             self.is_released = True
             self._set_over()
             self.lease.users -= 1
-            self._left = self._settle(Leave(*self._line, self.number, done))
-        return self._left
+            self._release_reply = self._execute(RemoveClaim(*self._queue_key, self.number, done))
+        return self._release_reply
 
     @contextlib.contextmanager
-    def watched(self) -> Iterator[Pause]:
+    def watched(self) -> Iterator[InterruptibleSleep]:
         async def wait_gone() -> None:
             with contextlib.suppress(Error):  # the node has stopped
                 poll = functools.partial(self.poll, "gone")
@@ -205,7 +220,7 @@ class _NodeTicket(ClaimTicket):
         finally:
             gone.cancel()
 
-    def _take(self, claim: Claim | None) -> bool:
+    def _update_from(self, claim: Claim | None) -> bool:
         """Copy the state of the claim. Return whether it waits or holds."""
         if claim is None:
             return False
@@ -224,112 +239,112 @@ class _NodeTicket(ClaimTicket):
         self.is_over = True
         self._end_watch()
 
-    def _give_back(self) -> None:
+    def _abandon(self) -> None:
         """Abandon a claim that its caller never held, and remove it in the background."""
         if self.number and not self.is_over:
             self.is_over = True
             self._note_leftover()
-            self._settle(Leave(*self._line, self.number, False, self._service.bridge.is_confirmed))
+            self._execute(RemoveClaim(*self._queue_key, self.number, False, self._service.bridge.is_confirmed))
 
     def _note_leftover(self) -> None:
-        """Block the node's new claims on this wait queue until `_on_left`."""
-        if self._leftover is None and not self._has_left:
+        """Block the node's new claims on this wait queue until `_on_removed`."""
+        if self._leftover is None and not self._is_removed:
             self._leftover = asyncio.get_running_loop().create_future()
-            self._service.leftovers.setdefault(self._line, set()).add(self._leftover)
+            self._service.leftovers.setdefault(self._queue_key, set()).add(self._leftover)
 
-    def _on_left(self) -> None:
+    def _on_removed(self) -> None:
         """Record that the claim is gone, and unblock the new claims that wait for that."""
-        self._has_left = True
+        self._is_removed = True
         if (leftover := self._leftover) is not None:
             self._leftover = None
             leftover.set_result(None)
-            others = self._service.leftovers[self._line]
+            others = self._service.leftovers[self._queue_key]
             others.remove(leftover)
             if not others:
-                del self._service.leftovers[self._line]
+                del self._service.leftovers[self._queue_key]
 
-    def _settle(self, operation: LineOperation) -> "asyncio.Future[Answer]":
+    def _execute(self, operation: ClaimOperation) -> "asyncio.Future[ConsensusReply]":
         """Execute an operation to completion, even if its caller stops waiting."""
-        answered = self._service.bridge.do(operation, _SETTLE_S)
-        answered.add_done_callback(functools.partial(self._on_settled, operation))
-        return answered
+        future = self._service.bridge.execute(operation, _BACKGROUND_TIMEOUT_S)
+        future.add_done_callback(functools.partial(self._on_executed, operation))
+        return future
 
-    def _on_settled(self, operation: LineOperation, answered: "asyncio.Future[Answer]") -> None:
+    def _on_executed(self, operation: ClaimOperation, future: "asyncio.Future[ConsensusReply]") -> None:
         """Retry a removal that was refused or has an unknown outcome, and else record that the claim is gone."""
-        error = None if answered.cancelled() else answered.exception()  # a waiting caller has already got the error
-        if not isinstance(operation, Leave):
+        error = None if future.cancelled() else future.exception()  # a waiting caller has already got the error
+        if not isinstance(operation, RemoveClaim):
             return
-        if _is_forgotten(error):
-            self._settle(operation)  # a removal is idempotent
+        if _is_outcome_unknown(error):
+            self._execute(operation)  # a removal is idempotent
         elif isinstance(error, Overloaded):  # other claims keep the lease alive, so this claim would never expire
-            answered.get_loop().call_later(_REFUSED_PAUSE_S, self._settle, operation)
+            future.get_loop().call_later(_REFUSED_BACKOFF_S, self._execute, operation)
         else:
-            self._on_left()
+            self._on_removed()
 
-    def _undo(self, operation: Enter, entered: "asyncio.Future[Any]") -> None:
+    def _undo(self, operation: AddClaim, added: "asyncio.Future[Any]") -> None:
         """Remove a claim that may have been created after its caller stopped waiting."""
-        if entered.cancelled():
-            self._on_left()
-        elif _is_forgotten(entered.exception()):
-            again = self._settle(msgspec.structs.replace(operation, again=True))
-            again.add_done_callback(functools.partial(self._undo, operation))
-        elif entered.exception() or entered.result().result is None:
-            self._on_left()
+        if added.cancelled():
+            self._on_removed()
+        elif _is_outcome_unknown(added.exception()):
+            retry = self._execute(msgspec.structs.replace(operation, again=True))
+            retry.add_done_callback(functools.partial(self._undo, operation))
+        elif added.exception() or added.result().result is None:
+            self._on_removed()
         else:
-            self._take(entered.result().result)
-            self._give_back()
+            self._update_from(added.result().result)
+            self._abandon()
 
-    async def _within(self, answered: "asyncio.Future[Any]", ends_at: float) -> Claim | None:
+    async def _result_by(self, future: "asyncio.Future[Any]", ends_at: float) -> Claim | None:
         """Return the operation's result, or raise a timeout error at `ends_at`. The operation is never cancelled."""
-        if not answered.done():
-            await self._service.bridge.wait(answered, ends_at)
-        if not answered.done():
-            raise await self._service.bridge.why_late()  # the operation continues without its caller
-        claim: Claim | None = answered.result().result
+        if not future.done():
+            await self._service.bridge.wait(future, ends_at)
+        if not future.done():
+            raise await self._service.bridge.timeout_error()  # the operation continues without its caller
+        claim: Claim | None = future.result().result
         return claim
 
 
 class _ItemTicket(_NodeTicket):
     """A claim on a queue's item. A drain withdraws it while it waits, and waits for it while it holds."""
 
-    async def join(self, ends_at: float) -> bool:
+    async def enqueue(self, ends_at: float) -> bool:
         service = self._service
-        patience_s = 0.0 if self.wanted.waits else max(0.0, ends_at - service.port.steady()) / 4
-        await service.check_retries(self.wanted.name, patience_s)
-        if self.wanted.waits and service.bridge.is_confirmed:
-            self.wanted = self.wanted._replace(value=UNSEEN)
-        if not await super().join(ends_at) or service.is_ending():
+        limit_s = 0.0 if self.spec.waits else max(0.0, ends_at - service.port.steady()) / 4
+        await service.check_retries(self.spec.name, limit_s)
+        if self.spec.waits and service.bridge.is_confirmed:
+            self.spec = self.spec._replace(value=UNSEEN)
+        if not await super().enqueue(ends_at) or service.is_ending():
             return False
-        if service.takers.is_worker():
-            service.takers.waiting[self.number] = self._give_back
+        if service.consumers.is_worker():
+            service.consumers.waiting[self.number] = self._abandon
         return True
 
     async def poll(self, until: str, wait_s: float) -> bool:
         if until == "held":
-            await self._service.check_retries(self.wanted.name)
+            await self._service.check_retries(self.spec.name)
         return await super().poll(until, wait_s)
 
     def hand_over(self, hold: object) -> bool:
-        self._service.takers.waiting.pop(self.number, None)
+        self._service.consumers.waiting.pop(self.number, None)
         if self._service.is_ending():
             return False
         self.note_worker()
         return super().hand_over(hold)
 
     async def withdraw(self) -> None:
-        self._service.takers.waiting.pop(self.number, None)
+        self._service.consumers.waiting.pop(self.number, None)
         await super().withdraw()
 
-    def _release(self, done: bool) -> "asyncio.Future[Answer]":
+    def _release(self, done: bool) -> "asyncio.Future[ConsensusReply]":
         left = super()._release(done)
-        left.add_done_callback(lambda _: self._service.takers.on_over(self))
+        left.add_done_callback(lambda _: self._service.consumers.on_released(self))
         return left
 
     def note_worker(self) -> None:
         if not self.is_over:
-            self._service.takers.on_held(self)
+            self._service.consumers.on_held(self)
 
 
-def _is_forgotten(error: BaseException | None) -> bool:
+def _is_outcome_unknown(error: BaseException | None) -> bool:
     """Return whether the requesting session has ended, so that the operation's outcome is unknown."""
     return isinstance(error, Conflict) and bool(error.facts.get("maybe_carried_out"))

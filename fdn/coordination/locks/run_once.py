@@ -27,12 +27,12 @@ async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes
         Error: Any error that `Kv.put` raises.
     """
     key = f"fdn.once/{name}"
-    row = await kv.get(key)
-    if row is None:
+    entry = await kv.get(key)
+    if entry is None:
         async with await lock.acquire() as held:
-            row = await kv.get(key)
-            if row is None:
+            entry = await kv.get(key)
+            if entry is None:
                 result = bytes_of(await work(), "return bytes or a string from the work")
                 await kv.put(key, result, guard=held)
                 return result
-    return row.value
+    return entry.value

@@ -1,6 +1,6 @@
 """Cluster-wide counting semaphores."""
 
-from fdn.consensus.claims import Resize
+from fdn.consensus.claims import ResizeSemaphore
 from fdn.coordination.locks.claimable import Claimable
 
 __all__ = ("Semaphore",)
@@ -29,4 +29,4 @@ class Semaphore(Claimable):
         Raises:
             Conflict: A waiter needs more than `permits`.
         """
-        await self._claim_service.do(Resize(self._wanted.name, permits))
+        await self._claim_service.execute(ResizeSemaphore(self._spec.name, permits))

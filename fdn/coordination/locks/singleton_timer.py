@@ -7,17 +7,17 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from fdn.background import start_task, stop_task
 from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.election import Election
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import Error
-from fdn.repetition import any_error, repeat
+from fdn.scopes.background import start_task, stop_task
+from fdn.system_requests.retry import any_error, with_retries
 
 __all__ = ("SingletonTimer",)
 
 _log = logging.getLogger("fdn.coordination.duty")
-_PAUSE_S: Final = 1.0  # after an error, such as a missing majority
+_BACKOFF_S: Final = 1.0  # after an error, such as a missing majority
 
 
 class SingletonTimer:
@@ -46,7 +46,7 @@ class SingletonTimer:
         """Stop campaigning. Idempotent."""
         await stop_task(self._campaign)
 
-    def is_ours(self) -> bool:
+    def may_run(self) -> bool:
         """Return whether this node may start a run now: it leads, and its lease is safe."""
         return self._hold is not None and self._hold.state is LeaseState.SAFE
 
@@ -87,7 +87,7 @@ class SingletonTimer:
             _log.info("no node is known to run the singleton timer %s: %s", self._name, error)
             self._end_runs()
 
-        await repeat(serve_terms, _PAUSE_S, when=any_error, on_retry=on_failure)
+        await with_retries(serve_terms, _BACKOFF_S, when=any_error, on_retry=on_failure)
 
     def _end_runs(self) -> None:
         self._hold = None

@@ -9,25 +9,25 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from fdn.background import TaskSet, cancel_all, start_task
-from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, reinforcements
+from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, choose_extra_voters
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
 from fdn.coordination.raft_group.departure import is_volatile
-from fdn.coordination.raft_group.group import Group
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
+from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.errors import Error
 from fdn.runtime.membership.view import Member, NodeState
 from fdn.runtime.membership.visitors import visitors
 from fdn.runtime.parts.hand_over import is_retiring
+from fdn.scopes.background import TaskSet, cancel_all, start_task
 from fdn.settings import ConsensusSettings
 
-__all__ = ("CHANGE_S", "AutopilotDriver", "candidates", "first_voters")
+__all__ = ("CHANGE_TIMEOUT_S", "AutopilotDriver", "candidates", "first_voters")
 
 _log = logging.getLogger("fdn.coordination.steering")
-CHANGE_S: Final = 90.0  # the timeout of a membership change, in which new members must catch up
-_LOOK_S: Final = 1.0  # the interval between two decisions
+CHANGE_TIMEOUT_S: Final = 90.0  # the timeout of a membership change, in which new members must catch up
+_DECISION_INTERVAL_S: Final = 1.0  # the interval between two decisions
 _VOTERS_MIN: Final = 3  # the smallest group that survives a failure
 
 
@@ -37,27 +37,27 @@ class AutopilotDriver:
     Args:
         consensus: Supplies the cluster's members and the settings.
         group: The Raft group whose membership is managed.
-        on_look: Called before each decision.
+        before_decision: Called before each decision.
         on_changed: Called when a change has succeeded or failed.
     """
 
     def __init__(
         self,
         consensus: LazyConsensus,
-        group: Group,
+        group: RaftDriver,
         loop: asyncio.AbstractEventLoop,
-        on_look: Callable[[], None],
+        before_decision: Callable[[], None],
         on_changed: Callable[[], None],
     ) -> None:
         self._consensus = consensus
         self._group = group
         self._loop = loop
-        self._on_look = on_look
+        self._before_decision = before_decision
         self._on_changed = on_changed
         self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
         self._changes = TaskSet()
         self._visitors = frozenset[str]()
-        self._timer: asyncio.Handle = loop.call_later(_LOOK_S, self._look)
+        self._timer: asyncio.Handle = loop.call_later(_DECISION_INTERVAL_S, self._decide)
 
     async def close(self) -> None:
         """Stop deciding, and cancel the running changes. Idempotent."""
@@ -66,24 +66,24 @@ class AutopilotDriver:
 
     def give_up(self, node: str) -> None:
         """Replace a dead member at the next decision."""
-        self._autopilot.give_up(NodeId(node))
+        self._autopilot.skip_grace_period(NodeId(node))
 
     def on_view(self) -> None:
         """Decide at once if the group has too few voters to survive a failure, and enough members exist for more."""
         is_fragile = len(self._group.configuration.voters) < _VOTERS_MIN <= len(self._consensus.members)
         if is_fragile and not self._changes and not self._timer.cancelled():
             self._timer.cancel()
-            self._timer = self._loop.call_soon(self._look)
+            self._timer = self._loop.call_soon(self._decide)
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(_LOOK_S, self._look)
-        self._on_look()
+    def _decide(self) -> None:
+        self._timer = self._loop.call_later(_DECISION_INTERVAL_S, self._decide)
+        self._before_decision()
         status = self._group.status()
         members = self._consensus.members
         # A dead member's Raft status is dropped, so remember which dead members were visitors.
         dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
         self._visitors = visitors(members) | dead.intersection(status.configuration.members)
-        known = _staying(self._consensus, status.configuration, self._visitors)
+        known = _lasting_candidates(self._consensus, status.configuration, self._visitors)
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
@@ -91,7 +91,7 @@ class AutopilotDriver:
 
     async def _change(self, plan: MembershipPlan) -> None:
         try:
-            await self._group.change_members(plan.voters, plan.learners, CHANGE_S, plan.witnesses)
+            await self._group.change_members(plan.voters, plan.learners, CHANGE_TIMEOUT_S, plan.witnesses)
         except Error as error:
             _log.info("consensus: the membership change is postponed: %s", error)
         self._on_changed()
@@ -101,15 +101,15 @@ def first_voters(consensus: LazyConsensus, backers: Collection[str]) -> tuple[No
     """Return the voters of the group that this node bootstraps: its `backers`, or else up to three members."""
     me = NodeId(consensus.identity.node)
     visiting = visitors(consensus.members)
-    known = _staying(consensus, Configuration((me,)), visiting)
+    known = _lasting_candidates(consensus, Configuration((me,)), visiting)
     target = consensus.settings.consensus.voters_target
-    able = known.keys() | visiting  # with `expect`, even a backer that is a visitor votes
-    others = sorted(NodeId(node) for node in able if node in backers and node != me)[: target - 1]
-    added = others or reinforcements(frozenset([me]), known, min(_VOTERS_MIN, target))
+    eligible = known.keys() | visiting  # with `expect`, even a backer that is a visitor votes
+    others = sorted(NodeId(node) for node in eligible if node in backers and node != me)[: target - 1]
+    added = others or choose_extra_voters(frozenset([me]), known, min(_VOTERS_MIN, target))
     return tuple(sorted([me, *added]))
 
 
-def _staying(
+def _lasting_candidates(
     consensus: LazyConsensus, configuration: Configuration, visiting_ids: Collection[str]
 ) -> dict[NodeId, Candidate]:
     """Return the autopilot's candidates, without the non-voters that are stopping or only visiting.
@@ -134,18 +134,18 @@ def _tie_breaker(
     known: Mapping[NodeId, Candidate], visiting: set[NodeId], configuration: Configuration
 ) -> NodeId | None:
     """Return the visitor that may be the third voter beside two other members. Their majority never needs it."""
-    living = sorted(node for node in visiting if known[node].alive)
-    voting = [node for node in living if node in configuration.voters]
+    live = sorted(node for node in visiting if known[node].alive)
+    voting = [node for node in live if node in configuration.voters]
     if voting and len(set(configuration.voters) - visiting) == 2:
         return voting[0]
     others = [node for node, it in known.items() if node not in visiting and (it.alive or node in configuration.voters)]
     if len(others) == 2:
-        return min(living, key=lambda it: it not in configuration.members, default=None)
+        return min(live, key=lambda it: it not in configuration.members, default=None)
     return None
 
 
 def candidates(
-    members: Mapping[str, Member], foreign: Collection[str], holders: Collection[NodeId]
+    members: Mapping[str, Member], foreign: Collection[str], replicas: Collection[NodeId]
 ) -> dict[NodeId, Candidate]:
     """Return the members that may hold the log.
 
@@ -155,21 +155,21 @@ def candidates(
     Args:
         members: The cluster, by node id.
         foreign: Members that belong to a cluster with another id.
-        holders: The present log replicas.
+        replicas: The present log replicas.
     """
     successors = {member.name for member in members.values() if member.status == "alive"}
     found = {}
     for member in members.values():
-        node, standing = NodeId(member.node), member.standing
+        node, raft_status = NodeId(member.node), member.standing
         if member.status == "left" or (member.status == "dead" and member.name in successors):
             continue
-        if standing is None and node not in holders:  # a dead member's Raft status is dropped
+        if raft_status is None and node not in replicas:  # a dead member's Raft status is dropped
             continue
-        is_handing_over = is_retiring(member) and node in holders  # it requests its own removal
-        if standing is None or is_handing_over or not (standing.aside or member.node in foreign):
-            is_witness = standing is not None and standing.witness
+        is_handing_over = is_retiring(member) and node in replicas  # it requests its own removal
+        if raft_status is None or is_handing_over or not (raft_status.aside or member.node in foreign):
+            is_witness = raft_status is not None and raft_status.witness
             is_alive = member.status == "alive" and not problem_of(member, STORAGE)
-            found[node] = Candidate(is_alive, member.tags.get("zone", ""), is_witness, is_volatile(standing))
+            found[node] = Candidate(is_alive, member.tags.get("zone", ""), is_witness, is_volatile(raft_status))
     return found
 
 

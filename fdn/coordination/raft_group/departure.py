@@ -22,9 +22,9 @@ _log = logging.getLogger("fdn.coordination.departure")
 _RETRY_S: Final = 0.02
 
 
-def is_volatile(standing: Standing | None) -> bool:
+def is_volatile(raft_status: Standing | None) -> bool:
     """Return whether a member reports that it would hold the log in memory only."""
-    return standing is not None and standing.storage == "memory" and not standing.witness
+    return raft_status is not None and raft_status.storage == "memory" and not raft_status.witness
 
 
 def change_before_stop(me: str, configuration: Configuration, members: Mapping[str, Member]) -> dict[str, str]:
@@ -47,10 +47,10 @@ def change_before_stop(me: str, configuration: Configuration, members: Mapping[s
         ]
         return {"add": min(successors)[-1]} if successors else {}
     if is_durable:
-        lasting = {node for node in voters if not is_volatile(alive.get(node))}
-        if lasting == {me}:
+        durable = {node for node in voters if not is_volatile(alive.get(node))}
+        if durable == {me}:
             return {"remove": others.pop()} if len(others) == 1 else {}
-        if len(voters) % 2 and len(lasting) % 2:
+        if len(voters) % 2 and len(durable) % 2:
             return {}
     # When a whole cluster stops, durable voters keep their votes: any majority of them can then restart it.
     remaining = others & (staying if is_durable else alive.keys())

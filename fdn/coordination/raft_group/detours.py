@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+from fdn.scopes.background import cancel
 from fdn.transports.errors import OversizedEnvelope
 
 __all__ = ("DETOUR", "Detours")
@@ -33,7 +33,7 @@ _GIVE_UP: Final = 8
 _STARVED_FACTOR: Final = 16  # stretches a tick: on a machine that is short of CPU, every peer seems silent
 
 
-class _Step(enum.IntEnum):
+class _DetourStep(enum.IntEnum):
     """The type of a detour message. `CARRY` wraps a consensus message."""
 
     PROBE = 0
@@ -42,7 +42,7 @@ class _Step(enum.IntEnum):
     CARRY = 3
 
 
-class _Detoured(msgspec.Struct, frozen=True, array_like=True):
+class _DetourMessage(msgspec.Struct, frozen=True, array_like=True):
     step: int
     origin: str
     target: str
@@ -51,7 +51,7 @@ class _Detoured(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_Detoured).decode
+_decode = msgspec.msgpack.Decoder(_DetourMessage).decode
 
 
 class Detours:
@@ -90,14 +90,14 @@ class Detours:
             if self._timer is None:
                 self._tick_later()
         if peer in self._relays:
-            return self._post(self._relays[peer], _Step.CARRY, peer, protocol, body)
+            return self._post(self._relays[peer], _DetourStep.CARRY, peer, protocol, body)
         return self._control.send(peer, protocol, body)
 
     def next_hop(self, peer: str) -> str:
         """Return the relay to a peer, or the peer itself."""
         return self._relays.get(peer, peer)
 
-    def heard(self, peer: str) -> None:
+    def on_received(self, peer: str) -> None:
         """Record that a consensus message from this peer has arrived."""
         self._silent_ticks.pop(peer, None)
         if self._timer is None or self._silent_ticks or self._relays:
@@ -129,21 +129,21 @@ class Detours:
         if not is_direct and not self._may_relay(sender):
             return
         match message.step:
-            case _Step.PROBE:
-                self._post(sender, _Step.ECHO, peer)
-            case _Step.ECHO if is_direct:
-                self.heard(peer)
-                self._go_directly(peer)
-            case _Step.ECHO if self._silent_ticks.get(peer, 0) >= _PROBE_RELAYS:
-                self._post(sender, _Step.CHOSEN, peer)
-                self._go_over(sender, peer)
-            case _Step.CHOSEN if not is_direct:
-                self._go_over(sender, peer)
-            case _Step.CARRY if message.protocol != DETOUR:
+            case _DetourStep.PROBE:
+                self._post(sender, _DetourStep.ECHO, peer)
+            case _DetourStep.ECHO if is_direct:
+                self.on_received(peer)
+                self._use_direct_link(peer)
+            case _DetourStep.ECHO if self._silent_ticks.get(peer, 0) >= _PROBE_RELAYS:
+                self._post(sender, _DetourStep.CHOSEN, peer)
+                self._use_relay(sender, peer)
+            case _DetourStep.CHOSEN if not is_direct:
+                self._use_relay(sender, peer)
+            case _DetourStep.CARRY if message.protocol != DETOUR:
                 self._deliver(peer, message.protocol, msgspec.Raw(message.body))
 
-    def _go_over(self, relay: str, peer: str) -> None:
-        self.heard(peer)
+    def _use_relay(self, relay: str, peer: str) -> None:
+        self.on_received(peer)
         if self._relays.get(peer) == relay:
             return
         self._relays[peer] = relay
@@ -153,7 +153,7 @@ class Detours:
             self._tick_later()
         self._on_rerouted(peer)
 
-    def _go_directly(self, peer: str) -> None:
+    def _use_direct_link(self, peer: str) -> None:
         if self._relays.pop(peer, None):
             _log.info("consensus messages to %s go directly", self._control.name_of(peer))
 
@@ -167,14 +167,14 @@ class Detours:
         for peer, ticks in (dict.fromkeys(self._relays, 0) | self._silent_ticks).items():
             if ticks >= _GIVE_UP or not self._is_peer(peer):
                 self._silent_ticks.pop(peer, None)
-                self._go_directly(peer)
+                self._use_direct_link(peer)
                 continue
             if ticks >= _PROBE_DIRECTLY or peer in self._relays:
-                self._post(peer, _Step.PROBE, peer)
+                self._post(peer, _DetourStep.PROBE, peer)
             # In a join storm the peer is slow for every member, and each relay would cost it another connection.
-            if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_crowded()):
+            if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_join_storm()):
                 for relay in self._candidates(peer):
-                    self._post(relay, _Step.PROBE, peer)
+                    self._post(relay, _DetourStep.PROBE, peer)
         if self._silent_ticks or self._relays:
             self._tick_later()
 
@@ -183,8 +183,8 @@ class Detours:
         if peer in self._relays and self._silent_ticks[peer] == _PROBE_RELAYS:
             return [self._relays[peer]]
         members = self._consensus.members.values()
-        able = [it.node for it in members if it.neighbour and it.node != peer and self._may_relay(it.node)]
-        return self._rng.sample(able, min(len(able), self._consensus.settings.relay.candidates))
+        eligible = [it.node for it in members if it.neighbour and it.node != peer and self._may_relay(it.node)]
+        return self._rng.sample(eligible, min(len(eligible), self._consensus.settings.relay.candidates))
 
     def _may_relay(self, node: str) -> bool:
         """Return whether a member may relay. A relay can read and forge messages, so no restricted member may."""
@@ -196,5 +196,5 @@ class Detours:
         is_live = member is not None and member.status in ("alive", "suspect")
         return is_live and node != self._me and node not in self._consensus.foreign
 
-    def _post(self, hop: str, step: _Step, target: str, protocol: str = "", body: bytes = b"") -> bool:
-        return self._control.send(hop, DETOUR, _encode(_Detoured(step, self._me, target, protocol, body)))
+    def _post(self, hop: str, step: _DetourStep, target: str, protocol: str = "", body: bytes = b"") -> bool:
+        return self._control.send(hop, DETOUR, _encode(_DetourMessage(step, self._me, target, protocol, body)))

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from fdn.consensus.storage.files import replace_file
-from fdn.problems import Problem
+from fdn.warnings.problems import Problem
 
 __all__ = ("LogIncident", "LogIncidents", "write_incident")
 

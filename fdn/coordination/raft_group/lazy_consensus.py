@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn import __version__
-from fdn.background import TaskSet, cancel, start_task
-from fdn.coordination.founding.service import Founding
+from fdn.coordination.founding.bootstrap_driver import BootstrapDriver
 from fdn.errors import Conflict, Error
 from fdn.runtime.control.control_plane import ControlPlane
-from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.view import FIRST_VERSION, Member, Standing, View
-from fdn.runtime.membership.visitors import is_visit
-from fdn.runtime.parts.upgrade_confirmation import adopted, obstacle_to_confirming
+from fdn.runtime.membership.visitors import is_visitor
+from fdn.runtime.parts.upgrade_confirmation import adopted_version, obstacle_to_confirming
+from fdn.scopes.background import TaskSet, cancel, start_task
 from fdn.settings import Settings
 
 if TYPE_CHECKING:
@@ -41,8 +41,8 @@ class LazyConsensus:
         load: Loads a part by name.
 
     Attributes:
-        awake: This node's consensus member, once the part has started.
-        founding: Decides whether this node bootstraps the group.
+        started_member: This node's consensus member, once the part has started.
+        bootstrap: Decides whether this node bootstraps the group.
         members: The cluster, by node id.
         first_voters: The voters of a new group. They are gossiped with its id, so that they can elect a leader without
             the bootstrapper.
@@ -68,22 +68,22 @@ class LazyConsensus:
         self.is_retiring = False
         self.foreign: set[str] = set()
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
-        self.founding = Founding(
+        self.bootstrap = BootstrapDriver(
             settings,
             identity,
             loop,
-            lambda: self.stand(*self._stood),
+            lambda: self.set_raft_status(*self._last_status),
             lambda text: self.report("two_groups", text),
             control.seeds,
         )
         self._loop = loop
         self._load = load
         self._has_app = False
-        self._may_visit = False  # whether it is still undecided if this node is a visitor
-        self._visits = False
+        self._may_be_visitor = False  # whether it is still undecided if this node is a visitor
+        self._is_visitor = False
         self._problems: dict[str, str] = {}
-        self._stood: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
-        self.awake: ConsensusMember | None = None
+        self._last_status: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
+        self.started_member: ConsensusMember | None = None
         self._tasks = TaskSet()
 
     def note_purpose(self, *, has_app: bool, is_command: bool) -> None:
@@ -93,16 +93,16 @@ class LazyConsensus:
         """
         settings = self.settings
         self._has_app = has_app and not settings.data_dir
-        self._may_visit = not (
+        self._may_be_visitor = not (
             has_app or is_command or settings.data_dir or settings.stateless or settings.consensus.witness
         )
-        self._visits = self._may_visit and settings.joins
+        self._is_visitor = self._may_be_visitor and settings.joins
 
     def start(self) -> None:
         """Gossip this node's Raft status, and follow the views of the control plane."""
-        self.control.links.watch_rivals(self.founding.on_rival)
-        self.founding.start(self.control.view().members)
-        self.stand()
+        self.control.links.watch_rivals(self.bootstrap.on_rival)
+        self.bootstrap.start(self.control.view().members)
+        self.set_raft_status()
         self.control.layers.append(self)
         self.control.decider = self.decide
         self.on_view(self.control.view())
@@ -113,26 +113,26 @@ class LazyConsensus:
         Raises:
             ConfigError: The log cannot be used.
         """
-        if self.awake is None:
+        if self.started_member is None:
             await self._load("consensus")
-        assert self.awake is not None
-        return self.awake
+        assert self.started_member is not None
+        return self.started_member
 
-    async def ask_store(self, request: str, payload: Any) -> Any:
+    async def request_store(self, request: str, payload: Any) -> Any:
         """Execute a request to the key-value store with this node's own permissions, and return the reply."""
-        return await (await self.member()).answer(request, payload)
+        return await (await self.member()).handle_request(request, payload)
 
-    def answers(self) -> dict[str, Answer]:
+    def request_handlers(self) -> dict[str, SystemRequestHandler]:
         """Return the handlers of the system requests that do not load the part."""
-        return {"fdn.raft.aside": self._step_aside, "fdn.upgrade.confirm": self._confirm_upgrade}
+        return {"fdn.raft.aside": self._set_excluded, "fdn.upgrade.confirm": self._confirm_upgrade}
 
-    def _step_aside(self, aside: Any) -> None:
+    def _set_excluded(self, aside: Any) -> None:
         """Exclude this node from the log replicas, or admit it again. This overrides the autopilot's choice."""
         if self.settings.stateless and not aside:
             raise Conflict(f"node {self.identity.name} is stateless", hint="restart it without that setting first")
         self.identity.aside = bool(aside)
-        self.identity.keep()
-        self.stand(*self._stood)
+        self.identity.save()
+        self.set_raft_status(*self._last_status)
 
     def _confirm_upgrade(self, payload: Any) -> str:
         force = isinstance(payload, dict) and payload.get("force") is True
@@ -151,26 +151,26 @@ class LazyConsensus:
         if version != self.identity.confirmed:
             with contextlib.suppress(OSError):  # the former formats stay in use, and the next view tries again
                 self.identity.confirm(version)
-                self.stand(*self._stood)
+                self.set_raft_status(*self._last_status)
 
     def note_restore(self, at: int) -> None:
         """Store and gossip that this cluster holds another cluster's backup, for the advice when two groups meet."""
         if at > self.identity.restored_at:
             self.identity.restored_at = at
             with contextlib.suppress(OSError):  # after a restart, the node learns it again from the members' gossip
-                self.identity.keep()
-            self.stand(*self._stood)
+                self.identity.save()
+            self.set_raft_status(*self._last_status)
 
     def retire(self, is_retiring: bool) -> None:
         """Announce that this node accepts no votes and replicas, or that it accepts them again."""
         self.is_retiring = is_retiring
-        self.stand(*self._stood)
+        self.set_raft_status(*self._last_status)
 
     def on_join(self) -> None:
         """Become a visitor if a lone node without a Raft group joins a cluster after its start, and may be one."""
-        if self._may_visit and not self._visits and not self.identity.cluster_id and len(self.members) <= 1:
-            self._visits = True
-            self.stand(*self._stood)
+        if self._may_be_visitor and not self._is_visitor and not self.identity.cluster_id and len(self.members) <= 1:
+            self._is_visitor = True
+            self.set_raft_status(*self._last_status)
 
     def keep(self, task: "asyncio.Task[None]") -> None:
         """Track a task, so that `close` cancels it."""
@@ -178,7 +178,7 @@ class LazyConsensus:
 
     def close(self) -> None:
         """Cancel the tasks that wait for consensus. Idempotent."""
-        self.founding.close()
+        self.bootstrap.close()
         cancel(*self._tasks)
 
     def report(self, kind: str, problem: str) -> None:
@@ -192,23 +192,25 @@ class LazyConsensus:
         else:
             _log.info("the problem %r is resolved", kind, extra={"problem": kind})
             del self._problems[kind]
-        self.stand(*self._stood)
+        self.set_raft_status(*self._last_status)
 
-    def stand(self, role: str = "", term: int = 0, voters: tuple[str, ...] = (), copies: bool = False) -> None:
+    def set_raft_status(
+        self, role: str = "", term: int = 0, voters: tuple[str, ...] = (), has_read_replica: bool = False
+    ) -> None:
         """Gossip this node's Raft status, if it has changed. `Standing` describes the fields."""
-        settings, self._stood = self.settings, (role, term, voters, copies)
-        self.control.stand(
+        settings, self._last_status = self.settings, (role, term, voters, has_read_replica)
+        self.control.set_raft_status(
             Standing(
                 cluster_id=self.identity.cluster_id,
                 role=role,
                 term=term,
                 voters=voters,
-                founds=self.founding.may_found,
+                founds=self.bootstrap.may_bootstrap,
                 expect=settings.expect,
                 aside=self.identity.aside or self.is_retiring or settings.stateless,
                 storage="memory" if self.identity.folder is None else "disk",
                 witness=settings.consensus.witness,
-                copies=copies,
+                copies=has_read_replica,
                 problems=dict(self._problems),
                 retiring=self.is_retiring,
                 confirmed=self.identity.confirmed,
@@ -217,7 +219,8 @@ class LazyConsensus:
                 first_voters=self.first_voters,
                 restored_at=self.identity.restored_at,
                 has_app=self._has_app,
-                visits=self._visits and not (settings.join and self.founding.may_found),  # a seed joins only itself
+                # a seed joins only itself
+                visits=self._is_visitor and not (settings.join and self.bootstrap.may_bootstrap),
             )
         )
 
@@ -233,27 +236,31 @@ class LazyConsensus:
     def on_view(self, view: View) -> None:
         """Adopt the cluster id that members gossip, and note the members that gossip another one."""
         self.members = view.members
-        if self._visits and self._may_visit and (visits := is_visit(self.members, self.settings.expect)) is not None:
-            self._may_visit = False
-            self._visits = visits
-            self.stand(*self._stood)
-        self.founding.on_view(self.members)
-        telling = [
+        if (
+            self._is_visitor
+            and self._may_be_visitor
+            and (visits := is_visitor(self.members, self.settings.expect)) is not None
+        ):
+            self._may_be_visitor = False
+            self._is_visitor = visits
+            self.set_raft_status(*self._last_status)
+        self.bootstrap.on_view(self.members)
+        reporting = [
             it
             for it in view.members.values()
             if it.standing and (it.standing.cluster_id or it.standing.confirmed or it.version == FIRST_VERSION)
         ]
-        for member in telling:
-            said = "" if member.standing is None else member.standing.cluster_id
-            if said and said != self.identity.cluster_id and member.status in ("alive", "suspect"):
-                self._on_cluster_id(member, said)
-            if member.standing is not None and member.standing.restored_at and said == self.identity.cluster_id:
+        for member in reporting:
+            cluster_id = "" if member.standing is None else member.standing.cluster_id
+            if cluster_id and cluster_id != self.identity.cluster_id and member.status in ("alive", "suspect"):
+                self._on_cluster_id(member, cluster_id)
+            if member.standing is not None and member.standing.restored_at and cluster_id == self.identity.cluster_id:
                 self.note_restore(member.standing.restored_at)
         if self.first_voters and any(it.standing and it.standing.role == "leader" for it in view.members.values()):
             self.first_voters = ()
-            self.stand(*self._stood)
+            self.set_raft_status(*self._last_status)
         if not self.identity.is_confirmed:
-            self.confirm(adopted(self.identity.confirmed, filter(self._may_confirm, telling)))
+            self.confirm(adopted_version(self.identity.confirmed, filter(self._may_confirm, reporting)))
 
     def _may_confirm(self, member: Member) -> bool:
         """Return whether a member's gossip counts for the confirmation of an upgrade."""
@@ -261,8 +268,8 @@ class LazyConsensus:
             return False
         if not member.standing.confirmed:
             return member.is_outdated
-        object_to = self.restrict(member.node) if self.restrict else None
-        return object_to is None or object_to("admin", "upgrade.confirm") is None
+        check_permission = self.restrict(member.node) if self.restrict else None
+        return check_permission is None or check_permission("admin", "upgrade.confirm") is None
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value; see `fdn.runtime.control.control_interface.TopologyDecider`."""
@@ -274,7 +281,7 @@ class LazyConsensus:
     async def _decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         put = {"op": "put", "key": key, "value": value}
         try:
-            decided = await (await self.member()).answer("fdn.kv.txn", {"then": [put], "timeout_s": timeout_s})
+            decided = await (await self.member()).handle_request("fdn.kv.txn", {"then": [put], "timeout_s": timeout_s})
         except Error as error:
             done(0, str(error))
         else:
@@ -286,12 +293,12 @@ class LazyConsensus:
         if not mine:
             self.first_voters = member.standing.first_voters if member.standing else ()
             try:
-                self.identity.belong(cluster_id, self.identity.has_log)
+                self.identity.set_cluster(cluster_id, self.identity.has_log)
             except OSError as error:
                 self.identity.cluster_id = cluster_id
                 why = f"data_dir cannot be written: {error}; free or repair the disk, then restart the node"
                 self.report("storage", why)
-            self.stand(*self._stood)
+            self.set_raft_status(*self._last_status)
         else:
             self.foreign.add(member.node)
-            self.founding.on_rival(member.name, cluster_id, member.standing.restored_at if member.standing else 0)
+            self.bootstrap.on_rival(member.name, cluster_id, member.standing.restored_at if member.standing else 0)

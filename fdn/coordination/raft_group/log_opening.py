@@ -13,48 +13,48 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from fdn.background import settle
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.machine import MachineLimits, MachineState
 from fdn.consensus.raft import Configuration, Snapshot
 from fdn.consensus.storage import (
     LogCorrupted,
     MemoryStorage,
-    Opened,
+    OpenedStorage,
     SqliteStorage,
     Storage,
     StorageError,
     Write,
     device,
 )
-from fdn.coordination.raft_group.group import state_of
-from fdn.coordination.raft_group.log_problems import renewal_of
+from fdn.coordination.raft_group.log_problems import corrupt_log_remedy
+from fdn.coordination.raft_group.raft_driver import read_snapshot_state
 from fdn.errors import ConfigError
 from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.runtime.membership.identity import LOG_FOLDER, NodeIdentity
+from fdn.scopes.background import settle
 from fdn.transports.offload import offload
 from fdn.values.entropy import wall_ms
 
-__all__ = ("await_room", "is_full_disk", "open_log")
+__all__ = ("is_full_disk", "open_log", "wait_for_free_space")
 
-_ROOM_BYTES: Final = 32 << 20  # for the write-ahead log and a snapshot
-_ROOM_CHECK_S: Final = 5.0
+_FREE_BYTES_MIN: Final = 32 << 20  # for the write-ahead log and a snapshot
+_FREE_SPACE_CHECK_S: Final = 5.0
 
 
 async def open_log(
     identity: NodeIdentity,
-    founding: Configuration,
+    initial_configuration: Configuration,
     cluster_id: str,
     on_failure: Callable[[StorageError], None],
     applied: Callable[[], tuple[int, int]] = lambda: (0, 0),
-) -> tuple[StorageThread[Write, Opened], Opened, MachineState | None]:
+) -> tuple[StorageThread[Write, OpenedStorage], OpenedStorage, MachineState | None]:
     """Open or create the log, and record in the identity that it exists.
 
     Args:
         identity: Names the node and its data directory.
-        founding: The configuration of a new log; empty for a member that is added to a group. It is dropped if the node
-            learns the cluster id of another bootstrapper while the log opens.
-        cluster_id: The id of the group that `founding` belongs to.
+        initial_configuration: The configuration of a new log; empty for a member that is added to a group. It is
+            dropped if the node learns the cluster id of another bootstrapper while the log opens.
+        cluster_id: The id of the group that `initial_configuration` belongs to.
         on_failure: Called when a later write fails.
         applied: Returns the term and index of the last applied entry, on any thread.
 
@@ -65,7 +65,7 @@ async def open_log(
         ConfigError: The log cannot be used.
     """
     loop, folder = asyncio.get_running_loop(), identity.folder
-    snapshot = Snapshot(LogIndex(0), Term(0), founding)
+    snapshot = Snapshot(LogIndex(0), Term(0), initial_configuration)
     storage: Storage
     if folder is None:
         storage = MemoryStorage(snapshot)
@@ -78,22 +78,26 @@ async def open_log(
             raise LogCorrupted(f"the log in {folder}/{LOG_FOLDER} is gone, and with it how this node has voted")
         state = await _read_state(thread, opened.durable.snapshot)
         if identity.cluster_id not in ("", cluster_id):
-            founding = Configuration()
-        if not identity.has_log and _is_unused(opened) and opened.durable.snapshot.configuration != founding:
+            initial_configuration = Configuration()
+        if (
+            not identity.has_log
+            and _is_unused(opened)
+            and opened.durable.snapshot.configuration != initial_configuration
+        ):
             # A bootstrap lost a race, or was cut short by a crash. Its voters must not serve under another group's id.
             await thread.close()
             if folder is not None:
                 shutil.rmtree(folder / LOG_FOLDER)
-            return await open_log(identity, founding, cluster_id, on_failure, applied)
+            return await open_log(identity, initial_configuration, cluster_id, on_failure, applied)
         # Before the first vote: a node that loses its log must not return under the same id.
-        identity.belong(identity.cluster_id or cluster_id, folder is not None)
+        identity.set_cluster(identity.cluster_id or cluster_id, folder is not None)
     except BaseException as error:
         await thread.close()
         if not isinstance(error, StorageError | OSError):
             raise
         hint = "check that data_dir is this node's own, is writable and has room"
         if isinstance(error, LogCorrupted):
-            hint = renewal_of(f"{folder}/{LOG_FOLDER}")
+            hint = corrupt_log_remedy(f"{folder}/{LOG_FOLDER}")
         raise ConfigError(f"consensus cannot begin: {error}", hint=hint) from error
     return thread, opened, state
 
@@ -106,21 +110,23 @@ def is_full_disk(error: StorageError) -> bool:
     return getattr(cause, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
 
 
-async def await_room(folder: Path) -> None:
+async def wait_for_free_space(folder: Path) -> None:
     """Wait until a full disk has enough free space for the log again."""
     free_bytes = 0
-    while free_bytes < _ROOM_BYTES:
-        await asyncio.sleep(_ROOM_CHECK_S)
+    while free_bytes < _FREE_BYTES_MIN:
+        await asyncio.sleep(_FREE_SPACE_CHECK_S)
         free_bytes = await offload(device.current.free_bytes, folder)
 
 
-def _is_unused(opened: Opened) -> bool:
+def _is_unused(opened: OpenedStorage) -> bool:
     return not (opened.durable.term or opened.durable.snapshot.index or opened.durable.entries)
 
 
-async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) -> MachineState | None:
+async def _read_state(thread: StorageThread[Write, OpenedStorage], snapshot: Snapshot) -> MachineState | None:
     if not snapshot.size:
         return None
     read: asyncio.Future[MachineState] = asyncio.get_running_loop().create_future()
-    thread.on_files(lambda files: state_of(files, snapshot, MachineLimits()), lambda state: settle(read, state))
+    thread.run_snapshot_job(
+        lambda files: read_snapshot_state(files, snapshot, MachineLimits()), lambda state: settle(read, state)
+    )
     return await read

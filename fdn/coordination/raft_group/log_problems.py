@@ -3,16 +3,16 @@
 from typing import Final
 
 from fdn.consensus.raft import Cause
-from fdn.coordination.raft_group.group import Group
+from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.runtime.membership.view import Member
 
 __all__ = (
     "OLD_LOG",
     "STORAGE",
-    "old_log",
-    "other_history",
+    "corrupt_log_remedy",
+    "forked_log_problem",
+    "old_log_problem",
     "problem_of",
-    "renewal_of",
     "storage_failed",
     "storage_problem",
 )
@@ -20,22 +20,23 @@ __all__ = (
 STORAGE: Final = "storage"  # the member takes no part in Raft; the autopilot replaces it
 OLD_LOG: Final = "old_log"  # the member follows the leader and does not vote
 _HANG_S: Final = 10.0
-_WAY_OUT: Final = "start the other voters; if none is left, stop all nodes and run `fdn raft recover` on their data"
+_NO_VOTER_REMEDY: Final = (
+    "start the other voters; if none is left, stop all nodes and run `fdn raft recover` on their data"
+)
 
 
-def storage_problem(group: Group) -> str:
+def storage_problem(group: RaftDriver) -> str:
     """Return the problem of a member whose disk hangs or whose Raft core has stopped; otherwise ""."""
     if not group.is_stopped:
         return f"the disk has finished no write for {_HANG_S:g} s; check it" if group.disk_silent_s >= _HANG_S else ""
     change = group.status().history[-1]
     if change.cause is Cause.STORAGE_FAILED:
         return storage_failed(change.detail)
-    return (
-        f"the log of consensus is unusable: {change.cause.value}; stop the node and {renewal_of('data_dir/consensus')}"
-    )
+    remedy = corrupt_log_remedy("data_dir/consensus")
+    return f"the log of consensus is unusable: {change.cause.value}; stop the node and {remedy}"
 
 
-def renewal_of(folder: str) -> str:
+def corrupt_log_remedy(folder: str) -> str:
     """Return the remedy for a log that is beyond repair."""
     return (
         f"move {folder} aside as a whole, and keep it until the node votes again: the node comes back as a new member "
@@ -43,17 +44,17 @@ def renewal_of(folder: str) -> str:
     )
 
 
-def old_log(evidence: str) -> str:
+def old_log_problem(evidence: str) -> str:
     """Return the problem of a member whose log was rolled back or cut short."""
     return (
         f"the log of consensus is older than it was ({evidence}), so the node does not vote until it has caught up; "
-        f"{_WAY_OUT}"
+        f"{_NO_VOTER_REMEDY}"
     )
 
 
-def other_history(names: str) -> str:
+def forked_log_problem(names: str) -> str:
     """Return the problem of a member without a leader, while the logs do not decide which history continues."""
-    return f"the log of consensus has another history than that of {names}, as after a restore; {_WAY_OUT}"
+    return f"the log of consensus has another history than that of {names}, as after a restore; {_NO_VOTER_REMEDY}"
 
 
 def storage_failed(detail: object) -> str:

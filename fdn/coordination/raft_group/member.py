@@ -1,7 +1,7 @@
 """This node's member of consensus: it wires up the requester, opens the Raft log, and routes messages.
 
 Every node that uses consensus has a `ConsensusMember`, and can send requests. Only a log replica, which is a voter or a
-learner, also has a `Group` and serves requests.
+learner, also has a `RaftDriver` and serves requests.
 
 `fdn.coordination.founding.rule` decides which node bootstraps the group; a node that has a stored log resumes with it.
 The leader's autopilot chooses the other replicas. Such a member opens its log when the leader first writes to it.
@@ -19,65 +19,65 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel, cancel_all, start_task
-from fdn.consensus.histories import LogSummary
+from fdn.consensus.forks import LogSummary
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import Txn, TxnResult
-from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
+from fdn.consensus.raft import Configuration, RaftRole, RaftSettings, RoleChanged
 from fdn.consensus.raft.lineage import NONCE_BITS, make_stamp
-from fdn.consensus.storage import Opened, StorageError, Write
-from fdn.coordination.founding.rivals import new_cluster_id
+from fdn.consensus.storage import OpenedStorage, StorageError, Write
+from fdn.coordination.founding.split_brain import new_cluster_id
 from fdn.coordination.job_queue.item_retries import ItemRetries
-from fdn.coordination.key_value.copying import NewsTeller
-from fdn.coordination.key_value.expiry import Sweeper, with_expiry
-from fdn.coordination.key_value.keys_copy import KeysCopy
+from fdn.coordination.key_value.change_feed import ChangeBroadcaster
+from fdn.coordination.key_value.expiry import ExpirySweeper, with_expiry
 from fdn.coordination.key_value.kv_requests import KvRequests
+from fdn.coordination.key_value.read_replica import KvReadReplica
 from fdn.coordination.locks.claim_requests import ClaimRequests
 from fdn.coordination.locks.lease_keeper import LeaseKeeper
 from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver, first_voters
 from fdn.coordination.raft_group.departure import change_before_stop, give_up_vote
 from fdn.coordination.raft_group.detours import DETOUR, Detours
-from fdn.coordination.raft_group.group import Group
-from fdn.coordination.raft_group.holder_facts import HolderFacts
 from fdn.coordination.raft_group.incidents import LogIncident, LogIncidents, write_incident
 from fdn.coordination.raft_group.lazy_consensus import RAFT, LazyConsensus
-from fdn.coordination.raft_group.log_opening import await_room, is_full_disk, open_log
+from fdn.coordination.raft_group.log_opening import is_full_disk, open_log, wait_for_free_space
 from fdn.coordination.raft_group.log_problems import (
     OLD_LOG,
     STORAGE,
-    old_log,
-    other_history,
+    forked_log_problem,
+    old_log_problem,
     problem_of,
     storage_failed,
     storage_problem,
 )
+from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.raft_group.raft_requests import RaftRequests
-from fdn.coordination.raft_group.rollback import ACKNOWLEDGED, RollbackGuard
+from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts
+from fdn.coordination.raft_group.rollback_guard import ACKNOWLEDGED, RollbackGuard
 from fdn.coordination.raft_group.stored_log import FORMER_LOG, UNCOMPARED, compare_former_log, set_aside
+from fdn.coordination.requests.batch_splitting import send_fitting
 from fdn.coordination.requests.messages import (
     PROTOCOL,
-    Answer,
-    Answers,
-    News,
-    Question,
-    QuestionKind,
-    Questions,
+    ConsensusReply,
+    ConsensusReplyBatch,
+    ConsensusRequest,
+    ConsensusRequestBatch,
+    ConsensusRequestKind,
+    KeyChangeBatch,
     decode,
     encode,
 )
-from fdn.coordination.requests.permissions import objection
+from fdn.coordination.requests.permissions import denial_of
 from fdn.coordination.requests.requester import Requester
 from fdn.coordination.requests.responder import Responder
-from fdn.coordination.requests.splitting import send_fitting
 from fdn.coordination.requests.voter_probes import VoterProbes
 from fdn.errors import BadRequest, Error, NotLeader, VersionMismatch, to_wire
-from fdn.keys.rules import beginning
-from fdn.messages.reporting import FailureLog
+from fdn.keys.rules import prefix_pattern
+from fdn.messages.failure_log import FailureLog
 from fdn.runtime.control.control_links import UNDELIVERED
 from fdn.runtime.diagnostics.facts import LeaderChanged
 from fdn.runtime.loops.plane_thread import PlaneLoop
 from fdn.runtime.loops.storage_thread import StorageThread
-from fdn.runtime.parts.upgrade_confirmation import founding_version
+from fdn.runtime.parts.upgrade_confirmation import bootstrap_version
+from fdn.scopes.background import cancel, cancel_all, start_task
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.offload import offload
@@ -86,11 +86,11 @@ from fdn.values.entropy import random_bits, wall_ms
 __all__ = ("ConsensusMember",)
 
 _log = logging.getLogger("fdn.coordination.seat")
-_LEASE_BEATS: Final = 2  # the leader's lease in heartbeat intervals; it must last until the next heartbeat's reply
-_GOODBYE_S: Final = 0.5
-_FOUNDING_S: Final = 0.5
+_LEASE_HEARTBEATS: Final = 2  # the leader's lease in heartbeat intervals; it must last until the next heartbeat's reply
+_TRANSFER_TIMEOUT_S: Final = 0.5
+_BOOTSTRAP_POLL_S: Final = 0.5
 _AFTER_FAILURE_S: Final = 5.0  # before a log that could not be set aside is opened and checked again
-_ADMIT_LOSS_S: Final = 0.5  # the delay before a peer is notified of a lost link; it prevents a busy loop
+_NOTIFY_LOSS_S: Final = 0.5  # the delay before a peer is notified of a lost link; it prevents a busy loop
 _DIRECT: Final = "\0"  # a prefix of a requester's id: the replies go over its direct link
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
@@ -133,25 +133,25 @@ class ConsensusMember:
         self._boottime = boottime
         self._wall = wall
         self._is_time_confirmed = is_time_confirmed
-        self.sweeper: Sweeper | None = None
+        self.sweeper: ExpirySweeper | None = None
         self._me = NodeId(consensus.identity.node)
         self._leader = ""  # according to gossip
         self._term = 0
         self._voters: tuple[str, ...] = ()  # according to the leader's latest gossip
         self._is_wanted = False
-        self._said: tuple[Any, ...] = ()
-        self._told_leader: NodeId | None = None
+        self._gossiped_status: tuple[Any, ...] = ()
+        self._reported_leader: NodeId | None = None
         self._opening: asyncio.Task[None] | None = None
-        self._awaiting_room: asyncio.Task[None] | None = None
-        self._founding_timer: asyncio.TimerHandle | None = None
-        self._thread: StorageThread[Write, Opened] | None = None
+        self._free_space_task: asyncio.Task[None] | None = None
+        self._bootstrap_timer: asyncio.TimerHandle | None = None
+        self._thread: StorageThread[Write, OpenedStorage] | None = None
         self._responder: Responder | None = None
         self._autopilot: AutopilotDriver | None = None
         self._rollback: RollbackGuard | None = None
         self._loss = ""  # what the storage found missing when it opened the log
         self._is_leaving = self._has_given_up_vote = False
         self._closed = False
-        self.group: Group | None = None
+        self.group: RaftDriver | None = None
         self.incidents = LogIncidents(self._identity.folder)
         self._has_former_log = False  # whether `fdn raft recover` has left a log to compare
         own = settings.consensus
@@ -162,9 +162,9 @@ class ConsensusMember:
             rng,
             session_ttl_s=own.session_ttl_s,
             unanswered_max=own.requests_max,
-            is_well=self._control.is_well,
+            is_responsive=self._control.is_responsive,
             is_starved=self._control.is_starved,
-            is_unfounded=lambda: not self._identity.cluster_id,
+            awaits_bootstrap=lambda: not self._identity.cluster_id,
         )
         self._detours = Detours(consensus, loop, rng, self.on_message, self.requester.on_lost)
         self._probes = VoterProbes(
@@ -173,13 +173,15 @@ class ConsensusMember:
             2 * own.election_timeout_s,
         )
         self.requester.on_overdue = lambda: self._probes.probe(self._known_voters())
-        self._copy = KeysCopy(self.requester.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
-        self._copiers: tuple[str, ...] = ()  # the nodes with a read replica, which want the change feed
-        self._teller: NewsTeller | None = None
-        self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_well)
+        self._read_replica = KvReadReplica(
+            self.requester.send_request, loop, rng, own.copy_bytes_max, self._update_status_soon
+        )
+        self._read_replica_nodes: tuple[str, ...] = ()  # the nodes with a read replica, which want the change feed
+        self._broadcaster: ChangeBroadcaster | None = None
+        self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_responsive)
         self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring)
         self.retries = ItemRetries(self.requester, loop, wall)
-        self._line_requests = ClaimRequests(self.requester, loop, self.retries, self.takes_new_commands)
+        self._claim_requests = ClaimRequests(self.requester, loop, self.retries, self.takes_new_commands)
         self._raft_requests = RaftRequests(self, loop)
 
     # -- life cycle
@@ -199,11 +201,11 @@ class ConsensusMember:
     async def leave(self) -> None:
         """End the sessions, then give up vote and leadership, while the other members can still be reached."""
         self._is_leaving = True
-        cancel(self._awaiting_room)
+        cancel(self._free_space_task)
         await self.leases.close()
         await self.requester.close()
         timeout_s = self._settings.stop_timeout_s / 2
-        change = functools.partial(self.answer, "fdn.raft.change")
+        change = functools.partial(self.handle_request, "fdn.raft.change")
         self._has_given_up_vote = await give_up_vote(self._me, self._change_before_stop, change, timeout_s)
         group = self.group
         if (
@@ -212,7 +214,7 @@ class ConsensusMember:
             and len(group.status().configuration.voters) > 1
         ):
             with contextlib.suppress(Error):  # without a transfer, the other voters hold an election
-                await group.transfer(None, _GOODBYE_S)
+                await group.transfer(None, _TRANSFER_TIMEOUT_S)
 
     def give_up_voter(self, node: str) -> None:
         """End the wait of `consensus.dead_after_s` for a dead member."""
@@ -239,27 +241,27 @@ class ConsensusMember:
             if self.group is not None:
                 self.group.close()
             if self._thread is not None:
-                self._thread.let_go()
+                self._thread.close_nowait()
             raise
 
     async def _close(self) -> None:
         self._closed = True
-        cancel(self._founding_timer, self._awaiting_room)
+        cancel(self._bootstrap_timer, self._free_space_task)
         if self.sweeper is not None:
             self.sweeper.close()
-        await self._copy.close()
+        await self._read_replica.close()
         await self.retries.close()
         await self.requester.close()
         await self._probes.close()
         self._detours.close()
-        await cancel_all(self._opening, self._awaiting_room)
+        await cancel_all(self._opening, self._free_space_task)
         await self._close_log()
 
     async def _close_log(self) -> None:
         if self.sweeper is not None:
             self.sweeper.close()
-        if self._teller is not None:
-            self._teller.close()
+        if self._broadcaster is not None:
+            self._broadcaster.close()
         if self._autopilot is not None:
             await self._autopilot.close()
         if self._responder is not None:
@@ -273,16 +275,16 @@ class ConsensusMember:
 
     # -- requests and properties
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         """Serve a system request for Raft, a wait queue, a session or the key-value store.
 
         Raises:
             Error: The request has failed.
         """
         if name.startswith("fdn.raft."):
-            return await self._raft_requests.answer(name, payload)
-        requests = self._line_requests if name.startswith("fdn.line.") else self._kv_requests
-        return await requests.answer(name, payload)
+            return await self._raft_requests.handle_request(name, payload)
+        requests = self._claim_requests if name.startswith("fdn.line.") else self._kv_requests
+        return await requests.handle_request(name, payload)
 
     def expiring(self, txn: Txn, ttl_s: float) -> Txn:
         """Return `txn` with an expiry for each key that it writes.
@@ -296,9 +298,9 @@ class ConsensusMember:
             raise VersionMismatch(f"the voters {names} are too old for ttl=", hint="upgrade one of them")
         return with_expiry(txn, ttl_s, self._wall())
 
-    async def ask_member(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
+    async def forward_request(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
         """Forward a system request to the leader, or to the relay that reaches it. The leader's errors are raised."""
-        return await self._control.ask(self._detours.next_hop(node), request, payload, timeout_s)
+        return await self._control.send_request(self._detours.next_hop(node), request, payload, timeout_s)
 
     @property
     def me(self) -> NodeId:
@@ -320,7 +322,7 @@ class ConsensusMember:
         member = self._consensus.members.get(node)
         return node if member is None else member.name
 
-    def is_to_witness(self, node: str) -> bool:
+    def reports_witness(self, node: str) -> bool:
         """Return whether a member reports that it is a witness, which would hold no data."""
         member = self._consensus.members.get(node)
         return member is not None and member.standing is not None and member.standing.witness
@@ -330,10 +332,10 @@ class ConsensusMember:
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
         """Dispatch a member's message by its protocol: Raft, detour, rollback evidence, or requests and replies."""
         if protocol == RAFT:
-            self._detours.heard(sender)
+            self._detours.on_received(sender)
             if self.group is not None and self._rollback is not None:
                 if self.group.electable is not None:
-                    self._rollback.ask(sender)
+                    self._rollback.request_facts(sender)
                 self.group.receive(NodeId(sender), body)
             elif self._identity.cluster_id and not self._settings.stateless:
                 self._open_soon()  # the leader wants this node to hold the log
@@ -350,59 +352,59 @@ class ConsensusMember:
         except (ValueError, RecursionError) as error:
             self._unreadable.report(sender, BadRequest(str(error)))
             return
-        if isinstance(message, News):  # a broadcast proves nothing about the link to its sender
-            self._copy.on_news(message)
+        if isinstance(message, KeyChangeBatch):  # a broadcast proves nothing about the link to its sender
+            self._read_replica.on_changes(message)
             return
-        self._detours.heard(sender)
-        if not isinstance(message, Answers):
-            self._on_questions(sender, message.questions, _DIRECT + sender if message.is_direct else sender)
+        self._detours.on_received(sender)
+        if not isinstance(message, ConsensusReplyBatch):
+            self._on_requests(sender, message.questions, _DIRECT + sender if message.is_direct else sender)
         elif message.answers:
-            self.requester.on_answers(message.answers)
+            self.requester.on_replies(message.answers)
         else:
-            self.requester.ask_again(sender)
+            self.requester.retry_sent_to(sender)
 
     def on_lost(self, node: str, detail: str) -> None:
         """Handle the end of the connection to a member, or its being declared dead."""
         if self.group is not None:
-            self._loop.call_later(_ADMIT_LOSS_S, self._admit_loss, node)
+            self._loop.call_later(_NOTIFY_LOSS_S, self._notify_loss, node)
         if detail == UNDELIVERED:  # Raft and the commands have timers of their own
-            self.requester.ask_again(node)
+            self.requester.retry_sent_to(node)
             return
         if self.group is not None and self._rollback is not None:
             if node in self.group.configuration.members:
                 self._rollback.share()
-            self.group.lost(NodeId(node), detail)
+            self.group.on_peer_lost(NodeId(node), detail)
         self.requester.on_lost(node)
 
-    def _admit_loss(self, node: str) -> None:
+    def _notify_loss(self, node: str) -> None:
         """Notify a member that replies may be lost. They travel on this node's link, so it has noticed nothing."""
         if not self._closed and self._is_up(node):
-            self._detours.send(node, PROTOCOL, encode(Answers(())))
+            self._detours.send(node, PROTOCOL, encode(ConsensusReplyBatch(())))
 
     def on_view(self) -> None:
         """Handle a new membership view: update the leader, voters and read replicas, and bootstrap if that is due."""
         leader, term = "", 0  # not the last known term: a restore lowers the terms
-        copiers = []
+        read_replicas = []
         for member in self._consensus.members.values():
-            standing = member.standing
-            if standing is None or member.me or member.status not in ("alive", "suspect"):
+            raft_status = member.standing
+            if raft_status is None or member.me or member.status not in ("alive", "suspect"):
                 continue
-            if standing.copies:
-                copiers.append(member.node)
-            if standing.role == "leader" and standing.term >= term and member.node not in self._consensus.foreign:
-                leader, term, self._voters = member.node, standing.term, standing.voters
-        self._copiers = tuple(copiers)
+            if raft_status.copies:
+                read_replicas.append(member.node)
+            if raft_status.role == "leader" and raft_status.term >= term and member.node not in self._consensus.foreign:
+                leader, term, self._voters = member.node, raft_status.term, raft_status.voters
+        self._read_replica_nodes = tuple(read_replicas)
         if (leader, term) != (self._leader, self._term):
             self._leader, self._term = leader, term
             self.requester.on_leader()
         if self.group is not None and self._rollback is not None:
-            self._rollback.ask()
+            self._rollback.request_facts()
         if self._autopilot is not None:
             self._autopilot.on_view()
         if self.group is None and (self._is_wanted or self._settings.expect):
-            self._found_if_due()
+            self._bootstrap_if_due()
         elif self._is_witness():
-            self._stand_soon()  # a witness's log does not name the voters; the leader's gossip does
+            self._update_status_soon()  # a witness's log does not name the voters; the leader's gossip does
 
     # -- `LeaderRoutes`, for the requester
 
@@ -412,33 +414,37 @@ class ConsensusMember:
             return self.group.known_leader
         return self._leader
 
-    def holder(self, question: Question) -> str:
+    def replica_for(self, request: ConsensusRequest) -> str:
         """Return the node for a request that needs no leader: this node if it can serve it, or else a log replica."""
-        wants_copy = question.about is QuestionKind.LOCAL_READ and not self._holds_data()
-        if self._serves_reads() or (wants_copy and self._copy.serves(question.max_age_s)):
+        wants_read_replica = request.about is ConsensusRequestKind.LOCAL_READ and not self._holds_data()
+        if self._serves_reads() or (wants_read_replica and self._read_replica.can_serve(request.max_age_s)):
             return self._me
-        able = [node for node in self._voters if node != self._me and self._has_data(node)]
-        if question.about is QuestionKind.COPY and able:
-            return self._rng.choice(able)  # spread the load: there may be many read replicas
-        return self.leader() or next(iter(able), "")
+        eligible = [node for node in self._voters if node != self._me and self._has_data(node)]
+        if request.about is ConsensusRequestKind.COPY and eligible:
+            return self._rng.choice(eligible)  # spread the load: there may be many read replicas
+        return self.leader() or next(iter(eligible), "")
 
-    def ask(self, node: str, questions: Sequence[Question]) -> bool:
+    def send_requests(self, node: str, requests: Sequence[ConsensusRequest]) -> bool:
         """Send requests to a node, which may be this node. Return False if there is no route to it now."""
         if node == self._me:
-            self._on_questions(node, questions)
+            self._on_requests(node, requests)
             return True
         return send_fitting(
-            questions, lambda some: self._detours.send(node, PROTOCOL, encode(Questions(tuple(some)))), self._unsendable
+            requests,
+            lambda batch: self._detours.send(node, PROTOCOL, encode(ConsensusRequestBatch(tuple(batch)))),
+            self._refuse_oversized_request,
         )
 
-    def _unsendable(self, question: Question, misfit: OversizedEnvelope) -> None:
+    def _refuse_oversized_request(self, request: ConsensusRequest, oversized: OversizedEnvelope) -> None:
         self._refuse(
             self._me,
-            [question],
-            BadRequest(f"too much for one request: {misfit.size} bytes of {misfit.limit}", hint="ask for less at once"),
+            [request],
+            BadRequest(
+                f"too much for one request: {oversized.size} bytes of {oversized.limit}", hint="ask for less at once"
+            ),
         )
 
-    def why_not(self) -> str:
+    def no_quorum_reason(self) -> str:
         """Describe why consensus is unavailable: missing voters, no leader, or no bootstrap yet; "" without a cause."""
         voters = self._known_voters()
         if voters:
@@ -452,9 +458,9 @@ class ConsensusMember:
             elif not self.leader():
                 causes.insert(0, f"none of the voters {everybody} leads")
             return "; ".join(causes)
-        decision = self._consensus.founding.decide()
+        decision = self._consensus.bootstrap.decide()
         is_wanted = self._is_wanted or self._settings.expect or self._opening is not None
-        reason = _UNUSED if (decision.voters or decision.founder) and not is_wanted else decision.reason
+        reason = _UNUSED if (decision.voters or decision.bootstrapper) and not is_wanted else decision.reason
         return problem_of(self._consensus.members.get(self._me), STORAGE) or reason
 
     def _known_voters(self) -> Sequence[str]:
@@ -464,50 +470,51 @@ class ConsensusMember:
             return sorted({*self.group.configuration.voters, *self.group.configuration.outgoing})
         return self._voters
 
-    def begin(self) -> None:
+    def bootstrap(self) -> None:
         """Record that consensus is wanted, and bootstrap the group if that is due."""
         self._is_wanted = True
         if self.group is None and self._opening is None:
-            self._found_if_due()
+            self._bootstrap_if_due()
 
     # -- bootstrap
 
-    def _found_if_due(self) -> None:
+    def _bootstrap_if_due(self) -> None:
         """Apply the bootstrap rule: bootstrap here, request it of another node, or keep waiting."""
         if self._me in self._consensus.first_voters and not problem_of(self._consensus.members.get(self._me), STORAGE):
             self._open_soon()  # the bootstrapper may have died before its first message
         if self._is_opening() or self._identity.cluster_id or self._closed:
             return
-        decision = self._consensus.founding.decide()
+        decision = self._consensus.bootstrap.decide()
         try:
-            self._consensus.founding.back(decision.backs)
+            self._consensus.bootstrap.back(decision.backs)
         except OSError as error:
             self._consensus.report(STORAGE, storage_failed(error))
             return
         if self._is_opening():  # `back` has published a view, for which this method has run already
             return
-        if self._settings.expect and self._founding_timer is None and not decision.voters:
+        if self._settings.expect and self._bootstrap_timer is None and not decision.voters:
             # poll, because a seed's reply causes no new view
-            self._founding_timer = self._loop.call_later(_FOUNDING_S, self._look_again)
+            self._bootstrap_timer = self._loop.call_later(_BOOTSTRAP_POLL_S, self._poll_bootstrap)
         if decision.voters:
-            self._opening = start_task(self._found(decision.voters), self._loop)
+            self._opening = start_task(self._bootstrap_group(decision.voters), self._loop)
             self._opening.add_done_callback(self._on_opened)
-        elif decision.founder:
-            self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch requests a bootstrap
+        elif decision.bootstrapper:
+            # an empty batch requests a bootstrap
+            self._control.send(decision.bootstrapper, PROTOCOL, encode(ConsensusRequestBatch(())))
 
     def _is_opening(self) -> bool:
         return self._opening is not None
 
-    def _look_again(self) -> None:
-        self._founding_timer = None
+    def _poll_bootstrap(self) -> None:
+        self._bootstrap_timer = None
         if self.group is None:
-            self._found_if_due()
+            self._bootstrap_if_due()
 
-    async def _found(self, backers: Sequence[str]) -> None:
+    async def _bootstrap_group(self, backers: Sequence[str]) -> None:
         cluster_id = new_cluster_id(wall_ms() / 1000)
         await self._open(first_voters(self._consensus, backers), cluster_id)
         if self._identity.cluster_id == cluster_id:  # otherwise another node has bootstrapped while the log opened
-            self._consensus.confirm(self._identity.confirmed or founding_version(self._consensus.members.values()))
+            self._consensus.confirm(self._identity.confirmed or bootstrap_version(self._consensus.members.values()))
             _log.info("consensus of cluster %s begins here", cluster_id)
 
     # -- the log
@@ -524,17 +531,17 @@ class ConsensusMember:
         if not opening.cancelled() and (error := opening.exception()) is not None:
             self._consensus.report(STORAGE, storage_failed(error.__cause__ or error))
 
-    async def _open(self, voters: Sequence[str], cluster_id: str, facts: HolderFacts | None = None) -> None:
+    async def _open(self, voters: Sequence[str], cluster_id: str, facts: LogReplicaFacts | None = None) -> None:
         """Open the log, and start the Raft member and the components that need a log. `voters` configures a new log."""
-        is_founder = bool(voters) and not self._identity.cluster_id
-        founding = Configuration(tuple(map(NodeId, voters)))
+        is_bootstrapper = bool(voters) and not self._identity.cluster_id
+        initial_configuration = Configuration(tuple(map(NodeId, voters)))
         thread, opened, state = await open_log(
-            self._identity, founding, cluster_id, self._on_storage_failed, self._applied
+            self._identity, initial_configuration, cluster_id, self._on_storage_failed, self._applied
         )
-        if is_founder := is_founder and self._identity.cluster_id == cluster_id:
+        if is_bootstrapper := is_bootstrapper and self._identity.cluster_id == cluster_id:
             self._consensus.first_voters = tuple(voters)
         self._thread, self._loss = thread, opened.loss
-        self.group = group = Group(
+        self.group = group = RaftDriver(
             self._me,
             opened,
             thread,
@@ -544,7 +551,7 @@ class ConsensusMember:
             settings=RaftSettings(
                 heartbeat_interval_s=self._settings.consensus.heartbeat_interval_s,
                 election_timeout_s=self._settings.consensus.election_timeout_s,
-                lease_s=_LEASE_BEATS * self._settings.consensus.heartbeat_interval_s,
+                lease_s=_LEASE_HEARTBEATS * self._settings.consensus.heartbeat_interval_s,
                 defer_s=self._settings.consensus.defer_s,
                 snapshot_after_entries=self._settings.consensus.log_entries,
                 trailing_entries=self._settings.consensus.log_entries // 10,
@@ -556,24 +563,26 @@ class ConsensusMember:
             is_starved=self._control.is_starved,
             on_changed=self._on_changed,
             on_applied=self._on_applied,
-            on_members=self._stand_soon,
+            on_members=self._update_status_soon,
             new_stamp=lambda: make_stamp(random_bits(NONCE_BITS) or 1, int(self._wall() * 1000)),
         )
-        self._responder = Responder(self._me, group, self._loop, self._send_answers)
-        self._teller = NewsTeller(group.machine, self._loop, self._tell_news)
-        self._autopilot = AutopilotDriver(self._consensus, group, self._loop, self._before_steering, self._stand)
+        self._responder = Responder(self._me, group, self._loop, self._send_replies)
+        self._broadcaster = ChangeBroadcaster(group.machine, self._loop, self._broadcast_changes)
+        self._autopilot = AutopilotDriver(
+            self._consensus, group, self._loop, self._before_autopilot, self._update_status
+        )
         self._rollback = RollbackGuard(
             self._consensus,
             group,
             self._loop,
             self._detours.send,
             self._is_witness,
-            self._stand_soon,
-            self._stand_aside,
+            self._update_status_soon,
+            self._discard_forked_log,
             self.incidents,
         )
         self._rollback.start(is_new=opened.is_new, facts=facts)
-        self.sweeper = Sweeper(
+        self.sweeper = ExpirySweeper(
             group,
             self.requester,
             self._loop,
@@ -581,13 +590,13 @@ class ConsensusMember:
             lambda: group.known_leader == self._me,
             self._is_time_confirmed,
         )
-        group.start(state, is_founder=is_founder)
-        self._stand()
+        group.start(state, is_bootstrapper=is_bootstrapper)
+        self._update_status()
 
     def _applied(self) -> tuple[int, int]:
         return (0, 0) if (group := self.group) is None else group.applied
 
-    def _stand_aside(self, first: int, winner: LogSummary, facts: HolderFacts) -> None:
+    def _discard_forked_log(self, first: int, winner: LogSummary, facts: LogReplicaFacts) -> None:
         """Stop using a forked log at once, and replace it. Requests go to other replicas until an empty log is open."""
         if self._closed or self.group is None or self._opening is not None:
             return
@@ -599,11 +608,11 @@ class ConsensusMember:
         if group.status().applied_index >= first:
             self.requester.end_watches("" if group.has_followed else self._me)
         self.requester.on_lost(self._me)
-        self._stand()
+        self._update_status()
 
-    async def _replace_log(self, first: int, winner: LogSummary, facts: HolderFacts) -> None:
+    async def _replace_log(self, first: int, winner: LogSummary, facts: LogReplicaFacts) -> None:
         await self._close_log()
-        await self._copy.close()
+        await self._read_replica.close()
         folder = self._identity.folder
         try:
             if folder is None:
@@ -629,15 +638,15 @@ class ConsensusMember:
             return
         self.group.storage_failed(error)
         if is_full_disk(error) and self._identity.folder is not None and not (self._closed or self._is_leaving):
-            self._awaiting_room = start_task(self._rejoin_with_room(self._identity.folder), self._loop)
+            self._free_space_task = start_task(self._rejoin_with_free_space(self._identity.folder), self._loop)
 
-    async def _rejoin_with_room(self, folder: Path) -> None:
+    async def _rejoin_with_free_space(self, folder: Path) -> None:
         """Restart from the stored log once the disk has free space, as a new process would.
 
         Until then, the group has one working voter less.
         """
         with contextlib.suppress(OSError):  # the disk has failed in another way, and the problem stays
-            await await_room(folder)
+            await wait_for_free_space(folder)
             if self.group is not None and self._opening is None:
                 group, self.group = self.group, None
                 self._opening = start_task(self._reopen_log(), self._loop)
@@ -653,21 +662,21 @@ class ConsensusMember:
             self._responder.on_applied()
         if self.sweeper is not None:
             self.sweeper.on_applied()
-        if self._teller is not None and self.group is not None:
-            self._teller.on_applied(bool(self._copiers) and self.group.known_leader == self._me)
+        if self._broadcaster is not None and self.group is not None:
+            self._broadcaster.on_applied(bool(self._read_replica_nodes) and self.group.known_leader == self._me)
 
-    def _tell_news(self, news: News) -> None:
-        restrict, body = self._consensus.restrict, encode(news)
+    def _broadcast_changes(self, batch: KeyChangeBatch) -> None:
+        restrict, body = self._consensus.restrict, encode(batch)
         if restrict is None:
-            self._control.broadcast(PROTOCOL, body, self._copiers)
+            self._control.broadcast(PROTOCOL, body, self._read_replica_nodes)
             return
         # not along the broadcast trees: a forwarding node may lack permission to read the keys
-        for node in self._copiers:
-            object_to = restrict(node)
-            if object_to is None or object_to("read", beginning("")) is None:
+        for node in self._read_replica_nodes:
+            check_permission = restrict(node)
+            if check_permission is None or check_permission("read", prefix_pattern("")) is None:
                 self._control.send(node, PROTOCOL, body)
 
-    def _on_changed(self, changed: Changed) -> None:
+    def _on_changed(self, changed: RoleChanged) -> None:
         _log.info(
             "consensus: %s in term %d, led by %s: %s",
             changed.role.value,
@@ -676,10 +685,10 @@ class ConsensusMember:
             changed.cause.value,
             extra={"role": changed.role.value, "term": changed.term, "leader": changed.leader},
         )
-        if changed.leader != self._told_leader:
-            self._told_leader = changed.leader
+        if changed.leader != self._reported_leader:
+            self._reported_leader = changed.leader
             leader = changed.leader or ""
-            self._control.tell(
+            self._control.publish_fact(
                 LeaderChanged(changed.at, leader, self.name_of(leader), changed.term, changed.cause.value)
             )
         # The core is in the middle of a step, and the reactions to this change may call it again.
@@ -688,14 +697,14 @@ class ConsensusMember:
     def _after_change(self) -> None:
         if self._closed or self.group is None:
             return
-        self._stand()
+        self._update_status()
         self.requester.on_leader()
 
-    def _stand_soon(self) -> None:
+    def _update_status_soon(self) -> None:
         if not self._closed:
-            self._loop.call_soon(self._stand)
+            self._loop.call_soon(self._update_status)
 
-    def _stand(self) -> None:
+    def _update_status(self) -> None:
         """Gossip this node's Raft status if it has changed, and pin the links to the other log replicas."""
         role, term, voters = "", 0, tuple[str, ...]()
         self._report_problems()
@@ -709,18 +718,18 @@ class ConsensusMember:
             self._control.pin(self._voters if votes else ())
         elif self.group is not None:
             status = self.group.status()
-            log_holders = (*status.configuration.voters, *status.configuration.learners)
-            self._control.pin(log_holders if self._me in log_holders else ())
+            replicas = (*status.configuration.voters, *status.configuration.learners)
+            self._control.pin(replicas if self._me in replicas else ())
             if status.role is RaftRole.LEADER:
                 role, term, voters = "leader", status.term, status.configuration.voters
             elif status.configuration.is_voter(self._me):
                 role = "voter"
             elif self._me in status.configuration.learners:
                 role = "learner"
-        said = (self._identity.cluster_id, role, term, voters, self._copy.is_kept)
-        if said != self._said:
-            self._said = said
-            self._consensus.stand(role, term, voters, self._copy.is_kept)
+        current = (self._identity.cluster_id, role, term, voters, self._read_replica.is_active)
+        if current != self._gossiped_status:
+            self._gossiped_status = current
+            self._consensus.set_raft_status(role, term, voters, self._read_replica.is_active)
 
     def _report_problems(self) -> None:
         if self.group is None or self._rollback is None:
@@ -728,9 +737,9 @@ class ConsensusMember:
         self._consensus.report(STORAGE, storage_problem(self.group))
         evidence = (self._loss or "its end is missing") if self.group.is_impaired else self._rollback.evidence
         is_replaced = self._leader and self.group.known_leader is None and self._me not in self._voters
-        problem = old_log(evidence) if evidence and not is_replaced else ""
+        problem = old_log_problem(evidence) if evidence and not is_replaced else ""
         if self._rollback.rivals and not self.leader():
-            problem = other_history(", ".join(sorted(map(self.name_of, self._rollback.rivals))))
+            problem = forked_log_problem(", ".join(sorted(map(self.name_of, self._rollback.rivals))))
         self._consensus.report(OLD_LOG, problem)
         if self._has_former_log and self.group.working_leader:
             self._has_former_log = False
@@ -739,10 +748,10 @@ class ConsensusMember:
     def _is_stopped(self) -> bool:
         return self.group is not None and self.group.is_stopped
 
-    def _before_steering(self) -> None:
+    def _before_autopilot(self) -> None:
         self._report_problems()  # a hanging disk causes no event, so it is checked at each decision
         if self.group is not None and self.group.status().role is RaftRole.LEADER:
-            self._stand()
+            self._update_status()
 
     def _is_witness(self) -> bool:
         """Return whether this node is a witness. A witness's log is empty until its vote is first needed."""
@@ -771,73 +780,78 @@ class ConsensusMember:
 
     # -- serving requests
 
-    def _on_questions(self, sender: str, questions: Sequence[Question], reply_to: str = "") -> None:
+    def _on_requests(self, sender: str, requests: Sequence[ConsensusRequest], reply_to: str = "") -> None:
         """Serve a batch of requests from the log or the read replica, or refuse it.
 
         An empty batch requests a bootstrap.
         """
-        if not questions:
-            self.begin()
+        if not requests:
+            self.bootstrap()
             return
         member = self._consensus.members.get(sender)
         if member is not None and member.status == "dead":
             return  # no reply would reach it, so it must not keep its sessions and locks alive
         if self._consensus.restrict is not None:
-            questions = self._allowed(sender, questions, self._consensus.restrict(sender))
+            requests = self._allowed(sender, requests, self._consensus.restrict(sender))
         if self._responder is not None and self._serves_reads():
-            self._responder.answer(reply_to or sender, questions)
-        elif sender == self._me and all(it.about is QuestionKind.LOCAL_READ for it in questions):
-            self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))
+            self._responder.serve(reply_to or sender, requests)
+        elif sender == self._me and all(it.about is ConsensusRequestKind.LOCAL_READ for it in requests):
+            self._loop.call_soon(self._send_replies, sender, list(map(self._read_replica.serve, requests)))
         else:
             leader = self.leader()
-            self._refuse(sender, questions, NotLeader("this node holds no log", leader=leader))
+            self._refuse(sender, requests, NotLeader("this node holds no log", leader=leader))
 
     def _allowed(
-        self, sender: str, questions: Sequence[Question], object_to: Callable[[str, str], Error | None] | None
-    ) -> Sequence[Question]:
+        self,
+        sender: str,
+        requests: Sequence[ConsensusRequest],
+        check_permission: Callable[[str, str], Error | None] | None,
+    ) -> Sequence[ConsensusRequest]:
         """Return the requests that a member is permitted to make, and refuse the others with the reason."""
-        if object_to is None:
-            return questions
+        if check_permission is None:
+            return requests
         allowed = []
-        for question in questions:
-            denied = objection(question, object_to)
+        for request in requests:
+            denied = denial_of(request, check_permission)
             if denied is None:
-                allowed.append(question)
+                allowed.append(request)
             else:
-                self._refuse(sender, [question], denied)
+                self._refuse(sender, [request], denied)
         return allowed
 
-    def _refuse(self, sender: str, questions: Sequence[Question], why: Error) -> None:
+    def _refuse(self, sender: str, requests: Sequence[ConsensusRequest], why: Error) -> None:
         error = to_wire(why, node=self._me)
-        self._loop.call_soon(self._send_answers, sender, [Answer(question.id, error=error) for question in questions])
+        self._loop.call_soon(
+            self._send_replies, sender, [ConsensusReply(request.id, error=error) for request in requests]
+        )
 
-    def _send_answers(self, requester: str, answers: list[Answer]) -> None:
+    def _send_replies(self, requester: str, replies: list[ConsensusReply]) -> None:
         if requester == self._me:
-            self.requester.on_answers(answers)
+            self.requester.on_replies(replies)
         elif requester.startswith(_DIRECT):
             node = requester.removeprefix(_DIRECT)
-            if not self._control.links.send_direct(node, PROTOCOL, encode(Answers(tuple(answers)))):
-                self._send_answers(node, answers)
+            if not self._control.links.send_direct(node, PROTOCOL, encode(ConsensusReplyBatch(tuple(replies)))):
+                self._send_replies(node, replies)
         else:
             send_fitting(
-                answers,
-                lambda some: self._detours.send(requester, PROTOCOL, encode(Answers(tuple(some)))),
-                lambda answer, misfit: self._refuse_answer(requester, answer, misfit),
+                replies,
+                lambda batch: self._detours.send(requester, PROTOCOL, encode(ConsensusReplyBatch(tuple(batch)))),
+                lambda reply, oversized: self._refuse_oversized_reply(requester, reply, oversized),
             )
 
-    def _refuse_answer(self, requester: str, answer: Answer, misfit: OversizedEnvelope) -> None:
+    def _refuse_oversized_reply(self, requester: str, reply: ConsensusReply, oversized: OversizedEnvelope) -> None:
         error = BadRequest(
-            f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
+            f"too much for one answer: {oversized.size} bytes of {oversized.limit}",
             hint="read less at once, as with `limit`; any requested change was applied",
             reason="too_large",
         )
-        if isinstance(answer.result, TxnResult):
-            error.facts |= {"revision": answer.result.revision, "count": sum(answer.result.totals)}
-        self._send_answers(requester, [Answer(answer.id, error=to_wire(error, node=self._me))])
+        if isinstance(reply.result, TxnResult):
+            error.facts |= {"revision": reply.result.revision, "count": sum(reply.result.totals)}
+        self._send_replies(requester, [ConsensusReply(reply.id, error=to_wire(error, node=self._me))])
 
     def _has_data(self, node: str) -> bool:
         return self._is_up(node) and not (
-            self.is_to_witness(node) or problem_of(self._consensus.members[node], STORAGE)
+            self.reports_witness(node) or problem_of(self._consensus.members[node], STORAGE)
         )
 
     def _is_up(self, node: str) -> bool:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 import blake3
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftStatus
-from fdn.coordination.raft_group.group import Group
+from fdn.consensus.raft import Configuration, RaftRole, RaftStatus, RoleChanged
+from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 from fdn.transports.offload import offload
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 __all__ = ("RaftRequests",)
 
 _TIMEOUT_S: Final = 5.0
-_OF_THE_LEADER: Final = frozenset({"fdn.raft.peers", "fdn.raft.transfer", "fdn.raft.change"})
+_LEADER_REQUESTS: Final = frozenset({"fdn.raft.peers", "fdn.raft.transfer", "fdn.raft.change"})
 
 
 class RaftRequests:
@@ -31,7 +31,7 @@ class RaftRequests:
         self._member = member
         self._loop = loop
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         """Serve one request, and return the payload of its reply.
 
         Raises:
@@ -44,10 +44,10 @@ class RaftRequests:
         if name == "fdn.raft.status":
             return self._status()
         leader = member.leader()
-        if name in _OF_THE_LEADER and leader != member.me:
+        if name in _LEADER_REQUESTS and leader != member.me:
             if not leader:
-                raise NoQuorum(f"there is no leader: {member.why_not() or 'an election is under way'}")
-            return await member.ask_member(leader, name, payload, _TIMEOUT_S)
+                raise NoQuorum(f"there is no leader: {member.no_quorum_reason() or 'an election is under way'}")
+            return await member.forward_request(leader, name, payload, _TIMEOUT_S)
         group = member.group
         if group is None:
             raise NotFound("this node holds no log", hint="`fdn raft peers` lists the voters and learners")
@@ -68,14 +68,19 @@ class RaftRequests:
 
     def _status(self) -> dict[str, Any]:
         member = self._member
-        told = {"node": member.me, "name": member.name_of(member.me), "cluster_id": member.cluster_id, "role": "none"}
+        identity = {
+            "node": member.me,
+            "name": member.name_of(member.me),
+            "cluster_id": member.cluster_id,
+            "role": "none",
+        }
         if member.group is None:
-            return told | {"leader": member.leader() or None, "missing": member.why_not()}
+            return identity | {"leader": member.leader() or None, "missing": member.no_quorum_reason()}
         status = member.group.status()
         now = self._loop.time()
         role = "learner" if member.me in status.configuration.learners else status.role.value
         role = "witness" if member.me in status.configuration.witnesses else role
-        return told | {
+        return identity | {
             "role": role,
             "term": status.term,
             "leader": status.leader,
@@ -87,11 +92,11 @@ class RaftRequests:
             "snapshot_index": status.snapshot_index,
             "elections": status.elections,
             "keys_bytes": member.group.machine.size,
-            "missing": member.why_not(),
-            "history": [self._told(changed, now) for changed in status.history],
+            "missing": member.no_quorum_reason(),
+            "history": [self._history_entry(changed, now) for changed in status.history],
         }
 
-    def _told(self, changed: Changed, now: float) -> Mapping[str, Any]:
+    def _history_entry(self, changed: RoleChanged, now: float) -> Mapping[str, Any]:
         return {
             "age_ms": round((now - changed.at) * 1000),
             "role": changed.role.value,
@@ -121,7 +126,7 @@ class RaftRequests:
             )
         return rows
 
-    async def _change(self, group: Group, add: str, remove: str) -> dict[str, Any]:
+    async def _change(self, group: RaftDriver, add: str, remove: str) -> dict[str, Any]:
         configuration = group.status().configuration
         voters, learners = set(configuration.voters), set(configuration.learners)
         if add:
@@ -133,21 +138,21 @@ class RaftRequests:
                 f"node {remove!r} does not hold the log", hint="`fdn raft peers` lists the voters and learners"
             )
         learners -= {NodeId(add), NodeId(remove)}
-        witnesses = {NodeId(add)} - configuration.members if add and self._member.is_to_witness(add) else ()
+        witnesses = {NodeId(add)} - configuration.members if add and self._member.reports_witness(add) else ()
         await group.change_members(voters, learners, _TIMEOUT_S, witnesses)
         after = group.status().configuration
         return {"voters": after.voters, "learners": after.learners}
 
-    async def _digest(self, group: Group) -> dict[str, Any]:
+    async def _digest(self, group: RaftDriver) -> dict[str, Any]:
         """Return the BLAKE3 digest of the state machine, and the log index of that state."""
-        index, pieces = group.machine.index, group.machine.dump()
+        index, chunks = group.machine.index, group.machine.dump()
         if group.status().role is RaftRole.STOPPED:
             raise Conflict("this member has stopped: its disk failed", hint="its log says more")
 
         def hashed() -> str:
             hasher = blake3.blake3()
-            for piece in pieces:
-                hasher.update(piece)
+            for chunk in chunks:
+                hasher.update(chunk)
             digest: str = hasher.hexdigest(length=16)
             return digest
 

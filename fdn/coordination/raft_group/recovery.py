@@ -16,28 +16,28 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
-from fdn.consensus.histories import distrusts, fork_of, newest
+from fdn.consensus.forks import fork_index, newest_log, refuses_candidate
 from fdn.consensus.identity import NodeId
 from fdn.consensus.recovery import Survivor, choose, survey
 from fdn.consensus.storage import StorageError
-from fdn.coordination.founding.rivals import new_cluster_id
-from fdn.coordination.raft_group.holder_facts import Reached, evidence_against
+from fdn.coordination.founding.split_brain import new_cluster_id
+from fdn.coordination.raft_group.rollback_evidence import LogProgress, evidence_against
 from fdn.coordination.raft_group.stored_log import FORMER_LOG, UNCOMPARED, StoredLog
 from fdn.errors import ConfigError
-from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, visit
+from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, open_identity
 
-__all__ = ("Remains", "Remnant", "follow_recovery", "recover_from")
+__all__ = ("SurvivingLog", "SurvivingLogs", "follow_recovery", "recover_from")
 
 
 @dataclass(frozen=True, slots=True)
-class Remnant:
+class SurvivingLog:
     """One data directory that holds a log."""
 
     identity: NodeIdentity
     stored: StoredLog
 
 
-class Remains:
+class SurvivingLogs:
     """The surviving data directories. As a context manager, it opens and locks them, and chooses the best log.
 
     Args:
@@ -50,26 +50,26 @@ class Remains:
 
     def __init__(self, folders: Iterable[Path]) -> None:
         self._folders = tuple(folders)
-        self._remnants: list[Remnant] = []
+        self._logs: list[SurvivingLog] = []
         self._visited: list[NodeIdentity] = []
-        self.best: Remnant | None = None
+        self.best: SurvivingLog | None = None
         self.why_none = ""
 
-    def __enter__(self) -> "Remains":
+    def __enter__(self) -> "SurvivingLogs":
         try:
             for folder in self._folders:
-                identity = visit(str(folder))
+                identity = open_identity(str(folder))
                 self._visited.append(identity)
                 if identity.has_log:
-                    self._remnants.append(_open(identity, folder))
+                    self._logs.append(_open(identity, folder))
             try:
-                chosen = choose(self._survivor(each.stored) for each in self._remnants)
+                chosen = choose(self._survivor(each.stored) for each in self._logs)
             except RecoveryRefused as error:
                 self.why_none = str(error)
             else:
                 self.best = next(
                     each
-                    for each in self._remnants
+                    for each in self._logs
                     if each.stored.summary.last_entry == chosen.summary.last_entry and each.identity.node == chosen.node
                 )
         except BaseException:
@@ -78,28 +78,28 @@ class Remains:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        for remnant in self._remnants:
-            remnant.stored.close()
+        for survivor in self._logs:
+            survivor.stored.close()
         for identity in self._visited:
             identity.release()
 
     def _survivor(self, stored: StoredLog) -> Survivor:
         """Check a log for a rollback, as a starting node would: against the facts of all logs of its history."""
-        mine, logs = stored.summary, [it.stored.summary for it in self._remnants]
+        mine, logs = stored.summary, [it.stored.summary for it in self._logs]
         is_old = stored.facts.has_forked or any(
-            evidence_against(stored.log, stored.facts.starts, it.stored.facts.reached.get(mine.node, Reached()))
-            for it in self._remnants
-            if not fork_of(mine, it.stored.summary) and not distrusts(mine, it.stored.summary, logs)
+            evidence_against(stored.log, stored.facts.starts, it.stored.facts.reached.get(mine.node, LogProgress()))
+            for it in self._logs
+            if not fork_index(mine, it.stored.summary) and not refuses_candidate(mine, it.stored.summary, logs)
         )
         is_old = is_old and mine.node not in stored.log.configuration.witnesses
         return survey(NodeId(mine.node), stored.durable, msgspec.structs.replace(mine, is_rolled_back=is_old))
 
-    def reach(self) -> str:
+    def describe_newest(self) -> str:
         """Describe which log is the newest, and when it was last written; "" if no directory holds data."""
-        with_data = [it for it in self._remnants if it.identity.node not in it.stored.log.configuration.witnesses]
+        with_data = [it for it in self._logs if it.identity.node not in it.stored.log.configuration.witnesses]
         if not with_data:
             return ""
-        summary = newest([it.stored.summary for it in with_data])
+        summary = newest_log([it.stored.summary for it in with_data])
         best = next(it for it in with_data if it.stored.summary is summary)
         is_order_open = self.best is None and len(with_data) > 1
         advice = f"; start {best.identity.name} first, or the others may go on without its writes"
@@ -136,11 +136,11 @@ class Remains:
                 "voters": each.stored.log.configuration.voters,
                 "chosen": each is self.best,
             }
-            for each in self._remnants
+            for each in self._logs
         ]
 
 
-def recover_from(remnant: Remnant) -> str:
+def recover_from(survivor: SurvivingLog) -> str:
     """Make this directory's node the only member of a new cluster, and return that cluster's id.
 
     Raises:
@@ -148,12 +148,12 @@ def recover_from(remnant: Remnant) -> str:
     """
     cluster_id = new_cluster_id(time.time(), recovered=True)
     try:
-        remnant.identity.belong(cluster_id, has_log=True)
-        remnant.stored.storage.refound()
-        assert remnant.identity.folder is not None
-        (remnant.identity.folder / ACKNOWLEDGED_FILE).unlink(missing_ok=True)  # it describes the former group
+        survivor.identity.set_cluster(cluster_id, has_log=True)
+        survivor.stored.storage.force_new_group()
+        assert survivor.identity.folder is not None
+        (survivor.identity.folder / ACKNOWLEDGED_FILE).unlink(missing_ok=True)  # it describes the former group
     except (OSError, StorageError) as error:
-        raise ConfigError(f"{remnant.identity.folder} cannot be written: {error}") from error
+        raise ConfigError(f"{survivor.identity.folder} cannot be written: {error}") from error
     return cluster_id
 
 
@@ -179,13 +179,13 @@ def follow_recovery(identity: NodeIdentity, cluster_id: str) -> None:
             shutil.rmtree(folder / FORMER_LOG, ignore_errors=True)
             (folder / LOG_FOLDER / UNCOMPARED).touch(0o600)
             (folder / LOG_FOLDER).rename(folder / FORMER_LOG)
-        identity.belong(cluster_id, has_log=False)
+        identity.set_cluster(cluster_id, has_log=False)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error}") from error
 
 
-def _open(identity: NodeIdentity, folder: Path) -> Remnant:
+def _open(identity: NodeIdentity, folder: Path) -> SurvivingLog:
     try:
-        return Remnant(identity, StoredLog(folder / LOG_FOLDER, identity.node))
+        return SurvivingLog(identity, StoredLog(folder / LOG_FOLDER, identity.node))
     except StorageError as error:
         raise ConfigError(f"the log in {folder} cannot be used: {error}") from error

@@ -30,92 +30,92 @@ from fdn.consensus.raft import (
 )
 from fdn.consensus.storage import LogCorrupted, Storage, StorageError, Write
 
-__all__ = ("GroupStorage", "StorageDriver", "state_of")
+__all__ = ("GroupStorage", "StorageDriver", "read_snapshot_state")
 
 _log = logging.getLogger("fdn.coordination.group")
 _T = TypeVar("_T")
 
 
 class GroupStorage(Protocol):
-    """The methods of `fdn.runtime.loops.storage_thread.StorageThread` that a `Group` needs."""
+    """The methods of `fdn.runtime.loops.storage_thread.StorageThread` that a `RaftDriver` needs."""
 
     def write(self, write: Write, done: Callable[[], None] = lambda: None) -> None: ...
 
     def write_within(self, wait_s: float, write: Write, done: Callable[[], None]) -> bool: ...
 
-    def on_files(self, job: Callable[[Storage], _T], done: Callable[[_T | StorageError], None]) -> None: ...
+    def run_snapshot_job(self, job: Callable[[Storage], _T], done: Callable[[_T | StorageError], None]) -> None: ...
 
 
 class StorageDriver:
-    """The disk side of one `Group`. It belongs to the group's loop.
+    """The disk side of one `RaftDriver`. It belongs to the group's loop.
 
     Args:
         machine: The state that snapshots save and restore.
-        give: Feeds each result to the Raft core.
+        feed: Feeds each result to the Raft core.
     """
 
     def __init__(
-        self, storage: GroupStorage, machine: Machine, limits: MachineLimits, give: Callable[[Input], None]
+        self, storage: GroupStorage, machine: Machine, limits: MachineLimits, feed: Callable[[Input], None]
     ) -> None:
         self._storage = storage
         self._machine = machine
         self._limits = limits
-        self._give = give
+        self._feed = feed
         self._restoring: Snapshot | None = None  # the newest snapshot whose load was requested
 
     def persist_within(self, wait_s: float, effect: Persist) -> bool:
         """Start a write. Return True if it has finished within `wait_s`; the caller then notifies the core."""
-        return self._storage.write_within(wait_s, effect, lambda: self._give(Persisted(effect.token)))
+        return self._storage.write_within(wait_s, effect, lambda: self._feed(Persisted(effect.token)))
 
-    def carry_out(self, effect: Persist | StoreChunk | Compact | TakeSnapshot | ReadChunk | Restore) -> None:
+    def execute(self, effect: Persist | StoreChunk | Compact | TakeSnapshot | ReadChunk | Restore) -> None:
         """Start the effect without waiting for the disk."""
         storage = self._storage
         match effect:
             case Persist(token=token) | StoreChunk(token=token):
-                storage.write(effect, lambda: self._give(Persisted(token)))
+                storage.write(effect, lambda: self._feed(Persisted(token)))
             case Compact():
                 storage.write(effect)
             case TakeSnapshot(index=index, term=term, configuration=configuration):
-                pieces = self._machine.dump()
-                storage.on_files(
-                    lambda files: files.save_snapshot(index, term, configuration, pieces),
+                chunks = self._machine.dump()
+                storage.run_snapshot_job(
+                    lambda files: files.save_snapshot(index, term, configuration, chunks),
                     lambda saved: self._on_saved(index, saved),
                 )
             case ReadChunk(peer=peer, snapshot=snapshot, offset=offset, length=length):
-                storage.on_files(
+                storage.run_snapshot_job(
                     lambda files: files.read_chunk(snapshot, offset, length),
-                    lambda data: self._give(ChunkRead(peer, snapshot.index, offset, _bytes_of(data))),
+                    lambda data: self._feed(ChunkRead(peer, snapshot.index, offset, _bytes_of(data))),
                 )
             case Restore(token=token, snapshot=snapshot):
                 self._restoring = snapshot
                 storage.write(effect, lambda: self._load(snapshot, token))
 
     def _load(self, snapshot: Snapshot, token: int) -> None:
-        self._give(Persisted(token))
+        self._feed(Persisted(token))
         if not snapshot.size:  # a witness's snapshot is empty
-            self._give(Restored(snapshot.index))
+            self._feed(Restored(snapshot.index))
             return
 
         def loaded(state: MachineState | StorageError) -> None:
             if snapshot is not self._restoring:
                 return  # a newer snapshot has arrived, and may have deleted this one's file
             if isinstance(state, StorageError):
-                self._give(PersistFailed(str(state)))
+                self._feed(PersistFailed(str(state)))
                 return
-            self._machine.take(state)
-            self._give(Restored(snapshot.index))
+            self._machine.install(state)
+            self._feed(Restored(snapshot.index))
 
-        self._storage.on_files(lambda files: state_of(files, snapshot, self._limits), loaded)
+        self._storage.run_snapshot_job(lambda files: read_snapshot_state(files, snapshot, self._limits), loaded)
 
     def _on_saved(self, index: LogIndex, saved: Snapshot | StorageError) -> None:
         if isinstance(saved, StorageError):
             _log.warning("no snapshot could be taken, the log grows on: %s", saved)
-            self._give(SnapshotFailed(index))
+            self._feed(SnapshotFailed(index))
         else:
-            self._give(SnapshotTaken(index, saved.size, saved.digest))
+            self._feed(SnapshotTaken(index, saved.size, saved.digest))
 
 
-def state_of(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> MachineState:
+def read_snapshot_state(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> MachineState:
     """Read the state in a snapshot. This blocks for long on a large state, so never call it on the loop.
 
     Raises:

@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import Final
 
 from fdn.consensus.errors import RemoteProtocolError
-from fdn.consensus.histories import LogSummary, first_difference
+from fdn.consensus.forks import LogSummary, first_difference
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.machine import Do, Machine, MachineLimits, decode_command
+from fdn.consensus.machine import Machine, MachineLimits, SessionCommand, decode_command
 from fdn.consensus.raft import Configuration, Entry, EntryKind, Snapshot
 from fdn.consensus.raft.log import Log
 from fdn.consensus.storage import SqliteStorage
 from fdn.consensus.storage.files import sync, sync_folder
-from fdn.coordination.raft_group.holder_facts import HolderFacts, read_facts, summary_of, write_facts
 from fdn.coordination.raft_group.incidents import LogIncident, write_incident
-from fdn.coordination.raft_group.storage_driver import state_of
+from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts, read_facts, summary_of, write_facts
+from fdn.coordination.raft_group.storage_driver import read_snapshot_state
 from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER
 
 __all__ = ("FORMER_LOG", "UNCOMPARED", "StoredLog", "compare_former_log", "set_aside")
@@ -45,9 +45,9 @@ class StoredLog:
         self.log = Log(self.durable.snapshot, self.durable.entries)
         self.facts = read_facts(path / Path(ACKNOWLEDGED_FILE).name)
         self.summary = summary_of(node, self.log, self.durable.term, opened.applied, self.facts.reached)
-        self.written_at = _shown(opened.written_ms)
+        self.written_at = _format_time(opened.written_ms)
         if not opened.written_ms:  # an older release has stored no time, and copying may have updated the file's mtime
-            self.written_at = f"{_shown(int((path / 'mark').stat().st_mtime * 1000))} or earlier"
+            self.written_at = f"{_format_time(int((path / 'mark').stat().st_mtime * 1000))} or earlier"
 
     def close(self) -> None:
         """Close the storage. Idempotent."""
@@ -75,8 +75,8 @@ class StoredLog:
         """
         machine = Machine(MachineLimits())
         if self.log.snapshot.size:
-            machine.take(state_of(self.storage, self.log.snapshot, MachineLimits()))
-        keys = {row.key for row in machine.rows() if row.modified >= first + machine.skipped}
+            machine.install(read_snapshot_state(self.storage, self.log.snapshot, MachineLimits()))
+        keys = {row.key for row in machine.entries() if row.modified >= first + machine.skipped}
         for entry in self.durable.entries:
             machine.apply(entry)
             if entry.index >= first:
@@ -84,7 +84,7 @@ class StoredLog:
         return sorted(keys, key=lambda key: (key.startswith("fdn."), key))
 
 
-def set_aside(folder: Path, node: str, first: int, winner: LogSummary, facts: HolderFacts) -> None:
+def set_aside(folder: Path, node: str, first: int, winner: LogSummary, facts: LogReplicaFacts) -> None:
     """Keep a copy of a data directory's log, report its writes from the index `first` on, and empty it."""
     with contextlib.closing(StoredLog(folder / LOG_FOLDER, node)) as stored:
         name = f"{stored.log.last_index}-{stored.log.identity:x}"
@@ -123,10 +123,10 @@ def _copy(source: Path, target: Path) -> None:
 
 def _is_write(entry: Entry) -> bool:
     try:
-        return entry.kind is EntryKind.COMMAND and isinstance(decode_command(entry.data), Do)
+        return entry.kind is EntryKind.COMMAND and isinstance(decode_command(entry.data), SessionCommand)
     except RemoteProtocolError:
         return False
 
 
-def _shown(unix_ms: int) -> str:
+def _format_time(unix_ms: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000))

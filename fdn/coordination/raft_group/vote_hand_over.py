@@ -7,7 +7,7 @@ from fdn.coordination.raft_group.departure import is_volatile
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
 from fdn.errors import BadRequest, Denied, Error
 from fdn.runtime.membership.view import Member
-from fdn.runtime.parts.hand_over import PendingMove, StopSafety, heirs, no_heir
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety, eligible_successors, no_successor_reason
 
 if TYPE_CHECKING:
     from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 __all__ = ("hand_over_vote", "next_step", "safety_of_stop")
 
-_WHAT: Final = {"leader": "the leadership of consensus", "learner": "the copy of the consensus log"}
+_SUBJECT_BY_ROLE: Final = {"leader": "the leadership of consensus", "learner": "the copy of the consensus log"}
 _VOTE: Final = "the vote in consensus"
 
 
@@ -25,15 +25,15 @@ async def hand_over_vote(member: "ConsensusMember", consensus: "LazyConsensus") 
         return ()
     what = _VOTE
     try:
-        peers = await member.answer("fdn.raft.peers", {})
+        peers = await member.handle_request("fdn.raft.peers", {})
         roles = {peer["node"]: peer["role"] for peer in peers}
         if member.me not in roles:
             return ()
-        what = _WHAT.get(roles[member.me], _VOTE)
+        what = _SUBJECT_BY_ROLE.get(roles[member.me], _VOTE)
         step = next_step(member.me, roles, consensus.members, consensus.settings.consensus.voters_target)
         if step is None:
-            return [PendingMove(what, no_heir(consensus.members))]
-        await member.answer(*step)
+            return [PendingMove(what, no_successor_reason(consensus.members))]
+        await member.handle_request(*step)
     except Error as error:
         # A new voter may need minutes to fetch the log. A missing leader and a refusal are obstacles.
         if member.leader() and not isinstance(error, BadRequest | Denied):
@@ -56,18 +56,22 @@ def next_step(
     if roles[me] == "learner":
         return "fdn.raft.change", {"remove": me}
     others = {node for node, role in roles.items() if role != "learner" and node != me}
-    able = [it.node for it in heirs(members) if it.standing and not it.standing.aside and not problem_of(it, STORAGE)]
-    if not able:
+    eligible = [
+        it.node
+        for it in eligible_successors(members)
+        if it.standing and not it.standing.aside and not problem_of(it, STORAGE)
+    ]
+    if not eligible:
         return None
-    successors = [node for node in able if node in others]
-    spares = sorted((node for node in able if node not in others), key=lambda node: node not in roles)
-    if spares and (len(others) < voters_target or not successors):
-        return "fdn.raft.change", {"add": spares[0]}
-    living = {node for node in others if _is_up(members.get(node))}
-    if 2 * len(living) <= len(others):
-        return "fdn.raft.change", {"remove": min(others - living)}
+    other_voters = [node for node in eligible if node in others]
+    non_voters = sorted((node for node in eligible if node not in others), key=lambda node: node not in roles)
+    if non_voters and (len(others) < voters_target or not other_voters):
+        return "fdn.raft.change", {"add": non_voters[0]}
+    live = {node for node in others if _is_up(members.get(node))}
+    if 2 * len(live) <= len(others):
+        return "fdn.raft.change", {"remove": min(others - live)}
     if roles[me] == "leader":
-        return "fdn.raft.transfer", {"target": successors[0]}
+        return "fdn.raft.transfer", {"target": other_voters[0]}
     return "fdn.raft.change", {"remove": me}
 
 
@@ -78,9 +82,9 @@ def safety_of_stop(me: str, voters: Collection[str], members: Mapping[str, Membe
     others = [members.get(node) for node in voters if node != me]
     if not others:
         return StopSafety(("the only vote and the last copy of the consensus log",))
-    living = [it for it in others if it is not None and _is_up(it)]
-    if 2 * len(living) <= len(voters):
-        return StopSafety((f"the majority of consensus, which keeps {len(living)} of {len(voters)} voters",))
+    live = [it for it in others if it is not None and _is_up(it)]
+    if 2 * len(live) <= len(voters):
+        return StopSafety((f"the majority of consensus, which keeps {len(live)} of {len(voters)} voters",))
     if not is_volatile(members[me].standing) and all(it is not None and is_volatile(it.standing) for it in others):
         return StopSafety(("the last copy of the consensus log on a disk",))
     return StopSafety()

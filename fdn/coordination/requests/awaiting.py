@@ -6,31 +6,31 @@ from typing import Any
 
 import msgspec
 
-from fdn.background import settle
 from fdn.consensus.machine import Failure, Operation, encode_command
-from fdn.coordination.requests.messages import Answer, QuestionKind
+from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind
 from fdn.coordination.requests.requester import Requester, error_of
+from fdn.scopes.background import settle
 
-__all__ = ("answer_to", "carry_out")
+__all__ = ("execute_operation", "send_request")
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-async def answer_to(
-    requester: Requester, about: QuestionKind, question: Any, timeout_s: float, max_age_s: float = 0.0
-) -> Answer:
+async def send_request(
+    requester: Requester, kind: ConsensusRequestKind, request: Any, timeout_s: float, max_age_s: float = 0.0
+) -> ConsensusReply:
     """Send a request or a complete command, and return its reply. A refusal by the state machine is raised."""
-    body = encode_command(question) if about is QuestionKind.COMMAND else _encode(question)
-    answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    requester.ask(about, body, timeout_s, functools.partial(settle, answered), max_age_s)
-    answer = await answered
-    if isinstance(answer.result, Failure):
-        raise error_of(answer.result)
-    return answer
+    body = encode_command(request) if kind is ConsensusRequestKind.COMMAND else _encode(request)
+    future: asyncio.Future[ConsensusReply] = asyncio.get_running_loop().create_future()
+    requester.send_request(kind, body, timeout_s, functools.partial(settle, future), max_age_s)
+    reply = await future
+    if isinstance(reply.result, Failure):
+        raise error_of(reply.result)
+    return reply
 
 
-async def carry_out(requester: Requester, operation: Operation, timeout_s: float) -> Answer:
+async def execute_operation(requester: Requester, operation: Operation, timeout_s: float) -> ConsensusReply:
     """Execute an operation at most once, in the node's session, and return its reply."""
-    answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    requester.do(operation, timeout_s, functools.partial(settle, answered))
-    return await answered
+    future: asyncio.Future[ConsensusReply] = asyncio.get_running_loop().create_future()
+    requester.execute(operation, timeout_s, functools.partial(settle, future))
+    return await future

@@ -12,25 +12,25 @@ import msgspec
 from fdn.consensus.claims import Claim, ClaimKind
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Failure, KeyChange, KeyValue, TxnResult
-from fdn.consensus.machine.commands import CutRows
+from fdn.consensus.machine.commands import TruncatedEntries
 
 __all__ = (
     "OTHER_HISTORY",
     "PROTOCOL",
-    "Answer",
-    "Answers",
-    "Changes",
-    "Copied",
-    "CopyFor",
-    "LineFor",
-    "LineIs",
+    "CatchUpReply",
+    "CatchUpRequest",
+    "ConsensusReply",
+    "ConsensusReplyBatch",
+    "ConsensusRequest",
+    "ConsensusRequestBatch",
+    "ConsensusRequestKind",
+    "KeyChangeBatch",
+    "KeyWatchReply",
+    "KeyWatchRequest",
     "LineShown",
-    "News",
-    "Question",
-    "QuestionKind",
-    "Questions",
-    "Until",
-    "WatchFor",
+    "WaitCondition",
+    "WaitQueueReply",
+    "WaitQueueRequest",
     "WatchSet",
     "decode",
     "encode",
@@ -39,7 +39,7 @@ __all__ = (
 PROTOCOL: Final = "fdn.consensus"
 
 
-class QuestionKind(enum.IntEnum):
+class ConsensusRequestKind(enum.IntEnum):
     """The kind of a request, which determines what its body holds."""
 
     COMMAND = 0  # an encoded command, to be appended to the log
@@ -47,9 +47,9 @@ class QuestionKind(enum.IntEnum):
     LEASE_READ = 2  # an encoded `Get`, served under the leader's lease if it has one
     LOCAL_READ = 3  # an encoded `Get`, served from the receiver's own state, which may be stale
     RENEW = 4  # the handle of a session to keep alive
-    WATCH = 5  # an encoded `WatchFor`
-    LINE = 6  # an encoded `LineFor`
-    COPY = 7  # an encoded `CopyFor`
+    WATCH = 5  # an encoded `KeyWatchRequest`
+    LINE = 6  # an encoded `WaitQueueRequest`
+    COPY = 7  # an encoded `CatchUpRequest`
 
 
 class WatchSet(msgspec.Struct, frozen=True, array_like=True):
@@ -60,7 +60,7 @@ class WatchSet(msgspec.Struct, frozen=True, array_like=True):
     wait_s: float
 
 
-class WatchFor(msgspec.Struct, frozen=True, array_like=True):
+class KeyWatchRequest(msgspec.Struct, frozen=True, array_like=True):
     """A long poll for the changes of a key or prefix.
 
     Attributes:
@@ -81,17 +81,17 @@ class WatchFor(msgspec.Struct, frozen=True, array_like=True):
     skip: int | None = None
 
 
-class Changes(msgspec.Struct, frozen=True, array_like=True, tag="Changes"):
+class KeyWatchReply(msgspec.Struct, frozen=True, array_like=True, tag="Changes"):
     """The reply to a watch request.
 
     Attributes:
         changes: The changes, in order.
         next: The `since` of the next request.
         compacted: The oldest revision that is still known, if the requested revision is compacted; else 0.
-        is_of_set: Whether these are the changes for `WatchFor.instead`.
+        is_of_set: Whether these are the changes for `KeyWatchRequest.instead`.
         nonces: Identify the history before the request's `since`, and before `next`; see
-            `fdn.coordination.key_value.cursor`.
-        skip: The `WatchFor.skip` of the revision's next page; 0 after its last page.
+            `fdn.coordination.key_value.watch_cursor`.
+        skip: The `KeyWatchRequest.skip` of the revision's next page; 0 after its last page.
     """
 
     changes: tuple[KeyChange, ...]
@@ -102,10 +102,10 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag="Changes"):
     skip: int = 0
 
 
-OTHER_HISTORY: Final = Changes((), next=0, compacted=1)  # the watch's revision belongs to a discarded history
+OTHER_HISTORY: Final = KeyWatchReply((), next=0, compacted=1)  # the watch's revision belongs to a discarded history
 
 
-class CopyFor(msgspec.Struct, frozen=True, array_like=True):
+class CatchUpRequest(msgspec.Struct, frozen=True, array_like=True):
     """A request for the data that a node's local replica of the key-value store lacks.
 
     Attributes:
@@ -117,14 +117,14 @@ class CopyFor(msgspec.Struct, frozen=True, array_like=True):
     start: str = ""
 
 
-class Copied(msgspec.Struct, frozen=True, array_like=True, tag="Copied"):
-    """The reply to `CopyFor`: the changes since the replica's revision, or a page of entries for a full load.
+class CatchUpReply(msgspec.Struct, frozen=True, array_like=True, tag="Copied"):
+    """The reply to `CatchUpRequest`: the changes since the replica's revision, or a page of entries for a full load.
 
     Attributes:
         revision: The revision that the replica reaches with `changes`, or the revision at which `rows` were read.
         changes: The changes in order, without their previous entries.
         rows: A page of entries, sorted by key; None if `changes` suffice.
-        next: The `CopyFor.start` of the next page of entries; empty if there are no more.
+        next: The `CatchUpRequest.start` of the next page of entries; empty if there are no more.
         has_more: Whether later changes exist already.
     """
 
@@ -135,8 +135,8 @@ class Copied(msgspec.Struct, frozen=True, array_like=True, tag="Copied"):
     has_more: bool = False
 
 
-class Until(enum.IntEnum):
-    """The condition for which a `LineFor` request waits."""
+class WaitCondition(enum.IntEnum):
+    """The condition for which a `WaitQueueRequest` request waits."""
 
     NOW = 0  # no wait: return the current state
     HELD = 1  # the claim holds, or has ended
@@ -145,7 +145,7 @@ class Until(enum.IntEnum):
     CHANGED = 4  # the wait queue's `changed` differs; that of an unused queue counts as 0
 
 
-class LineFor(msgspec.Struct, frozen=True, array_like=True):
+class WaitQueueRequest(msgspec.Struct, frozen=True, array_like=True):
     """A request for the state of a wait queue: an immediate read, or a long poll for a condition.
 
     Attributes:
@@ -158,7 +158,7 @@ class LineFor(msgspec.Struct, frozen=True, array_like=True):
 
     kind: ClaimKind
     name: str
-    until: Until = Until.NOW
+    until: WaitCondition = WaitCondition.NOW
     number: int = 0
     wait_s: float = 0.0
 
@@ -191,8 +191,8 @@ class LineShown(msgspec.Struct, frozen=True, array_like=True):
     changed: int
 
 
-class LineIs(msgspec.Struct, frozen=True, array_like=True, tag="LineIs"):
-    """The reply to `LineFor`: a linearizable snapshot of a claim, or of holders and waiters.
+class WaitQueueReply(msgspec.Struct, frozen=True, array_like=True, tag="LineIs"):
+    """The reply to `WaitQueueRequest`: a linearizable snapshot of a claim, or of holders and waiters.
 
     Attributes:
         met: Whether the awaited condition is true.
@@ -205,7 +205,7 @@ class LineIs(msgspec.Struct, frozen=True, array_like=True, tag="LineIs"):
     lines: tuple[LineShown, ...] = ()
 
 
-class Question(msgspec.Struct, frozen=True, array_like=True):
+class ConsensusRequest(msgspec.Struct, frozen=True, array_like=True):
     """One request to consensus.
 
     Attributes:
@@ -214,16 +214,16 @@ class Question(msgspec.Struct, frozen=True, array_like=True):
     """
 
     id: int
-    about: QuestionKind
+    about: ConsensusRequestKind
     body: bytes
     max_age_s: float = 0.0  # for LOCAL_READ and COPY: the staleness limit; 0 for any age
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True):
+class ConsensusReply(msgspec.Struct, frozen=True, array_like=True):
     """The reply to one request: a result, or an error that is encoded as in ERROR envelopes."""
 
     id: int
-    result: TxnResult | Claim | Failure | Changes | LineIs | Copied | LogIndex | None = None
+    result: TxnResult | Claim | Failure | KeyWatchReply | WaitQueueReply | CatchUpReply | LogIndex | None = None
     error: dict[str, Any] | None = None
     age_s: float = 0.0  # for LOCAL_READ and COPY: the staleness of the result
     totals: tuple[int, ...] = ()  # `TxnResult.totals`, if the entries were truncated
@@ -233,23 +233,23 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
         assert isinstance(self.result, TxnResult)
         if not self.totals:
             return self.result
-        return msgspec.structs.replace(self.result, rows=tuple(map(CutRows.of, self.result.rows, self.totals)))
+        return msgspec.structs.replace(self.result, rows=tuple(map(TruncatedEntries.of, self.result.rows, self.totals)))
 
 
-class Questions(msgspec.Struct, frozen=True, array_like=True, tag="Questions"):
+class ConsensusRequestBatch(msgspec.Struct, frozen=True, array_like=True, tag="Questions"):
     """A batch of the requests from one pass of the loop."""
 
-    questions: tuple[Question, ...]
+    questions: tuple[ConsensusRequest, ...]
     is_direct: bool = False  # whether the batch came over the requester's direct link, on which the replies return
 
 
-class Answers(msgspec.Struct, frozen=True, array_like=True, tag="Answers"):
+class ConsensusReplyBatch(msgspec.Struct, frozen=True, array_like=True, tag="Answers"):
     """A batch of replies. An empty batch signals that earlier replies may be lost, so the receiver retries."""
 
-    answers: tuple[Answer, ...]
+    answers: tuple[ConsensusReply, ...]
 
 
-class News(msgspec.Struct, frozen=True, array_like=True, tag="News"):
+class KeyChangeBatch(msgspec.Struct, frozen=True, array_like=True, tag="News"):
     """A batch of recently committed changes, broadcast to all nodes that keep a local replica of the keys.
 
     Attributes:
@@ -262,10 +262,14 @@ class News(msgspec.Struct, frozen=True, array_like=True, tag="News"):
 
 
 encode = msgspec.msgpack.Encoder().encode
-_decoder: msgspec.msgpack.Decoder[Questions | Answers | News] = msgspec.msgpack.Decoder(Questions | Answers | News)
+_decoder: msgspec.msgpack.Decoder[ConsensusRequestBatch | ConsensusReplyBatch | KeyChangeBatch] = (
+    msgspec.msgpack.Decoder(ConsensusRequestBatch | ConsensusReplyBatch | KeyChangeBatch)
+)
 
 
-def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Questions | Answers | News:
+def decode(
+    data: bytes | bytearray | memoryview | msgspec.Raw,
+) -> ConsensusRequestBatch | ConsensusReplyBatch | KeyChangeBatch:
     """Decode one message.
 
     Raises:

@@ -5,64 +5,66 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims import Enter, Leave, Push, Resize, Tell
+from fdn.consensus.claims import AddClaim, PushItem, RemoveClaim, ResizeSemaphore, SetClaimValue
 from fdn.consensus.errors import RemoteProtocolError
-from fdn.consensus.machine import Add, Delete, Do, Get, Operation, Put, Txn, decode_command
+from fdn.consensus.machine import Add, Delete, Get, Operation, Put, SessionCommand, Txn, decode_command
 from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
-from fdn.coordination.key_value.rows import EXPIRIES
-from fdn.coordination.requests.messages import LineFor, Question, QuestionKind, WatchFor
+from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
+from fdn.coordination.requests.messages import ConsensusRequest, ConsensusRequestKind, KeyWatchRequest, WaitQueueRequest
 from fdn.errors import Error
-from fdn.keys.rules import beginning
+from fdn.keys.rules import prefix_pattern
 
-__all__ = ("objection",)
+__all__ = ("denial_of",)
 
-_READS: Final = (QuestionKind.READ, QuestionKind.LEASE_READ, QuestionKind.LOCAL_READ)
+_READS: Final = (ConsensusRequestKind.READ, ConsensusRequestKind.LEASE_READ, ConsensusRequestKind.LOCAL_READ)
 _gets = msgspec.msgpack.Decoder(Get)
-_watches = msgspec.msgpack.Decoder(WatchFor)
-_lines = msgspec.msgpack.Decoder(LineFor)
+_watches = msgspec.msgpack.Decoder(KeyWatchRequest)
+_wait_queue_requests = msgspec.msgpack.Decoder(WaitQueueRequest)
 
 
-def objection(question: Question, object_to: Callable[[str, str], Error | None]) -> Error | None:
+def denial_of(request: ConsensusRequest, check_permission: Callable[[str, str], Error | None]) -> Error | None:
     """Return the error that denies a request, or None. A malformed request is left to the responder.
 
     Args:
-        question: The request of a member.
-        object_to: Takes an action and its subject. Returns the error if the member lacks that permission.
+        request: The request of a member.
+        check_permission: Takes an action and its subject. Returns the error if the member lacks that permission.
     """
     try:
-        acts = list(_acts(question))
+        actions = list(_actions(request))
     except (msgspec.MsgspecError, ValueError, RemoteProtocolError):
         return None
-    return next((denied for act, what in acts if (denied := object_to(act, what))), None)
+    return next((denied for action, subject in actions if (denied := check_permission(action, subject))), None)
 
 
-def _acts(question: Question) -> Iterator[tuple[str, str]]:
+def _actions(request: ConsensusRequest) -> Iterator[tuple[str, str]]:
     """Yield the action and the subject of each permission that a request needs."""
-    if question.about in _READS:
-        wanted = _gets.decode(question.body)
-        yield "read", _keys(wanted.key, wanted.prefix)
-    elif question.about is QuestionKind.COPY:
+    if request.about in _READS:
+        get = _gets.decode(request.body)
+        yield "read", _keys(get.key, get.prefix)
+    elif request.about is ConsensusRequestKind.COPY:
         yield "read", _keys("", True)
-    elif question.about is QuestionKind.WATCH:
-        watched = _watches.decode(question.body)
+    elif request.about is ConsensusRequestKind.WATCH:
+        watched = _watches.decode(request.body)
         yield "read", _keys(watched.key, watched.prefix)
         if watched.instead is not None:
-            yield from (("read", key) for key in (*watched.instead.keys, *map(beginning, watched.instead.prefixes)))
-    elif question.about is QuestionKind.LINE:
-        line = _lines.decode(question.body)
-        yield "hold", f"{line.kind.value}/{line.name or '>'}"
-    elif question.about is QuestionKind.COMMAND:
-        command = decode_command(question.body)
-        if isinstance(command, Do):  # the other commands manage sessions
-            yield from _of_operation(command.operation)
+            yield from (
+                ("read", key) for key in (*watched.instead.keys, *map(prefix_pattern, watched.instead.prefixes))
+            )
+    elif request.about is ConsensusRequestKind.LINE:
+        queue = _wait_queue_requests.decode(request.body)
+        yield "hold", f"{queue.kind.value}/{queue.name or '>'}"
+    elif request.about is ConsensusRequestKind.COMMAND:
+        command = decode_command(request.body)
+        if isinstance(command, SessionCommand):  # the other commands manage sessions
+            yield from _operation_actions(command.operation)
 
 
-def _of_operation(operation: Operation) -> Iterator[tuple[str, str]]:
+def _operation_actions(operation: Operation) -> Iterator[tuple[str, str]]:
     match operation:
         case Txn():
             for condition in operation.when:
                 yield "read", condition.key
-            expiries = {EXPIRIES + it.key for it in operation.when}
+            expiries = {EXPIRY_PREFIX + it.key for it in operation.when}
             for each in (*operation.then, *operation.otherwise):
                 match each:
                     case Get() if each.key in expiries and not each.prefix:
@@ -70,18 +72,18 @@ def _of_operation(operation: Operation) -> Iterator[tuple[str, str]]:
                     case Get() | Delete():
                         yield "read" if isinstance(each, Get) else "write", _keys(each.key, each.prefix)
                     case Put() | Add():
-                        yield "write", each.key.removeprefix(EXPIRIES)  # an expiry belongs to its key
+                        yield "write", each.key.removeprefix(EXPIRY_PREFIX)  # an expiry belongs to its key
             for guard in operation.guards:
                 yield "hold", f"{guard.kind.value}/{guard.name}"
         case SkipRevisions() | RefillQueue():
             yield "admin", "backup.restore"
-        case Push():
+        case PushItem():
             yield "hold", f"queue/{operation.name}"
-        case Resize():
+        case ResizeSemaphore():
             yield "hold", f"semaphore/{operation.name}"
-        case Enter() | Leave() | Tell():
+        case AddClaim() | RemoveClaim() | SetClaimValue():
             yield "hold", f"{operation.kind.value}/{operation.name}"
 
 
 def _keys(key: str, prefix: bool) -> str:
-    return beginning(key) if prefix else key
+    return prefix_pattern(key) if prefix else key

@@ -12,34 +12,34 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel_all, start_task
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Result, TxnResult, decode_command
-from fdn.consensus.machine.commands import CutRows
+from fdn.consensus.machine.commands import TruncatedEntries
 from fdn.consensus.raft import RaftRole
-from fdn.coordination.key_value.copying import copied
-from fdn.coordination.key_value.cursor import UNREACHED
+from fdn.coordination.key_value.change_feed import catch_up_page
+from fdn.coordination.key_value.watch_cursor import UNREACHED
 from fdn.coordination.key_value.watchers import Watchers
 from fdn.coordination.locks.claim_waits import ClaimWaits
-from fdn.coordination.raft_group.group import Group
+from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.requests.messages import (
     OTHER_HISTORY,
-    Answer,
-    Changes,
-    Copied,
-    CopyFor,
-    LineFor,
-    LineIs,
-    Question,
-    QuestionKind,
-    Until,
-    WatchFor,
+    CatchUpReply,
+    CatchUpRequest,
+    ConsensusReply,
+    ConsensusRequest,
+    ConsensusRequestKind,
+    KeyWatchReply,
+    KeyWatchRequest,
+    WaitCondition,
+    WaitQueueReply,
+    WaitQueueRequest,
     WatchSet,
 )
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
+from fdn.scopes.background import TaskSet, cancel_all, start_task
 
-__all__ = ("Responder", "cut")
+__all__ = ("Responder", "first_changes")
 
 _CONFIRM_S: Final = 5.0
 _WATCH_CONFIRM_S: Final = 0.5  # a watch's reply is due, and waits only this long for a majority
@@ -48,14 +48,15 @@ _WAITING_MAX: Final = 16_384  # reads and watches in flight
 _CHANGES_MAX: Final = 1000  # in one reply
 # For the values in one reply, which must fit into a frame of 16 MiB together with its keys.
 _CHANGES_BYTES_MAX: Final = 12 << 20
-_ONCE: Final = frozenset({Until.HELD, Until.GONE, Until.LEFT})  # conditions for which a stale state suffices
+# conditions for which a stale state suffices
+_STALE_OK_CONDITIONS: Final = frozenset({WaitCondition.HELD, WaitCondition.GONE, WaitCondition.LEFT})
 _EXPIRES: Final = b"ExpireSessions"
 _HEAD_BYTES: Final = 32  # the prefix of a command that contains its tag, however it is encoded
 _gets = msgspec.msgpack.Decoder(Get)
 _numbers = msgspec.msgpack.Decoder(int)
-_watches = msgspec.msgpack.Decoder(WatchFor)
-_lines = msgspec.msgpack.Decoder(LineFor)
-_copies = msgspec.msgpack.Decoder(CopyFor)
+_watches = msgspec.msgpack.Decoder(KeyWatchRequest)
+_wait_queue_requests = msgspec.msgpack.Decoder(WaitQueueRequest)
+_catch_up_requests = msgspec.msgpack.Decoder(CatchUpRequest)
 
 
 class Responder:
@@ -70,34 +71,34 @@ class Responder:
     def __init__(
         self,
         node: str,
-        group: Group,
+        group: RaftDriver,
         loop: asyncio.AbstractEventLoop,
-        send: Callable[[str, list[Answer]], None],
+        send: Callable[[str, list[ConsensusReply]], None],
     ) -> None:
         self._node = node
         self._group = group
         self._loop = loop
         self._send = send
-        self._out: dict[str, list[Answer]] = collections.defaultdict(list)
+        self._replies: dict[str, list[ConsensusReply]] = collections.defaultdict(list)
         self._tasks = TaskSet()
         self._watchers = Watchers(group.machine, loop)
-        self._line_waits = ClaimWaits(group.machine, loop)
-        group.on_line = self._line_waits.on_line
+        self._claim_waits = ClaimWaits(group.machine, loop)
+        group.on_queue_changed = self._claim_waits.on_queue_changed
 
-    def answer(self, requester: str, questions: Iterable[Question]) -> None:
+    def serve(self, requester: str, requests: Iterable[ConsensusRequest]) -> None:
         """Serve a batch of requests, and reply to each as soon as possible."""
-        for question in questions:
-            if question.about is QuestionKind.COMMAND:
-                self._propose(requester, question)
+        for request in requests:
+            if request.about is ConsensusRequestKind.COMMAND:
+                self._propose(requester, request)
             elif len(self._tasks) >= _WAITING_MAX:
-                self._tell(requester, question, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
+                self._reply(requester, request, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
             else:
-                self._tasks.keep(start_task(self._answer_later(requester, question), self._loop))
+                self._tasks.keep(start_task(self._serve_one(requester, request), self._loop))
         self._group.flush()
 
     def on_applied(self) -> None:
         """After a change of the state, send the replies to the commands that caused it, and wake the watches."""
-        if self._out:
+        if self._replies:
             self._flush()
         self._watchers.on_applied()
 
@@ -106,51 +107,55 @@ class Responder:
         await cancel_all(*self._tasks)
         self._flush()
 
-    def _propose(self, requester: str, question: Question) -> None:
-        if _EXPIRES in question.body[:_HEAD_BYTES] and _expires_sessions(question.body):
-            self._tell(requester, question, BadRequest("only the leader can expire a session"))
+    def _propose(self, requester: str, request: ConsensusRequest) -> None:
+        if _EXPIRES in request.body[:_HEAD_BYTES] and _expires_sessions(request.body):
+            self._reply(requester, request, BadRequest("only the leader can expire a session"))
             return
         try:
-            self._group.submit(question.body, lambda outcome: self._tell(requester, question, outcome))
+            self._group.submit(request.body, lambda outcome: self._reply(requester, request, outcome))
         except Error as error:
-            self._tell(requester, question, error)
+            self._reply(requester, request, error)
 
-    async def _answer_later(self, requester: str, question: Question) -> None:
+    async def _serve_one(self, requester: str, request: ConsensusRequest) -> None:
         outcome: Any
         age_s = 0.0
         try:
-            match question.about:
-                case QuestionKind.READ | QuestionKind.LEASE_READ:
-                    wanted = _gets.decode(question.body)
-                    rows = await self._group.get(wanted, _CONFIRM_S, lease=question.about is QuestionKind.LEASE_READ)
-                    outcome = TxnResult(True, (rows,), self._group.machine.index)
-                case QuestionKind.LOCAL_READ:
-                    wanted = _gets.decode(question.body)
-                    age_s = await self._group.refresh(question.max_age_s, _CONFIRM_S)
-                    rows, revision = self._group.get_local(wanted)
-                    outcome = TxnResult(True, (rows,), revision)
-                case QuestionKind.RENEW:
-                    outcome = await self._renew(_numbers.decode(question.body))
-                case QuestionKind.WATCH:
-                    outcome = await self._watch(_watches.decode(question.body))
-                case QuestionKind.COPY:
-                    lacks = _copies.decode(question.body)
-                    age_s = await self._group.refresh(question.max_age_s, _CONFIRM_S)
-                    outcome = copied(self._group.machine, CopyFor(0) if await self._is_ahead(lacks.revision) else lacks)
-                case QuestionKind.LINE:
-                    line = _lines.decode(question.body)
+            match request.about:
+                case ConsensusRequestKind.READ | ConsensusRequestKind.LEASE_READ:
+                    wanted = _gets.decode(request.body)
+                    entries = await self._group.get(
+                        wanted, _CONFIRM_S, lease=request.about is ConsensusRequestKind.LEASE_READ
+                    )
+                    outcome = TxnResult(True, (entries,), self._group.machine.index)
+                case ConsensusRequestKind.LOCAL_READ:
+                    wanted = _gets.decode(request.body)
+                    age_s = await self._group.refresh(request.max_age_s, _CONFIRM_S)
+                    entries, revision = self._group.get_local(wanted)
+                    outcome = TxnResult(True, (entries,), revision)
+                case ConsensusRequestKind.RENEW:
+                    outcome = await self._renew(_numbers.decode(request.body))
+                case ConsensusRequestKind.WATCH:
+                    outcome = await self._watch(_watches.decode(request.body))
+                case ConsensusRequestKind.COPY:
+                    catch_up = _catch_up_requests.decode(request.body)
+                    age_s = await self._group.refresh(request.max_age_s, _CONFIRM_S)
+                    outcome = catch_up_page(
+                        self._group.machine, CatchUpRequest(0) if await self._is_ahead(catch_up.revision) else catch_up
+                    )
+                case ConsensusRequestKind.LINE:
+                    poll = _wait_queue_requests.decode(request.body)
                     # Claim numbers and tokens are revisions. A node that has applied that revision knows whether the
                     # claim was held, and a released claim never returns. Every other request needs the newest state.
-                    if line.until not in _ONCE or line.number > self._group.machine.index:
+                    if poll.until not in _STALE_OK_CONDITIONS or poll.number > self._group.machine.index:
                         await self._group.confirm(_CONFIRM_S)
-                    outcome = await self._line_waits.wait(msgspec.structs.replace(line, wait_s=_bounded(line.wait_s)))
+                    outcome = await self._claim_waits.wait(msgspec.structs.replace(poll, wait_s=_bounded(poll.wait_s)))
                 case _:
-                    outcome = BadRequest(f"nothing is known of question {question.about}")
+                    outcome = BadRequest(f"nothing is known of question {request.about}")
         except msgspec.MsgspecError as error:
             outcome = BadRequest(f"the question cannot be read: {error}")
         except Error as error:
             outcome = error
-        self._tell(requester, question, outcome, age_s)
+        self._reply(requester, request, outcome, age_s)
 
     async def _renew(self, handle: int) -> LogIndex:
         """Renew a session on the leader. Return 1, or 0 if the session has ended."""
@@ -161,7 +166,7 @@ class Responder:
             raise NotLeader("this node does not lead", leader=status.leader or "")
         return LogIndex(int(self._group.renew(handle)))
 
-    async def _watch(self, wanted: WatchFor) -> Changes:
+    async def _watch(self, wanted: KeyWatchRequest) -> KeyWatchReply:
         """Serve a watch, and add the nonces with which the requester detects a replaced history."""
         since = wanted.since or self._group.machine.index + 1
         found = await self._changes(wanted, since)
@@ -176,7 +181,7 @@ class Responder:
     def _nonce_at(self, revision: int) -> int:
         return self._group.log.nonce_at(revision) if revision <= self._group.machine.index else 0
 
-    async def _changes(self, wanted: WatchFor, since: int) -> Changes:
+    async def _changes(self, wanted: KeyWatchRequest, since: int) -> KeyWatchReply:
         """Return the watched changes from revision `since` on. If there are none, wait for one up to `wait_s`."""
         machine = self._group.machine
         if wanted.instead is not None:
@@ -188,13 +193,13 @@ class Responder:
             try:
                 found = machine.history.since(since, wanted.key, exact=not wanted.prefix)
             except Compacted as error:
-                return Changes((), error.oldest, error.oldest)
+                return KeyWatchReply((), error.oldest, error.oldest)
             if found:
-                return cut(found, machine.index) if wanted.skip is None else _page(found, since, wanted.skip)
+                return first_changes(found, machine.index) if wanted.skip is None else _page(found, since, wanted.skip)
             since = max(since, machine.index + 1)
             left = gives_up_at - self._loop.time()
             if left <= 0:
-                return Changes((), since)
+                return KeyWatchReply((), since)
             since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
 
     async def _is_ahead(self, revision: int, timeout_s: float = _CONFIRM_S) -> bool:
@@ -203,7 +208,7 @@ class Responder:
             await self._group.confirm(timeout_s)
         return revision > self._group.machine.index
 
-    async def _watch_set(self, wanted: WatchSet, since: int) -> Changes:
+    async def _watch_set(self, wanted: WatchSet, since: int) -> KeyWatchReply:
         machine, keys = self._group.machine, frozenset(wanted.keys)
 
         def wants(key: str) -> bool:
@@ -217,32 +222,33 @@ class Responder:
                 since = max(since, await self._watchers.wait_any(wants, _bounded(wanted.wait_s)))
                 found = read()
         except Compacted as error:
-            return Changes((), error.oldest, error.oldest)
-        return msgspec.structs.replace(cut(found, max(machine.index, since - 1)), is_of_set=True)
+            return KeyWatchReply((), error.oldest, error.oldest)
+        return msgspec.structs.replace(first_changes(found, max(machine.index, since - 1)), is_of_set=True)
 
-    def _tell(
+    def _reply(
         self,
         requester: str,
-        question: Question,
-        outcome: Result | Changes | Copied | LineIs | Error,
+        request: ConsensusRequest,
+        outcome: Result | KeyWatchReply | CatchUpReply | WaitQueueReply | Error,
         age_s: float = 0.0,
     ) -> None:
         """Queue the reply to a request."""
-        is_applied = question.about is QuestionKind.COMMAND and not isinstance(outcome, Error)  # `on_applied` follows
+        # `on_applied` follows
+        is_applied = request.about is ConsensusRequestKind.COMMAND and not isinstance(outcome, Error)
         if isinstance(outcome, Error):
-            answer = Answer(question.id, error=to_wire(outcome, node=self._node))
-        elif type(outcome) is TxnResult and CutRows in map(type, outcome.rows):
-            answer = Answer(question.id, outcome, age_s=age_s, totals=outcome.totals)
+            reply = ConsensusReply(request.id, error=to_wire(outcome, node=self._node))
+        elif type(outcome) is TxnResult and TruncatedEntries in map(type, outcome.rows):
+            reply = ConsensusReply(request.id, outcome, age_s=age_s, totals=outcome.totals)
         else:
-            answer = Answer(question.id, outcome, age_s=age_s)  # type: ignore[arg-type]
-        if not self._out and not is_applied:
+            reply = ConsensusReply(request.id, outcome, age_s=age_s)  # type: ignore[arg-type]
+        if not self._replies and not is_applied:
             self._loop.call_soon(self._flush)
-        self._out[requester].append(answer)
+        self._replies[requester].append(reply)
 
     def _flush(self) -> None:
-        out, self._out = self._out, collections.defaultdict(list)
-        for requester, answers in out.items():
-            self._send(requester, answers)
+        out, self._replies = self._replies, collections.defaultdict(list)
+        for requester, replies in out.items():
+            self._send(requester, replies)
 
 
 def _expires_sessions(command: bytes) -> bool:
@@ -257,27 +263,27 @@ def _bounded(wait_s: float) -> float:
     return min(_WAIT_MAX_S, wait_s)
 
 
-def cut(found: Sequence[KeyChange], index: int, most: int = _CHANGES_MAX) -> Changes:
+def first_changes(found: Sequence[KeyChange], index: int, limit: int = _CHANGES_MAX) -> KeyWatchReply:
     """Return the first changes up to `index`, within the limits of one reply, without splitting a revision."""
-    most = _count_fitting(found[:most])
-    if len(found) <= most:
-        return Changes(tuple(found), index + 1)
-    last = found[most].revision
+    limit = _count_fitting(found[:limit])
+    if len(found) <= limit:
+        return KeyWatchReply(tuple(found), index + 1)
+    last = found[limit].revision
     kept = [change for change in found if change.revision < last]
     if not kept:  # one transaction alone exceeds the limits
         kept = [change for change in found if change.revision == last]
         last += 1
-    return Changes(tuple(kept), last)
+    return KeyWatchReply(tuple(kept), last)
 
 
-def _page(found: Sequence[KeyChange], since: int, skip: int) -> Changes:
+def _page(found: Sequence[KeyChange], since: int, skip: int) -> KeyWatchReply:
     """Return the first revision's changes, without the first `skip` of them, within the limits of one reply."""
     revision = found[0].revision
     rest = [change for change in found[max(skip, 0) :] if change.revision == revision]
     count = _count_fitting(rest[:_CHANGES_MAX])
     if count == len(rest):
-        return Changes(tuple(rest), revision + 1)
-    return Changes(tuple(rest[:count]), since, skip=skip + count)
+        return KeyWatchReply(tuple(rest), revision + 1)
+    return KeyWatchReply(tuple(rest[:count]), since, skip=skip + count)
 
 
 def _count_fitting(changes: Sequence[KeyChange]) -> int:
@@ -285,4 +291,4 @@ def _count_fitting(changes: Sequence[KeyChange]) -> int:
 
 
 def _size(change: KeyChange) -> int:
-    return sum(len(row.value) for row in (change.now, change.before) if row is not None)
+    return sum(len(entry.value) for entry in (change.now, change.before) if entry is not None)

@@ -6,8 +6,8 @@ Membership cannot name them in time: a node that is cut off suspects its peers o
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
-from fdn.background import start_task, stop_task
 from fdn.errors import Error
+from fdn.scopes.background import start_task, stop_task
 
 __all__ = ("VoterProbes",)
 

@@ -11,7 +11,7 @@ from django.apps import apps as installed  # `apps` is a module of this package
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from fdn.services.outbox.table import OutboxTable, address_of, new_row
+from fdn.services.outbox.outbox_table import OutboxTable, address_of, new_row
 
 if TYPE_CHECKING:
     from fdn.app import App

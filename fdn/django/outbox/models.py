@@ -1,8 +1,8 @@
-"""The outbox's table. `fdn.services.outbox.table` describes the columns."""
+"""The outbox's table. `fdn.services.outbox.outbox_table` describes the columns."""
 
 from django.db import models
 
-from fdn.services.outbox.table import TABLE
+from fdn.services.outbox.outbox_table import TABLE
 
 __all__ = ("OutboxTask",)
 

@@ -19,7 +19,7 @@ A table would grow with the square of the number of nodes that use its label. Th
 import collections
 from collections.abc import Callable, Iterable
 
-from fdn.events.delivery.frames import Dependency
+from fdn.events.delivery.wire_format import Dependency
 
 __all__ = ("CausalPast",)
 
@@ -46,7 +46,7 @@ class CausalPast:
         self._labels: collections.OrderedDict[str, collections.OrderedDict[_Stream, int]] = collections.OrderedDict()
         self.forgotten = 0
 
-    def before(self, label: str, is_open: Callable[[Dependency], bool]) -> list[Dependency]:
+    def predecessors(self, label: str, is_open: Callable[[Dependency], bool]) -> list[Dependency]:
         """Return the predecessors of a message that is sent now with `label`.
 
         Args:
@@ -62,11 +62,11 @@ class CausalPast:
 
     def on_sent(self, label: str, copies: Iterable[Dependency]) -> None:
         """Record the copies of a sent message, one for each receiver, as predecessors of later messages."""
-        self._note(label, copies)
+        self._merge(label, copies)
 
     def on_delivered(self, label: str, past: Iterable[Dependency]) -> None:
         """Merge the dependencies of a message that was delivered here, except those addressed to this node."""
-        self._note(label, (each for each in past if each.dest != self._me))
+        self._merge(label, (each for each in past if each.dest != self._me))
 
     def on_gone(self, node: str) -> None:
         """Drop the dependencies from and to a node that is dead or has left."""
@@ -80,7 +80,7 @@ class CausalPast:
     def __len__(self) -> int:
         return sum(map(len, self._labels.values()))
 
-    def _note(self, label: str, dependencies: Iterable[Dependency]) -> None:
+    def _merge(self, label: str, dependencies: Iterable[Dependency]) -> None:
         table = self._labels.setdefault(label, collections.OrderedDict())
         self._labels.move_to_end(label)
         if len(self._labels) > self._labels_max:

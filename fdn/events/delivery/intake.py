@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterable
 
 from fdn.errors import Error
 from fdn.events.delivery.causal import CausalPast
-from fdn.events.delivery.frames import HANDLED, pack_ack, read_causal, read_message_id, read_tag
-from fdn.events.delivery.ledger import HandlingLedger
-from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
-from fdn.events.service import Events
+from fdn.events.delivery.receipt_tracker import ReceiptTracker
+from fdn.events.delivery.receiver import Arrival, DispatchOutcome, Receiver
+from fdn.events.delivery.wire_format import HANDLED, pack_ack, read_causal, read_message_id, read_tag
+from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
-from fdn.messages.drops import EXPIRED
+from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.drop_log import EXPIRED
 from fdn.messages.payloads import encode
-from fdn.messages.receipt import Receipt
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.settings import DeliverySettings
@@ -29,7 +29,7 @@ __all__ = ("DeliveryIntake",)
 class _Incoming:
     """A received message with its context, as the opaque `item` that `Receiver` keeps for this driver."""
 
-    __slots__ = ("deadline_at", "envelope", "handed", "holds", "label", "origin", "stream", "ticket")
+    __slots__ = ("deadline_at", "envelope", "holds_credit", "is_dispatched", "label", "origin", "stream", "ticket")
 
     def __init__(
         self, origin: Origin, envelope: Envelope, ticket: Ticket, deadline_at: float, label: str, stream: int
@@ -40,8 +40,8 @@ class _Incoming:
         self.ticket = ticket
         self.deadline_at = deadline_at
         self.label = label
-        self.handed = False
-        self.holds = False  # whether the message is held back, and so keeps the credit of its batch
+        self.is_dispatched = False
+        self.holds_credit = False  # whether the message is held back, and so keeps the credit of its batch
 
 
 class DeliveryIntake:
@@ -53,9 +53,9 @@ class DeliveryIntake:
         on_orphans: Called with messages that were given back and that no other node keeps.
 
     Attributes:
-        ledger: Tracks the queued messages until they are handled.
-        object_to: Returns the error that denies a peer's message, or None to allow it. If unset, all messages are
-            allowed.
+        receipts: Tracks the queued messages until they are handled.
+        check_permission: Returns the error that denies a peer's message, or None to allow it. If unset, all messages
+            are allowed.
         expired: The number of messages whose deadline had passed.
         malformed: The number of messages without a valid delivery header.
     """
@@ -71,7 +71,9 @@ class DeliveryIntake:
         on_orphans: Callable[[list[Receipt]], None],
         settings: DeliverySettings,
     ) -> None:
-        self.ledger = HandlingLedger(settings.streams_max, settings.window_max, self._answer_soon, self._on_returned)
+        self.receipts = ReceiptTracker(
+            settings.streams_max, settings.window_max, self._schedule_acks, self._on_returned
+        )
         self._on_orphans = on_orphans
         self._receiver = receiver
         self._past = past
@@ -79,9 +81,9 @@ class DeliveryIntake:
         self._events = events
         self._loop = loop
         self._on_held = on_held
-        self._answers: dict[tuple[str, int], Origin] = {}  # the peers and streams that are owed an ACK
-        self._is_acknowledging = self._closed = False
-        self.object_to: Callable[[Origin, Envelope], Error | None] | None = None
+        self._acks_due: dict[tuple[str, int], Origin] = {}  # the peers and streams that are owed an ACK
+        self._is_ack_scheduled = self._closed = False
+        self.check_permission: Callable[[Origin, Envelope], Error | None] | None = None
         self.expired = self.malformed = 0
 
     def on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -97,86 +99,86 @@ class DeliveryIntake:
         deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
         item = _Incoming(origin, envelope, ticket, deadline_at, label, tag.stream)
         peer = origin.peer
-        self._answers[peer, tag.stream] = origin
+        self._acks_due[peer, tag.stream] = origin
         ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_message_id(meta), past)
-        self._hand_over(ready)
-        if not item.handed and self._receiver.holds(peer, tag.stream, envelope.id) is item:
-            item.holds = True  # a held message counts against its sender's credit
+        self._deliver(ready)
+        if not item.is_dispatched and self._receiver.held_item(peer, tag.stream, envelope.id) is item:
+            item.holds_credit = True  # a held message counts against its sender's credit
             ticket.held += 1
             envelope.body = envelope.body.copy()
             self._on_held()
 
     def on_time(self, now: float) -> None:
         """Deliver the messages whose wait for causal predecessors has timed out."""
-        self._hand_over(self._receiver.on_time(now))
+        self._deliver(self._receiver.on_time(now))
 
     def on_gone(self, node: str) -> None:
         """Stop waiting for the messages of a node that is gone."""
-        self._hand_over(self._receiver.on_gone(node))
+        self._deliver(self._receiver.on_gone(node))
 
-    def answer(self) -> None:
+    def send_acks(self) -> None:
         """Send the ACKs that are due, and then the HANDLED messages."""
         if self._closed:
             return
-        self._is_acknowledging = False
-        answers, self._answers = self._answers, {}
+        self._is_ack_scheduled = False
+        acks_due, self._acks_due = self._acks_due, {}
         for peer, ack in self._receiver.take_acks():
-            origin = answers.get((peer, ack.stream))
+            origin = acks_due.get((peer, ack.stream))
             if origin is not None:  # otherwise the message is acknowledged when it is retransmitted
                 stream, body = pack_ack(ack)
-                origin.answer(Envelope(Kind.ACK, "", stream, 0, None, encode(body)))
-        if orphans := self.ledger.report():
+                origin.reply(Envelope(Kind.ACK, "", stream, 0, None, encode(body)))
+        if orphans := self.receipts.report():
             self._on_orphans(orphans)
 
     def close(self) -> None:
         """Send the pending ACK and HANDLED messages, and accept no further messages."""
-        self.answer()
+        self.send_acks()
         self._closed = True
 
-    def _hand_over(self, ready: Iterable[Arrival]) -> None:
+    def _deliver(self, ready: Iterable[Arrival]) -> None:
         """Deliver the ready messages and those that they unblock, then release the messages that `Receiver` dropped."""
         queue = collections.deque(ready)
         while queue:
             arrival = queue.popleft()
             item: _Incoming = arrival.item
-            outcome = self._take(item)
-            if outcome is Outcome.ACCEPTED and item.label:
+            outcome = self._dispatch(item)
+            if outcome is DispatchOutcome.ACCEPTED and item.label:
                 self._past.on_delivered(item.label, arrival.past)
-            if item.holds:
+            if item.holds_credit:
                 item.ticket.release()
-                self._answers[arrival.peer, arrival.stream] = item.origin
+                self._acks_due[arrival.peer, arrival.stream] = item.origin
             queue.extend(self._receiver.on_outcome(arrival, outcome, self._loop.time()))
         for dropped in self._receiver.take_dropped():
-            if dropped.holds:
+            if dropped.holds_credit:
                 dropped.ticket.release()
             settled = self._receiver.is_settled(dropped.origin.peer, dropped.stream, dropped.envelope.id)
-            if settled and (receipt := self._receipt(dropped)) is not None:
+            if settled and (receipt := self._issue_receipt(dropped)) is not None:
                 receipt.handled()  # a duplicate
-        if self._answers:
-            self._answer_soon()
+        if self._acks_due:
+            self._schedule_acks()
 
-    def _take(self, item: _Incoming) -> Outcome:
+    def _dispatch(self, item: _Incoming) -> DispatchOutcome:
         """Queue one message at its subscriptions or service, unless it has expired or is denied."""
-        item.handed = True
-        receipt = self._receipt(item)
+        item.is_dispatched = True
+        receipt = self._issue_receipt(item)
         if item.deadline_at and self._loop.time() >= item.deadline_at:
             self.expired += 1
             kind = "cast" if item.envelope.kind == Kind.CAST else "event"
             self._events.recorder.drops.report(kind, item.envelope.to, EXPIRED)
             if receipt is not None:
                 receipt.handled()
-            return Outcome.ACCEPTED
-        if self.object_to is not None and self.object_to(item.origin, item.envelope) is not None:
-            outcome = Outcome.REFUSED
+            return DispatchOutcome.ACCEPTED
+        if self.check_permission is not None and self.check_permission(item.origin, item.envelope) is not None:
+            outcome = DispatchOutcome.REFUSED
         elif item.envelope.kind == Kind.CAST:
-            outcome = self._dispatcher.take(item.origin, item.envelope, item.ticket, receipt)
+            outcome = self._dispatcher.accept_acked_cast(item.origin, item.envelope, item.ticket, receipt)
         else:
             outcome = self._events.take(item.envelope, item.origin.peer, item.ticket, item.deadline_at, receipt)
-        if receipt is not None and outcome is not Outcome.ACCEPTED:
-            self.ledger.discard(receipt)
+        if receipt is not None and outcome is not DispatchOutcome.ACCEPTED:
+            self.receipts.discard(receipt)
         return outcome
 
-    def _receipt(self, item: _Incoming) -> Receipt | None:
+    def _issue_receipt(self, item: _Incoming) -> Receipt | None:
         """Issue a receipt, if the sender understands HANDLED."""
         session, envelope = item.origin, item.envelope
         if not isinstance(session, Session) or HANDLED not in session.hello.features:
@@ -186,7 +188,7 @@ class DeliveryIntake:
                 pass
             case _:
                 group = envelope.to if envelope.kind == Kind.CAST else ""
-        return self.ledger.issue(session, item.stream, envelope, group, item.deadline_at)
+        return self.receipts.issue(session, item.stream, envelope, group, item.deadline_at)
 
     def _on_returned(self, receipt: Receipt) -> None:
         """Remove a returned message from the dedup window, so that its redelivery is accepted."""
@@ -194,7 +196,7 @@ class DeliveryIntake:
         if identity is not None:
             self._receiver.forget_identity(identity)
 
-    def _answer_soon(self) -> None:
-        if not self._is_acknowledging and not self._closed:
-            self._is_acknowledging = True
-            self._loop.call_soon(self.answer)
+    def _schedule_acks(self) -> None:
+        if not self._is_ack_scheduled and not self._closed:
+            self._is_ack_scheduled = True
+            self._loop.call_soon(self.send_acks)

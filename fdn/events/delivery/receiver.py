@@ -24,14 +24,14 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from fdn._dataclass import dataclass
-from fdn.events.delivery.frames import ACK_RANGES_MAX, DeliveryAck, Dependency, MessageId, Tag
-from fdn.events.delivery.window import DedupWindow, SettledNumbers
-from fdn.messages.outcome import Outcome
+from fdn.events.delivery.dedup_windows import DedupWindow, SettledNumbers
+from fdn.events.delivery.wire_format import ACK_RANGES_MAX, DeliveryAck, Dependency, MessageId, Tag
+from fdn.messages.dispatch_outcome import DispatchOutcome
 
-__all__ = ("Arrival", "Outcome", "Receiver", "ReceiverStats")
+__all__ = ("Arrival", "DispatchOutcome", "Receiver", "ReceiverStats")
 
 _Stream = tuple[str, int]  # the sender's node id, and the stream id
-_Number = tuple[str, int, int]  # the sender's node id, the stream id, and a sequence number
+_Position = tuple[str, int, int]  # the sender's node id, the stream id, and a sequence number
 
 
 class Arrival:
@@ -65,7 +65,7 @@ class Arrival:
         self.past = past
         self.item = item
         self.previous = 0  # the number of the predecessor with the same key, if the message had to wait for it
-        self.waits_for: set[_Number] = set()
+        self.waits_for: set[_Position] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,33 +150,33 @@ class Receiver:
         inbound = self._streams.get(key)
         if inbound is None:
             inbound = self._streams[key] = _Inbound(tag.floor)
-            freed = self._freed(key, inbound) + self._forget_oldest()
+            unblocked = self._unblocked(key, inbound) + self._forget_oldest()
         else:
             self._streams.move_to_end(key)
-            freed = self._raise_floor(key, inbound, tag.floor)
+            unblocked = self._raise_floor(key, inbound, tag.floor)
         self._to_acknowledge[key] = None
         held = inbound.held.get(number)
         if held is not None or inbound.progress.has(number):
             self._duplicates += 1
             if held is not None and held.previous != tag.previous:  # the sender has given up the former predecessor
-                freed += self._wait_for_another(held, inbound, tag.previous)
-            return self._ready(freed)
+                unblocked += self._replace_predecessor(held, inbound, tag.previous)
+            return self._ready(unblocked)
         if number > inbound.progress.upto + self._window_max:
             self._overflowed += 1
-            return self._ready(freed)
+            return self._ready(unblocked)
         arrival = Arrival(peer, tag.stream, number, identity, past, item)
-        return self._ready(freed) + self._admit(arrival, inbound, tag.previous, now)
+        return self._ready(unblocked) + self._admit(arrival, inbound, tag.previous, now)
 
-    def on_outcome(self, arrival: Arrival, outcome: Outcome, now: float) -> list[Arrival]:
+    def on_outcome(self, arrival: Arrival, outcome: DispatchOutcome, now: float) -> list[Arrival]:
         """Record the outcome of a delivery. Return the held messages that it unblocks."""
         if arrival.identity is not None:
             self._offered.discard(arrival.identity)
-        if outcome is Outcome.FULL:
+        if outcome is DispatchOutcome.FULL:
             self._overflowed += 1
             return []
         key = (arrival.peer, arrival.stream)
         inbound = self._streams.get(key)
-        if outcome is Outcome.ACCEPTED:
+        if outcome is DispatchOutcome.ACCEPTED:
             self._accepted += 1
             if arrival.identity is not None:
                 self._dedup.add(arrival.identity)
@@ -192,21 +192,21 @@ class Receiver:
 
     def on_gone(self, peer: str) -> list[Arrival]:
         """Forget the streams of a node that is dead or has left. Return the held messages that this unblocks."""
-        freed: list[Arrival] = []
+        unblocked: list[Arrival] = []
         for key in [key for key in {**self._streams, **self._waiting} if key[0] == peer]:
-            freed += self._forget(key)
-        return self._ready(freed)
+            unblocked += self._forget(key)
+        return self._ready(unblocked)
 
     def on_time(self, now: float) -> list[Arrival]:
         """Return the messages that become deliverable because their wait for causal predecessors has timed out."""
-        freed: list[Arrival] = []
+        unblocked: list[Arrival] = []
         while self._overdue_at and self._overdue_at[0][0] <= now:
             _, _, arrival = heapq.heappop(self._overdue_at)
             past = [wait for wait in sorted(arrival.waits_for) if wait[:2] != (arrival.peer, arrival.stream)]
             if past:
                 self._overdue += 1
-                freed += [arrival for wait in past if self._stop_waiting(arrival, wait)]
-        return self._ready(freed)
+                unblocked += [arrival for wait in past if self._stop_waiting(arrival, wait)]
+        return self._ready(unblocked)
 
     def next_deadline(self) -> float | None:
         """Return the time of the next call of `on_time`, or None."""
@@ -224,7 +224,7 @@ class Receiver:
         self._to_acknowledge.clear()
         return acks
 
-    def holds(self, peer: str, stream: int, number: int) -> Any:
+    def held_item(self, peer: str, stream: int, number: int) -> Any:
         """Return the driver's item of a message that is held back, or None if the message is not."""
         inbound = self._streams.get((peer, stream))
         held = None if inbound is None else inbound.held.get(number)
@@ -235,7 +235,7 @@ class Receiver:
         dropped, self._dropped = self._dropped, []
         return dropped
 
-    def accept_here(self, identity: MessageId) -> bool:
+    def accept_local(self, identity: MessageId) -> bool:
         """Return whether a message from this node itself is not a duplicate, and add it to the dedup window."""
         if self._dedup.has(identity):
             self._duplicates += 1
@@ -271,7 +271,7 @@ class Receiver:
         if previous and not inbound.progress.has(previous) and previous < arrival.number:
             arrival.previous = previous
             arrival.waits_for.add((arrival.peer, arrival.stream, previous))
-        past = {wait for wait in map(self._wait_for, arrival.past) if wait is not None}
+        past = {wait for wait in map(self._blocking_position, arrival.past) if wait is not None}
         # a message lists its own copies as dependencies too
         past.discard((arrival.peer, arrival.stream, arrival.number))
         arrival.waits_for |= past
@@ -301,9 +301,9 @@ class Receiver:
             self._dropped.append(arrival.item)
             for wait in sorted(arrival.waits_for):
                 self._stop_waiting(arrival, wait)
-        return self._freed(key, inbound)
+        return self._unblocked(key, inbound)
 
-    def _wait_for_another(self, arrival: Arrival, inbound: _Inbound, previous: int) -> list[Arrival]:
+    def _replace_predecessor(self, arrival: Arrival, inbound: _Inbound, previous: int) -> list[Arrival]:
         """Replace the same-key predecessor of a held message. Return the message if it is now deliverable."""
         former, arrival.previous = arrival.previous, previous
         key = (arrival.peer, arrival.stream)
@@ -314,7 +314,7 @@ class Receiver:
             return [arrival]
         return []
 
-    def _wait_for(self, dependency: Dependency) -> _Number | None:
+    def _blocking_position(self, dependency: Dependency) -> _Position | None:
         """Return the position that a message must wait for, or None if the dependency does not block it here."""
         origin, dest, stream, number = dependency
         if dest != self._me or origin == self._me or not self._is_member(origin):
@@ -322,7 +322,7 @@ class Receiver:
         inbound = self._streams.get((origin, stream))
         return None if inbound is not None and inbound.progress.has(number) else (origin, stream, number)
 
-    def _freed(self, key: _Stream, inbound: _Inbound) -> list[Arrival]:
+    def _unblocked(self, key: _Stream, inbound: _Inbound) -> list[Arrival]:
         """Return the held messages that are deliverable after many numbers of this stream may have been settled."""
         waiting = self._waiting.get(key)
         if not waiting:
@@ -336,7 +336,7 @@ class Receiver:
         waiting = self._waiting.get(key, {}).get(number, ())
         return [arrival for arrival in list(waiting) if self._stop_waiting(arrival, wait)]
 
-    def _stop_waiting(self, arrival: Arrival, wait: _Number) -> bool:
+    def _stop_waiting(self, arrival: Arrival, wait: _Position) -> bool:
         """Remove one predecessor from a held message. Return whether the message waits for no other."""
         arrival.waits_for.discard(wait)
         key, number = wait[:2], wait[2]
@@ -348,10 +348,10 @@ class Receiver:
                 del self._waiting[key]
         return not arrival.waits_for
 
-    def _ready(self, freed: Iterable[Arrival]) -> list[Arrival]:
+    def _ready(self, unblocked: Iterable[Arrival]) -> list[Arrival]:
         """Return the unblocked messages without duplicates. Settling a duplicate may unblock further messages."""
         ready: list[Arrival] = []
-        queue = collections.deque(freed)
+        queue = collections.deque(unblocked)
         while queue:
             arrival = queue.popleft()
             key = (arrival.peer, arrival.stream)
@@ -383,15 +383,15 @@ class Receiver:
 
     def _forget(self, key: _Stream) -> list[Arrival]:
         """Forget a stream. No message waits for it any longer, and its own held messages stop waiting."""
-        freed = []
+        unblocked = []
         for number in sorted(self._waiting.get(key, ())):
-            freed += self._stop_waiting_all(key, number)
+            unblocked += self._stop_waiting_all(key, number)
         inbound = self._streams.pop(key, None)
         for _, arrival in sorted(() if inbound is None else inbound.held.items()):
             for wait in sorted(arrival.waits_for):
                 self._stop_waiting(arrival, wait)
-            if arrival not in freed:
-                freed.append(arrival)
+            if arrival not in unblocked:
+                unblocked.append(arrival)
             self._held -= 1
         self._to_acknowledge.pop(key, None)
-        return freed
+        return unblocked

@@ -15,17 +15,17 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel
-from fdn.events.delivery.backoff import RetransmitPauses
-from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way, way_to
-from fdn.events.delivery.frames import DeliveryAck, pack_query, read_message_id
-from fdn.events.delivery.pump import DeliveryPump
+from fdn.events.delivery.backoff import RetransmitBackoff
+from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, MessageCopy, destination_of
 from fdn.events.delivery.sender import Effect, GaveUp, MessageSettled, Reroute, Sender
+from fdn.events.delivery.transmitter import DeliveryTransmitter
 from fdn.events.delivery.unhandled import UnhandledCopies
-from fdn.messages.outcome import Outcome
-from fdn.messages.receipt import Receipt, attempt_of
+from fdn.events.delivery.wire_format import DeliveryAck, pack_query, read_message_id
+from fdn.messages.delivery_receipt import Receipt, attempt_of
+from fdn.messages.dispatch_outcome import DispatchOutcome
 from fdn.runtime.data.send_options import NO_OPTIONS, node_of_key, options_from_wire
 from fdn.runtime.diagnostics.facts import DeliveryGivenUp, Fact
+from fdn.scopes.background import cancel
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import MetaKey
 
@@ -68,19 +68,19 @@ class Redelivery:
         self,
         node: str,
         sender: Sender,
-        pump: DeliveryPump,
-        backoff: RetransmitPauses,
+        transmitter: DeliveryTransmitter,
+        backoff: RetransmitBackoff,
         settings: DeliverySettings,
         loop: asyncio.AbstractEventLoop,
         *,
         members: Callable[[int, str, str], Sequence[str]],
-        take_here: Callable[[Consignment], Outcome],
+        take_here: Callable[[MessageCopy], DispatchOutcome],
         publish_fact: Callable[[Fact], None],
         on_change: Callable[[], None],
     ) -> None:
         self._node = node
         self._sender = sender
-        self._pump = pump
+        self._transmitter = transmitter
         self._backoff = backoff
         self._settings = settings
         self._loop = loop
@@ -90,35 +90,35 @@ class Redelivery:
         self._on_change = on_change
         self._copies = UnhandledCopies(settings.unhandled_max, settings.unhandled_bytes_max)
         # the retry timers of rerouted copies that found their local queue full
-        self._astray: dict[Consignment, asyncio.TimerHandle] = {}
+        self._local_retries: dict[MessageCopy, asyncio.TimerHandle] = {}
         self._query_timer: asyncio.TimerHandle | None = None
         self._park_timer: asyncio.TimerHandle | None = None
         self._handled = self._dropped = self._dropped_logged = self._lost = 0
         self._closed = False
         self.unflushed = 0
 
-    def holder(self, group: str, key: str | bytes) -> Way | None:
+    def pinned_destination(self, group: str, key: str | bytes) -> Destination | None:
         """Return the destination that has unhandled messages of this group and key, or None.
 
         Later messages of the key must use that destination, or they could overtake the earlier ones.
         """
-        return self._sender.holder(group, key) or self._copies.holder(group, key)
+        return self._sender.pinned_destination(group, key) or self._copies.pinned_destination(group, key)
 
-    def on_ack(self, way: Way, ack: DeliveryAck, generation: int | None) -> None:
+    def on_ack(self, destination: Destination, ack: DeliveryAck, generation: int | None) -> None:
         """Process an ACK. `generation` is the receiver's boot generation, or None if the receiver sends no HANDLED."""
         keep = None
         if generation is not None:
-            self.on_restart(way[0], generation)
-            keep = functools.partial(self._copies.keep, way, generation)
-        self.carry_out(self._sender.on_ack(way, ack, self._loop.time(), keep))
-        self._pump.send(way)
+            self.on_restart(destination[0], generation)
+            keep = functools.partial(self._copies.keep, destination, generation)
+        self.carry_out(self._sender.on_ack(destination, ack, self._loop.time(), keep))
+        self._transmitter.send(destination)
 
-    def on_handled(self, way: Way, handled: Iterable[int], returned: Iterable[int]) -> None:
+    def on_handled(self, destination: Destination, handled: Iterable[int], returned: Iterable[int]) -> None:
         """Process a HANDLED: drop the handled copies, and redeliver the returned copies."""
-        self._handled += len(self._copies.take(way, handled))
-        if copies := self._copies.take(way, returned):
+        self._handled += len(self._copies.take(destination, handled))
+        if copies := self._copies.take(destination, returned):
             reason = "the receiver gave it back"
-            behind = self._sender.recall_keys(way, copies, reason)
+            behind = self._sender.recall_keys(destination, copies, reason)
             self.carry_out([*self._sender.readmit(copies, reason), *behind])
 
     def on_restart(self, node: str, generation: int) -> None:
@@ -134,7 +134,7 @@ class Redelivery:
         """Redeliver messages that this node has queued and given back, and that no other node keeps."""
         copies = []
         for number, receipt in enumerate(receipts):
-            copy = Consignment(_message_of(receipt), way_to(self._node, receipt.envelope.kind), receipt.group)
+            copy = MessageCopy(_message_of(receipt), destination_of(self._node, receipt.envelope.kind), receipt.group)
             copy.number, copy.sends = number, attempt_of(receipt.envelope.meta)
             copies.append(copy)
         self.carry_out(self._sender.readmit(copies, "its subscription or service has ended"))
@@ -163,10 +163,10 @@ class Redelivery:
                     for copy in copies:
                         queue.extend(self._reroute(copy, reason))
                 case GaveUp(copy, reason):
-                    node = copy.tried[-1] if copy.tried else copy.way[0]
+                    node = copy.tried[-1] if copy.tried else copy.destination[0]
                     given_up.setdefault((node, reason, copy.was_queued), []).append(copy.message.to)
         for (node, reason, was_queued), targets in given_up.items():
-            self._tell_given_up(node, targets[-1], len(targets), reason, was_queued)
+            self._report_given_up(node, targets[-1], len(targets), reason, was_queued)
         if self._copies.count and not self._closed:
             self._watch_copies()
         self._on_change()
@@ -175,10 +175,10 @@ class Redelivery:
         """Give up every copy that no receiver has queued."""
         self._closed = True
         effects = self._sender.abandon(_STOPS) + self._sender.readmit(self._copies.unpark(lambda _: True), _STOPS)
-        for copy in self._astray:
+        for copy in self._local_retries:
             effects += self._sender.give_up(copy, _STOPS)
-        cancel(*self._astray.values(), self._query_timer, self._park_timer)
-        self._astray.clear()
+        cancel(*self._local_retries.values(), self._query_timer, self._park_timer)
+        self._local_retries.clear()
         self.carry_out(effects)
         self._log_dropped()
         if kept := self._copies.count:
@@ -195,7 +195,7 @@ class Redelivery:
         copies = [copy for channel in CHANNELS for copy in self._copies.take_older((node, channel), generation)]
         return self._sender.readmit(copies, reason)
 
-    def _reroute(self, copy: Consignment, reason: str) -> list[Effect]:
+    def _reroute(self, copy: MessageCopy, reason: str) -> list[Effect]:
         """Send a copy that lost its receiver to another member, or park it, or give it up."""
         message, now = copy.message, self._loop.time()
         if self._closed:
@@ -207,15 +207,15 @@ class Redelivery:
         for node in self._candidates(copy):
             if node != self._node:
                 copy.parked_until = 0.0
-                self._sender.redirect(copy, way_to(node, message.kind))
-                self._pump.send(copy.way)
+                self._sender.redirect(copy, destination_of(node, message.kind))
+                self._transmitter.send(copy.destination)
                 return []
             outcome = self._take_here(copy)
-            if outcome is Outcome.ACCEPTED:
-                return self._sender.accepted_here(copy)
-            if outcome is Outcome.FULL:
-                pause_s = self._backoff.pause(len(copy.tried))
-                self._astray[copy] = self._loop.call_later(pause_s, self._try_again, copy, reason)
+            if outcome is DispatchOutcome.ACCEPTED:
+                return self._sender.accepted_locally(copy)
+            if outcome is DispatchOutcome.FULL:
+                backoff_s = self._backoff.delay_s(len(copy.tried))
+                self._local_retries[copy] = self._loop.call_later(backoff_s, self._retry_locally, copy, reason)
                 return []
             copy.tried.append(node)
         copy.parked_until = copy.parked_until or now + self._settings.member_wait_s
@@ -224,23 +224,23 @@ class Redelivery:
         self._copies.park(copy)
         return self._sender.release(copy)
 
-    def _try_again(self, copy: Consignment, reason: str) -> None:
-        del self._astray[copy]
+    def _retry_locally(self, copy: MessageCopy, reason: str) -> None:
+        del self._local_retries[copy]
         self.carry_out([Reroute((copy,), reason)])
 
-    def _candidates(self, copy: Consignment) -> list[str]:
+    def _candidates(self, copy: MessageCopy) -> list[str]:
         """Return the nodes to try, in order. The last receiver gets another try only after the copy was parked."""
         message, last = copy.message, "" if copy.parked_until else copy.tried[-1]
-        held = self.holder(copy.group, message.key) if message.key else None
-        if held is not None and held[0] != last:
-            return [held[0]]
+        pinned = self.pinned_destination(copy.group, message.key) if message.key else None
+        if pinned is not None and pinned[0] != last:
+            return [pinned[0]]
         nodes = self._members(message.kind, message.to, copy.group)
-        fresh = [node for node in nodes if node not in copy.tried]
-        again = [node for node in nodes if node in copy.tried and node != last]
-        if not fresh:
-            return again
-        first = fresh.index(node_of_key(message.key, fresh)) if message.key else copy.number % len(fresh)
-        return [*fresh[first:], *fresh[:first], *again]
+        untried = [node for node in nodes if node not in copy.tried]
+        already_tried = [node for node in nodes if node in copy.tried and node != last]
+        if not untried:
+            return already_tried
+        first = untried.index(node_of_key(message.key, untried)) if message.key else copy.number % len(untried)
+        return [*untried[first:], *untried[:first], *already_tried]
 
     # -- limits, timers and the log
 
@@ -252,14 +252,14 @@ class Redelivery:
         if self._query_timer is None:
             self._query_timer = self._loop.call_later(self._settings.retransmit_max_s, self._query)
         if self._park_timer is None and self._copies.parked:
-            self._park_timer = self._loop.call_later(self._backoff.pause(1), self._on_park_timer, 1)
+            self._park_timer = self._loop.call_later(self._backoff.delay_s(1), self._on_park_timer, 1)
 
     def _query(self) -> None:
         """Request a report on all unhandled copies, because a HANDLED can be lost with its connection."""
         self._query_timer = None
         self._log_dropped()
-        for way, numbers in self._copies.numbers().items():
-            self._pump.send_exempt(way, pack_query(self._sender.stream_of(way), numbers))
+        for destination, numbers in self._copies.numbers().items():
+            self._transmitter.send_exempt(destination, pack_query(self._sender.stream_of(destination), numbers))
         if self._copies.count:
             self._watch_copies()
 
@@ -267,7 +267,7 @@ class Redelivery:
         self.unpark()
         self._park_timer = None
         if parked := self._copies.parked:
-            self._park_timer = self._loop.call_later(self._backoff.pause(rounds + 1), self._on_park_timer, rounds + 1)
+            self._park_timer = self._loop.call_later(self._backoff.delay_s(rounds + 1), self._on_park_timer, rounds + 1)
             if rounds == 1:
                 _log.warning(
                     "%d unhandled message(s) wait up to delivery.member_wait_s=%g for another receiver",
@@ -288,7 +288,7 @@ class Redelivery:
                 extra={"dropped": count},
             )
 
-    def _tell_given_up(self, node: str, to: str, count: int, reason: str, was_queued: bool) -> None:
+    def _report_given_up(self, node: str, to: str, count: int, reason: str, was_queued: bool) -> None:
         if was_queued:
             self._lost += count
         else:

@@ -1,6 +1,6 @@
 """The sending core of acknowledged delivery: a sliding window with a retransmit buffer for each receiver. Pure.
 
-A `Message` has one copy (`Consignment`) for each receiving node or queue group. Each destination (`Way`) has a
+A `Message` has one copy (`MessageCopy`) for each receiving node or queue group. Each destination (`Destination`) has a
 *stream*, which numbers its copies without gaps. A copy is *open* until it is acknowledged, its node is gone, or its
 deadline passes.
 
@@ -11,7 +11,7 @@ The driver's duties:
 
 1. Check `full`, and call `submit`. While `full` is true, a submitter waits or is refused.
 2. For each destination with due copies, call `take` until it returns None or the connection is full.
-3. At a destination's `next_deadline`, call `remind`, and then `take` again.
+3. At a destination's `next_deadline`, call `mark_retransmits`, and then `take` again.
 4. Call `on_open` when a new connection replaces an old one, because messages on the old one may be lost.
 5. Call `on_ack` and `on_gone`, and `on_time` at `next_expiry`. Carry out the returned effects in order.
 
@@ -27,21 +27,21 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from fdn._dataclass import dataclass
-from fdn.events.delivery.backoff import RetransmitPauses
-from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way
-from fdn.events.delivery.frames import DeliveryAck, Tag
+from fdn.events.delivery.backoff import RetransmitBackoff
+from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, MessageCopy
+from fdn.events.delivery.wire_format import DeliveryAck, Tag
 
 __all__ = (
-    "Consignment",
+    "Destination",
     "Effect",
     "GaveUp",
     "Message",
+    "MessageCopy",
     "MessageSettled",
     "Reroute",
     "Sender",
     "SenderStats",
     "Transmission",
-    "Way",
 )
 
 _STREAM_BITS: Final = 62
@@ -50,7 +50,7 @@ _STREAM_BITS: Final = 62
 class Reroute(NamedTuple):
     """Effect: these copies lost their receiver. In this order, `redirect` each to another node, or `give_up`."""
 
-    consignments: tuple[Consignment, ...]
+    copies: tuple[MessageCopy, ...]
     reason: str
 
 
@@ -63,7 +63,7 @@ class MessageSettled(NamedTuple):
 class GaveUp(NamedTuple):
     """Effect: a copy is given up."""
 
-    consignment: Consignment
+    copy: MessageCopy
     reason: str
 
 
@@ -73,7 +73,7 @@ Effect: TypeAlias = Reroute | MessageSettled | GaveUp
 class Transmission(NamedTuple):
     """A copy to send now, with its delivery header."""
 
-    consignment: Consignment
+    copy: MessageCopy
     tag: Tag
 
 
@@ -96,32 +96,43 @@ class SenderStats:
 class _Outbound:
     """The sender's state of the stream to one destination."""
 
-    __slots__ = ("again", "chain", "due", "floor", "next_number", "open", "resends", "round_trip", "stream", "usual_s")
+    __slots__ = (
+        "due",
+        "floor",
+        "last_by_key",
+        "next_number",
+        "open",
+        "resends",
+        "retransmits",
+        "round_trip",
+        "rto_s",
+        "stream",
+    )
 
     def __init__(self, stream: int) -> None:
         self.stream = stream
         self.next_number = 1
         self.floor = 1
-        self.open: dict[int, Consignment] = {}
-        self.chain: dict[tuple[str, str | bytes], int] = {}  # the last open number of each group and key
-        self.due: collections.deque[Consignment] = collections.deque()
+        self.open: dict[int, MessageCopy] = {}
+        self.last_by_key: dict[tuple[str, str | bytes], int] = {}  # the last open number of each group and key
+        self.due: collections.deque[MessageCopy] = collections.deque()
         # retransmissions; they go before `due`, because the window may be waiting for them
-        self.again: collections.deque[Consignment] = collections.deque()
+        self.retransmits: collections.deque[MessageCopy] = collections.deque()
         # a heap of (resend time, number); an entry that differs from its copy's `resend_at` is stale
         self.resends: list[tuple[float, int]] = []
         self.round_trip = (0.0, 0.0)  # the smoothed round-trip time and its variation (SRTT and RTTVAR)
-        self.usual_s = 0.0  # twice the retransmission timeout of RFC 6298
+        self.rto_s = 0.0  # twice the retransmission timeout of RFC 6298
 
     def on_round_trip(self, seconds: float) -> None:
         """Record a round trip (RFC 6298, section 2). The timeout is doubled, because half of each backoff is random."""
-        smoothed, varies = self.round_trip
+        smoothed, variation = self.round_trip
         if smoothed:
-            varies += (abs(seconds - smoothed) - varies) / 4
+            variation += (abs(seconds - smoothed) - variation) / 4
             smoothed += (seconds - smoothed) / 8
         else:
-            smoothed, varies = seconds, seconds / 2
-        self.round_trip = smoothed, varies
-        self.usual_s = 2 * (smoothed + 4 * varies)
+            smoothed, variation = seconds, seconds / 2
+        self.round_trip = smoothed, variation
+        self.rto_s = 2 * (smoothed + 4 * variation)
 
 
 class Sender:
@@ -139,173 +150,180 @@ class Sender:
     """
 
     def __init__(
-        self, *, copies_max: int, bytes_max: int, window_max: int, backoff: RetransmitPauses, rng: random.Random
+        self, *, copies_max: int, bytes_max: int, window_max: int, backoff: RetransmitBackoff, rng: random.Random
     ) -> None:
         self._copies_max = copies_max
         self._bytes_max = bytes_max
         self._window_max = window_max
         self._backoff = backoff
         self._rng = rng
-        self._streams: dict[Way, _Outbound] = {}
+        self._streams: dict[Destination, _Outbound] = {}
         # by group and key: the destination of the open copies, and their number
-        self._holders: dict[tuple[str, str | bytes], tuple[Way, int]] = {}
-        self._deadlines: list[tuple[float, int, Consignment]] = []
+        self._pinned: dict[tuple[str, str | bytes], tuple[Destination, int]] = {}
+        self._deadlines: list[tuple[float, int, MessageCopy]] = []
         self._serial = itertools.count()
         self._unacked = self._bytes = 0
         self._messages = self._transmitted = self._retransmitted = self._acked = 0
-        self._redelivered = self._given_up = self._expired = self._met_full = 0
+        self._redelivered = self._given_up = self._expired = self._full_count = 0
         self.full = False
 
     # -- messages
 
-    def submit(self, message: Message, copies: Sequence[tuple[Way, str]]) -> list[Consignment]:
+    def submit(self, message: Message, copies: Sequence[tuple[Destination, str]]) -> list[MessageCopy]:
         """Buffer and number one copy of `message` for each pair of destination and group. Check `full` first."""
         self._messages += 1
         message.copies = message.open = len(copies)
-        consignments = []
-        for way, group in copies:
-            consignment = Consignment(message, way, group)
+        numbered = []
+        for destination, group in copies:
+            copy = MessageCopy(message, destination, group)
             self._unacked += 1
             self._bytes += message.size
-            self._enter(consignment)
-            self._set_deadline(consignment)
-            consignments.append(consignment)
-        self._weigh()
-        return consignments
+            self._add_to_stream(copy)
+            self._set_deadline(copy)
+            numbered.append(copy)
+        self._update_full()
+        return numbered
 
-    def met_full(self) -> None:
+    def count_full(self) -> None:
         """Count a submitter that had to wait or was refused."""
-        self._met_full += 1
+        self._full_count += 1
 
-    def holder(self, group: str, key: str | bytes) -> Way | None:
+    def pinned_destination(self, group: str, key: str | bytes) -> Destination | None:
         """Return the destination that has unacknowledged copies of this group and key, or None.
 
         Later messages of the key must use that destination, or they could overtake the earlier ones.
         """
-        held = self._holders.get((group, key))
-        return None if held is None else held[0]
+        pinned = self._pinned.get((group, key))
+        return None if pinned is None else pinned[0]
 
-    def stream_of(self, way: Way) -> int:
+    def stream_of(self, destination: Destination) -> int:
         """Return the id of the stream to a destination, and create the stream if there is none."""
-        return self._outbound(way).stream
+        return self._outbound(destination).stream
 
-    def redirect(self, consignment: Consignment, way: Way) -> None:
+    def redirect(self, copy: MessageCopy, destination: Destination) -> None:
         """Put a copy that lost its receiver into the stream to another destination."""
         self._redelivered += 1
-        consignment.way = way
-        consignment.due = True
-        self._enter(consignment)
-        self._set_deadline(consignment)  # `next_expiry` may have forgotten it while it had no node
+        copy.destination = destination
+        copy.due = True
+        self._add_to_stream(copy)
+        self._set_deadline(copy)  # `next_expiry` may have forgotten it while it had no node
 
-    def accepted_here(self, consignment: Consignment) -> list[Effect]:
+    def accepted_locally(self, copy: MessageCopy) -> list[Effect]:
         """Count a copy that lost its receiver as acknowledged, because this node itself has accepted it."""
         self._redelivered += 1
         self._acked += 1
-        return self.release(consignment)
+        return self.release(copy)
 
-    def give_up(self, consignment: Consignment, reason: str) -> list[Effect]:
+    def give_up(self, copy: MessageCopy, reason: str) -> list[Effect]:
         """Give up a copy that lost its node and has no other receiver."""
-        self._given_up += not consignment.was_queued
-        consignment.message.unconfirmed.append((consignment.tried[-1] if consignment.tried else "", reason))
-        return [GaveUp(consignment, reason), *self.release(consignment)]
+        self._given_up += not copy.was_queued
+        copy.message.unconfirmed.append((copy.tried[-1] if copy.tried else "", reason))
+        return [GaveUp(copy, reason), *self.release(copy)]
 
-    def release(self, consignment: Consignment) -> list[Effect]:
+    def release(self, copy: MessageCopy) -> list[Effect]:
         """Free the buffer space of a copy that has left its stream."""
-        message = consignment.message
+        message = copy.message
         self._unacked -= 1
         self._bytes -= message.size
-        self._weigh()
+        self._update_full()
         message.open -= 1
         return [] if message.open else [MessageSettled(message)]
 
-    def readmit(self, copies: Iterable[Consignment], reason: str) -> list[Effect]:
+    def readmit(self, copies: Iterable[MessageCopy], reason: str) -> list[Effect]:
         """Take back acknowledged copies that lost their receiver. The buffer admits them even if it is full."""
         effects: list[Effect] = []
         for old in copies:
-            new = Consignment(old.message.copy(), old.way, old.group)  # `confirm` counts only the first ACK
+            new = MessageCopy(old.message.copy(), old.destination, old.group)  # `confirm` counts only the first ACK
             new.message.copies = new.message.open = 1
             new.number, new.sends, new.parked_until, new.was_queued = old.number, old.sends, old.parked_until, True
-            new.tried = old.tried if old.parked_until else [*old.tried, old.way[0]]
+            new.tried = old.tried if old.parked_until else [*old.tried, old.destination[0]]
             self._unacked += 1
             self._bytes += new.message.size
             effects += [Reroute((new,), reason)] if new.group else self.give_up(new, reason)
-        self._weigh()
+        self._update_full()
         return effects
 
-    def recall_keys(self, way: Way, returned: Iterable[Consignment], reason: str) -> list[Effect]:
+    def recall_keys(self, destination: Destination, returned: Iterable[MessageCopy], reason: str) -> list[Effect]:
         """Reroute the open copies that share group and key with returned copies, to keep their order."""
         keys = {(each.group, each.message.key) for each in returned if each.group and each.message.key}
-        open_ = self._streams[way].open.values() if keys else ()
+        open_ = self._streams[destination].open.values() if keys else ()
         return self._reroute({each: None for each in open_ if (each.group, each.message.key) in keys}, reason)
 
-    def way_of(self, node: str, stream: int) -> Way | None:
+    def destination_of(self, node: str, stream: int) -> Destination | None:
         """Return the destination of a node's stream with this id, or None for an unknown stream."""
-        ways = ((node, channel) for channel in CHANNELS)
-        return next((way for way in ways if way in self._streams and self._streams[way].stream == stream), None)
+        destinations = ((node, channel) for channel in CHANNELS)
+        return next(
+            (
+                destination
+                for destination in destinations
+                if destination in self._streams and self._streams[destination].stream == stream
+            ),
+            None,
+        )
 
     # -- sending
 
-    def ways(self) -> list[Way]:
+    def open_destinations(self) -> list[Destination]:
         """Return the destinations that have open copies."""
-        return [way for way, outbound in self._streams.items() if outbound.open]
+        return [destination for destination, outbound in self._streams.items() if outbound.open]
 
-    def has_open(self, way: Way) -> bool:
+    def has_open(self, destination: Destination) -> bool:
         """Return whether a destination has open copies."""
-        outbound = self._streams.get(way)
+        outbound = self._streams.get(destination)
         return outbound is not None and bool(outbound.open)
 
-    def has_due(self, way: Way, now: float) -> bool:
+    def has_due(self, destination: Destination, now: float) -> bool:
         """Return whether a copy for this destination is due to be sent now."""
-        outbound = self._streams.get(way)
+        outbound = self._streams.get(destination)
         return outbound is not None and bool(self._next_due(outbound, now))
 
-    def take(self, way: Way, now: float, *, only_new: bool = False) -> Transmission | None:
+    def take(self, destination: Destination, now: float, *, only_new: bool = False) -> Transmission | None:
         """Return the next due copy for a destination, and schedule its retransmission. Return None if none is due.
 
         Args:
             only_new: Return only a copy that has never been sent.
         """
-        outbound = self._streams.get(way)
+        outbound = self._streams.get(destination)
         if outbound is None:
             return None
         due = self._next_due(outbound, now, only_new)
         if not due or (only_new and due[0].sends):
             return None
-        consignment = due.popleft()
-        consignment.due = False
-        consignment.sends += 1
-        if consignment.sends == 1:
+        copy = due.popleft()
+        copy.due = False
+        copy.sends += 1
+        if copy.sends == 1:
             self._transmitted += 1
         else:
             self._retransmitted += 1
-        consignment.sent_at = now
-        consignment.resend_at = now + self._backoff.pause(consignment.sends, outbound.usual_s)
-        heapq.heappush(outbound.resends, (consignment.resend_at, consignment.number))
-        return Transmission(consignment, Tag(outbound.stream, outbound.floor, consignment.previous))
+        copy.sent_at = now
+        copy.resend_at = now + self._backoff.delay_s(copy.sends, outbound.rto_s)
+        heapq.heappush(outbound.resends, (copy.resend_at, copy.number))
+        return Transmission(copy, Tag(outbound.stream, outbound.floor, copy.previous))
 
-    def remind(self, way: Way, now: float) -> None:
+    def mark_retransmits(self, destination: Destination, now: float) -> None:
         """Mark the copies whose retransmission time has passed as due. The driver must first read any waiting ACKs."""
-        outbound = self._streams.get(way)
+        outbound = self._streams.get(destination)
         if outbound is None:
             return
         resends = outbound.resends
         while resends and resends[0][0] <= now:
             at, number = heapq.heappop(resends)
-            consignment = outbound.open.get(number)
-            if consignment is not None and not consignment.due and consignment.resend_at == at:
-                consignment.due = True
-                outbound.again.append(consignment)
+            copy = outbound.open.get(number)
+            if copy is not None and not copy.due and copy.resend_at == at:
+                copy.due = True
+                outbound.retransmits.append(copy)
 
-    def next_deadline(self, way: Way) -> float | None:
-        """Return the time of the next retransmission to a destination, for `remind`, or None."""
-        outbound = self._streams.get(way)
+    def next_deadline(self, destination: Destination) -> float | None:
+        """Return the time of the next retransmission to a destination, for `mark_retransmits`, or None."""
+        outbound = self._streams.get(destination)
         if outbound is None:
             return None
         resends = outbound.resends
         while resends:
             at, number = resends[0]
-            consignment = outbound.open.get(number)
-            if consignment is not None and not consignment.due and consignment.resend_at == at:
+            copy = outbound.open.get(number)
+            if copy is not None and not copy.due and copy.resend_at == at:
                 return at
             heapq.heappop(resends)
         return None
@@ -323,51 +341,51 @@ class Sender:
         """Give up the copies whose deadline has passed."""
         effects: list[Effect] = []
         while (expires_at := self.next_expiry()) is not None and expires_at <= now:
-            _, _, consignment = heapq.heappop(self._deadlines)
-            self._bridge(consignment)
-            self._leave(consignment)
+            _, _, copy = heapq.heappop(self._deadlines)
+            self._relink_successor(copy)
+            self._remove_from_stream(copy)
             self._expired += 1
             reason = "its deadline has passed"
-            consignment.message.unconfirmed.append((consignment.way[0], reason))
-            effects += [GaveUp(consignment, reason), *self.release(consignment)]
+            copy.message.unconfirmed.append((copy.destination[0], reason))
+            effects += [GaveUp(copy, reason), *self.release(copy)]
         return effects
 
-    def on_open(self, way: Way) -> None:
+    def on_open(self, destination: Destination) -> None:
         """Mark all open copies as due, in order, because those sent on the previous connection may be lost."""
-        outbound = self._streams.get(way)
+        outbound = self._streams.get(destination)
         if outbound is None:
             return
-        for consignment in outbound.open.values():
-            consignment.due = True
+        for copy in outbound.open.values():
+            copy.due = True
         outbound.due = collections.deque(outbound.open.values())
-        outbound.again.clear()
+        outbound.retransmits.clear()
         outbound.resends.clear()
 
     def on_ack(
-        self, way: Way, ack: DeliveryAck, now: float, keep: Callable[[Consignment], None] | None = None
+        self, destination: Destination, ack: DeliveryAck, now: float, keep: Callable[[MessageCopy], None] | None = None
     ) -> list[Effect]:
         """Process an ACK, and pass each accepted copy to `keep`. An ACK of another stream is ignored."""
-        outbound = self._streams.get(way)
+        outbound = self._streams.get(destination)
         if outbound is None or outbound.stream != ack.stream:
             return []
         effects: list[Effect] = []
         last = min(ack.upto, outbound.next_number - 1)
         refused = set(ack.refused)
-        astray: dict[Consignment, None] = {}
+        displaced: dict[MessageCopy, None] = {}
         for number in sorted(refused):
-            consignment = outbound.open.get(number)
-            if consignment is not None and consignment not in astray:
-                astray |= dict.fromkeys((consignment, *self._behind(consignment)))
-        effects += self._reroute(astray, "the node has no recipient for it")
-        newest: Consignment | None = None
+            copy = outbound.open.get(number)
+            if copy is not None and copy not in displaced:
+                displaced |= dict.fromkeys((copy, *self._successors(copy)))
+        effects += self._reroute(displaced, "the node has no recipient for it")
+        newest: MessageCopy | None = None
         for first, end in ((outbound.floor, last), *ack.ranges):
             for number in _within(outbound.open, first, end):
-                newest = consignment = outbound.open[number]
-                self._leave(consignment)
+                newest = copy = outbound.open[number]
+                self._remove_from_stream(copy)
                 self._acked += 1
                 if keep is not None:
-                    keep(consignment)
-                effects += self.release(consignment)
+                    keep(copy)
+                effects += self.release(copy)
         if newest is not None and newest.sends == 1:  # the round trip of a retransmitted copy is ambiguous (Karn)
             outbound.on_round_trip(now - newest.sent_at)
         return effects
@@ -375,25 +393,25 @@ class Sender:
     def on_gone(self, node: str, reason: str) -> list[Effect]:
         """Reroute the open copies for a node that is dead or has left, and give up those without a group."""
         effects: list[Effect] = []
-        for way in [way for way in self._streams if way[0] == node]:
-            outbound = self._streams[way]
+        for destination in [destination for destination in self._streams if destination[0] == node]:
+            outbound = self._streams[destination]
             effects += self._reroute(dict.fromkeys(outbound.open.values()), reason)
-            del self._streams[way]  # if the node returns, it gets a new stream
+            del self._streams[destination]  # if the node returns, it gets a new stream
         return effects
 
     def abandon(self, reason: str) -> list[Effect]:
         """Give up all open copies, because this node stops."""
         effects: list[Effect] = []
         for outbound in self._streams.values():
-            for consignment in list(outbound.open.values()):
-                self._leave(consignment)
-                consignment.tried.append(consignment.way[0])
-                effects += self.give_up(consignment, reason)
+            for copy in list(outbound.open.values()):
+                self._remove_from_stream(copy)
+                copy.tried.append(copy.destination[0])
+                effects += self.give_up(copy, reason)
         return effects
 
-    def is_open(self, way: Way, stream: int, number: int) -> bool:
+    def is_open(self, destination: Destination, stream: int, number: int) -> bool:
         """Return whether this number of a stream is still open."""
-        outbound = self._streams.get(way)
+        outbound = self._streams.get(destination)
         return outbound is not None and outbound.stream == stream and number in outbound.open
 
     @property
@@ -421,123 +439,121 @@ class Sender:
             redelivered=self._redelivered,
             given_up=self._given_up,
             expired=self._expired,
-            full=self._met_full,
+            full=self._full_count,
         )
 
     # -- streams
 
-    def _outbound(self, way: Way) -> _Outbound:
-        outbound = self._streams.get(way)
+    def _outbound(self, destination: Destination) -> _Outbound:
+        outbound = self._streams.get(destination)
         if outbound is None:
-            outbound = self._streams[way] = _Outbound(self._rng.getrandbits(_STREAM_BITS) + 1)
+            outbound = self._streams[destination] = _Outbound(self._rng.getrandbits(_STREAM_BITS) + 1)
         return outbound
 
-    def _enter(self, consignment: Consignment) -> None:
+    def _add_to_stream(self, copy: MessageCopy) -> None:
         """Number a copy in the stream to its node."""
-        outbound = self._outbound(consignment.way)
-        consignment.number = outbound.next_number
+        outbound = self._outbound(copy.destination)
+        copy.number = outbound.next_number
         outbound.next_number += 1
-        outbound.open[consignment.number] = consignment
-        outbound.due.append(consignment)
-        consignment.previous = 0
-        if consignment.message.key:
-            selector = (consignment.group, consignment.message.key)
-            consignment.previous = outbound.chain.get(selector, 0)
-            outbound.chain[selector] = consignment.number
-            if consignment.group:
-                _, count = self._holders.get(selector, (consignment.way, 0))
-                self._holders[selector] = consignment.way, count + 1
+        outbound.open[copy.number] = copy
+        outbound.due.append(copy)
+        copy.previous = 0
+        if copy.message.key:
+            selector = (copy.group, copy.message.key)
+            copy.previous = outbound.last_by_key.get(selector, 0)
+            outbound.last_by_key[selector] = copy.number
+            if copy.group:
+                _, count = self._pinned.get(selector, (copy.destination, 0))
+                self._pinned[selector] = copy.destination, count + 1
 
-    def _leave(self, consignment: Consignment) -> None:
+    def _remove_from_stream(self, copy: MessageCopy) -> None:
         """Remove a copy from its stream."""
-        outbound = self._streams[consignment.way]
-        del outbound.open[consignment.number]
+        outbound = self._streams[copy.destination]
+        del outbound.open[copy.number]
         while outbound.floor < outbound.next_number and outbound.floor not in outbound.open:
             outbound.floor += 1
-        if consignment.message.key:
-            selector = (consignment.group, consignment.message.key)
-            if outbound.chain.get(selector) == consignment.number:
-                del outbound.chain[selector]
-            if consignment.group:
-                way, count = self._holders[selector]
+        if copy.message.key:
+            selector = (copy.group, copy.message.key)
+            if outbound.last_by_key.get(selector) == copy.number:
+                del outbound.last_by_key[selector]
+            if copy.group:
+                destination, count = self._pinned[selector]
                 if count > 1:
-                    self._holders[selector] = way, count - 1
+                    self._pinned[selector] = destination, count - 1
                 else:
-                    del self._holders[selector]
+                    del self._pinned[selector]
 
     def _next_due(
         self, outbound: _Outbound, now: float, only_new: bool = False
-    ) -> "collections.deque[Consignment] | None":
+    ) -> "collections.deque[MessageCopy] | None":
         """Return the queue whose head is to be sent next, or None if no copy within the window is due."""
-        for due in (outbound.due,) if only_new else (outbound.again, outbound.due):
+        for due in (outbound.due,) if only_new else (outbound.retransmits, outbound.due):
             while due:
-                consignment = due[0]
-                if not consignment.due or outbound.open.get(consignment.number) is not consignment:
+                copy = due[0]
+                if not copy.due or outbound.open.get(copy.number) is not copy:
                     due.popleft()  # acknowledged or rerouted meanwhile
-                elif consignment.number >= outbound.floor + self._window_max:
+                elif copy.number >= outbound.floor + self._window_max:
                     break
-                elif consignment.message.deadline_at and consignment.message.deadline_at <= now:
+                elif copy.message.deadline_at and copy.message.deadline_at <= now:
                     due.popleft()  # expired; `on_time` gives it up
                 else:
                     return due
         return None
 
-    def _reroute(self, astray: Mapping[Consignment, None], reason: str) -> list[Effect]:
+    def _reroute(self, displaced: Mapping[MessageCopy, None], reason: str) -> list[Effect]:
         """Remove copies from their streams. Reroute those that have a group, and give up the others."""
         effects: list[Effect] = []
-        for consignment in astray:
-            self._leave(consignment)
-            consignment.tried.append(consignment.way[0])
-        movable = tuple(consignment for consignment in astray if consignment.group)
+        for copy in displaced:
+            self._remove_from_stream(copy)
+            copy.tried.append(copy.destination[0])
+        movable = tuple(copy for copy in displaced if copy.group)
         if movable:
             effects.append(Reroute(movable, reason))
-        for consignment in astray:
-            if not consignment.group:
-                effects += self.give_up(consignment, reason)
+        for copy in displaced:
+            if not copy.group:
+                effects += self.give_up(copy, reason)
         return effects
 
-    def _behind(self, consignment: Consignment) -> list[Consignment]:
+    def _successors(self, copy: MessageCopy) -> list[MessageCopy]:
         """Return the later copies of the same group and key.
 
         They must move with this copy, or they would overtake it.
         """
-        message = consignment.message
-        outbound = self._streams[consignment.way]
-        if not (message.key and consignment.group) or outbound.chain.get((consignment.group, message.key)) is None:
+        message = copy.message
+        outbound = self._streams[copy.destination]
+        if not (message.key and copy.group) or outbound.last_by_key.get((copy.group, message.key)) is None:
             return []
         return [
             other
             for other in outbound.open.values()
-            if other.number > consignment.number
-            and other.group == consignment.group
-            and other.message.key == message.key
+            if other.number > copy.number and other.group == copy.group and other.message.key == message.key
         ]
 
-    def _bridge(self, consignment: Consignment) -> None:
+    def _relink_successor(self, copy: MessageCopy) -> None:
         """Make the successor of a copy that will never arrive wait for that copy's predecessor."""
-        outbound = self._streams[consignment.way]
-        before = consignment.previous if consignment.previous in outbound.open else 0
+        outbound = self._streams[copy.destination]
+        before = copy.previous if copy.previous in outbound.open else 0
         for other in outbound.open.values():
-            if other.previous == consignment.number:
+            if other.previous == copy.number:
                 other.previous = before
-        selector = (consignment.group, consignment.message.key)
-        if before and outbound.chain.get(selector) == consignment.number:
-            outbound.chain[selector] = before
+        selector = (copy.group, copy.message.key)
+        if before and outbound.last_by_key.get(selector) == copy.number:
+            outbound.last_by_key[selector] = before
 
-    def _set_deadline(self, consignment: Consignment) -> None:
-        deadline_at = consignment.message.deadline_at
+    def _set_deadline(self, copy: MessageCopy) -> None:
+        deadline_at = copy.message.deadline_at
         if deadline_at:
-            heapq.heappush(self._deadlines, (deadline_at, next(self._serial), consignment))
+            heapq.heappush(self._deadlines, (deadline_at, next(self._serial), copy))
 
-    def _is_open(self, consignment: Consignment) -> bool:
-        outbound = self._streams.get(consignment.way)
-        return outbound is not None and outbound.open.get(consignment.number) is consignment
+    def _is_open(self, copy: MessageCopy) -> bool:
+        outbound = self._streams.get(copy.destination)
+        return outbound is not None and outbound.open.get(copy.number) is copy
 
-    def _weigh(self) -> None:
+    def _update_full(self) -> None:
         self.full = self._unacked >= self._copies_max or self._bytes >= self._bytes_max
 
 
-def _within(open_: dict[int, Consignment], first: int, last: int) -> list[int]:
+def _within(open_: dict[int, MessageCopy], first: int, last: int) -> list[int]:
     """Return the open numbers from `first` to `last`. A peer may send a huge range, so `open_` bounds the work."""
     if last - first < len(open_):
         return [number for number in range(first, last + 1) if number in open_]

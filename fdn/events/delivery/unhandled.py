@@ -9,11 +9,11 @@ import itertools
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from fdn.events.delivery.consignment import Consignment, Way
+from fdn.events.delivery.message_copies import Destination, MessageCopy
 
 __all__ = ("UnhandledCopies",)
 
-_PARKED: Final[Way] = ("", "")
+_PARKED: Final[Destination] = ("", "")
 
 
 class _Backlog:
@@ -23,7 +23,7 @@ class _Backlog:
 
     def __init__(self, generation: int) -> None:
         self.generation = generation  # the receiver's boot generation
-        self.copies: collections.OrderedDict[int, Consignment] = collections.OrderedDict()
+        self.copies: collections.OrderedDict[int, MessageCopy] = collections.OrderedDict()
         self.size = 0
 
 
@@ -38,60 +38,64 @@ class UnhandledCopies:
     def __init__(self, copies_max: int, bytes_max: int) -> None:
         self._copies_max = copies_max
         self._bytes_max = bytes_max
-        self._backlogs: dict[Way, _Backlog] = {}
+        self._backlogs: dict[Destination, _Backlog] = {}
         # by group and key: the number of copies at each destination
-        self._holders: dict[tuple[str, str | bytes], dict[Way, int]] = {}
+        self._pinned: dict[tuple[str, str | bytes], dict[Destination, int]] = {}
         self._serial = itertools.count()
         self.count = self.size = 0
 
-    def keep(self, way: Way, generation: int, copy: Consignment) -> None:
+    def keep(self, destination: Destination, generation: int, copy: MessageCopy) -> None:
         """Keep a copy that a receiver has acknowledged in the given boot generation."""
-        backlog = self._backlogs.get(way) or self._backlogs.setdefault(way, _Backlog(generation))
+        backlog = self._backlogs.get(destination) or self._backlogs.setdefault(destination, _Backlog(generation))
         backlog.copies[copy.number] = copy
-        self._account(way, backlog, copy, 1)
+        self._account(destination, backlog, copy, 1)
 
-    def park(self, copy: Consignment) -> None:
+    def park(self, copy: MessageCopy) -> None:
         """Keep a copy that has no receiver."""
         copy.number = next(self._serial)
         self.keep(_PARKED, 0, copy)
 
-    def take(self, way: Way, numbers: Iterable[int]) -> list[Consignment]:
+    def take(self, destination: Destination, numbers: Iterable[int]) -> list[MessageCopy]:
         """Remove and return the copies with these numbers. Unknown numbers are ignored."""
-        backlog = self._backlogs.get(way)
+        backlog = self._backlogs.get(destination)
         if backlog is None:
             return []
         taken = [copy for number in numbers if (copy := backlog.copies.pop(number, None)) is not None]
         for copy in taken:
-            self._account(way, backlog, copy, -1)
+            self._account(destination, backlog, copy, -1)
         if not backlog.copies:
-            del self._backlogs[way]
+            del self._backlogs[destination]
         return taken
 
-    def take_older(self, way: Way, generation: float) -> list[Consignment]:
+    def take_older(self, destination: Destination, generation: float) -> list[MessageCopy]:
         """Remove and return the copies that the receiver acknowledged before this boot generation."""
-        backlog = self._backlogs.get(way)
-        return self.take(way, sorted(backlog.copies)) if backlog and backlog.generation < generation else []
+        backlog = self._backlogs.get(destination)
+        return self.take(destination, sorted(backlog.copies)) if backlog and backlog.generation < generation else []
 
-    def unpark(self, is_due: Callable[[Consignment], bool]) -> list[Consignment]:
+    def unpark(self, is_due: Callable[[MessageCopy], bool]) -> list[MessageCopy]:
         """Remove and return the parked copies that satisfy `is_due`, oldest first."""
         backlog = self._backlogs.get(_PARKED)
         return self.take(_PARKED, [copy.number for copy in backlog.copies.values() if is_due(copy)]) if backlog else []
 
-    def trim(self) -> list[Consignment]:
+    def trim(self) -> list[MessageCopy]:
         """Remove and return copies beyond the limits: the oldest copies of the largest backlog."""
-        dropped: list[Consignment] = []
+        dropped: list[MessageCopy] = []
         while self.count > self._copies_max or self.size > self._bytes_max:
-            way = max(self._backlogs, key=self._share)
-            dropped += self.take(way, [next(iter(self._backlogs[way].copies))])
+            destination = max(self._backlogs, key=self._share)
+            dropped += self.take(destination, [next(iter(self._backlogs[destination].copies))])
         return dropped
 
-    def holder(self, group: str, key: str | bytes) -> Way | None:
+    def pinned_destination(self, group: str, key: str | bytes) -> Destination | None:
         """Return the destination that has unhandled messages of this group and key; the latest one if several have."""
-        return next(reversed(self._holders.get((group, key), {})), None)
+        return next(reversed(self._pinned.get((group, key), {})), None)
 
-    def numbers(self) -> dict[Way, list[int]]:
+    def numbers(self) -> dict[Destination, list[int]]:
         """Return the numbers of the unhandled copies, by destination."""
-        return {way: list(backlog.copies) for way, backlog in self._backlogs.items() if way != _PARKED}
+        return {
+            destination: list(backlog.copies)
+            for destination, backlog in self._backlogs.items()
+            if destination != _PARKED
+        }
 
     @property
     def parked(self) -> int:
@@ -99,21 +103,21 @@ class UnhandledCopies:
         backlog = self._backlogs.get(_PARKED)
         return len(backlog.copies) if backlog else 0
 
-    def _share(self, way: Way) -> float:
-        backlog = self._backlogs[way]
+    def _share(self, destination: Destination) -> float:
+        backlog = self._backlogs[destination]
         return max(len(backlog.copies) / self._copies_max, backlog.size / self._bytes_max)
 
-    def _account(self, way: Way, backlog: _Backlog, copy: Consignment, change: int) -> None:
+    def _account(self, destination: Destination, backlog: _Backlog, copy: MessageCopy, change: int) -> None:
         """Update the totals and the key index for a copy that is added (`change` is 1) or removed (-1)."""
         message = copy.message
         self.count += change
         self.size += change * message.size
         backlog.size += change * message.size
-        if message.key and copy.group and way != _PARKED:
+        if message.key and copy.group and destination != _PARKED:
             selector = (copy.group, message.key)
-            ways = self._holders.setdefault(selector, {})
-            ways[way] = ways.get(way, 0) + change
-            if not ways[way]:
-                del ways[way]
-            if not ways:
-                del self._holders[selector]
+            destinations = self._pinned.setdefault(selector, {})
+            destinations[destination] = destinations.get(destination, 0) + change
+            if not destinations[destination]:
+                del destinations[destination]
+            if not destinations:
+                del self._pinned[selector]

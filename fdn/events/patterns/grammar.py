@@ -17,7 +17,7 @@ _HINT: Final = (
     'write "A holds FIELD > 80 for 5m", "A 5 times within 1m", "A then B within 1m" or "A without B within 1m"; '
     '"where FIELD == VALUE" may follow a subject, and "by FIELD" may end the sentence'
 )
-_OF_THE_EVENT: Final = ("payload", "headers", "subject", "origin", "trace_id")
+_EVENT_ATTRIBUTES: Final = ("payload", "headers", "subject", "origin", "trace_id")
 
 
 class PatternStep(NamedTuple):
@@ -79,7 +79,7 @@ def field_of(event: Any, path: str) -> Any:
     A path starts in the payload, unless its first name is an attribute of the event itself, such as `headers`.
     """
     names = path.split(".")
-    value = getattr(event, names.pop(0), ABSENT) if names[0] in _OF_THE_EVENT else event.payload
+    value = getattr(event, names.pop(0), ABSENT) if names[0] in _EVENT_ATTRIBUTES else event.payload
     if path.startswith("subject."):
         value = event.subject.split(".")
     for name in names:

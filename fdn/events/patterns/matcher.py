@@ -13,7 +13,7 @@ import msgspec
 
 from fdn.events.patterns.grammar import ABSENT, PatternForm, field_of
 from fdn.events.patterns.sentences import FieldTest
-from fdn.messages.subjects import Patterns
+from fdn.messages.subjects import PatternTrie
 
 __all__ = ("PatternMatch", "PatternMatcher")
 
@@ -51,7 +51,7 @@ class PatternMatcher:
         self._form = form
         self._is_lasting = form.is_lasting
         self._state_max = state_max
-        self._subjects: Patterns[int] = Patterns()
+        self._subjects: PatternTrie[int] = PatternTrie()
         for index, step in enumerate(form.steps):
             self._subjects.add(step.subject, index)
         self._open: collections.OrderedDict[str, list[float]] = collections.OrderedDict()

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 from typing import Any, Final, overload
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.events.patterns.files import read_sentences
 from fdn.events.patterns.grammar import parse_pattern
-from fdn.events.patterns.live import PatternWatch, report_losses
 from fdn.events.patterns.matcher import PatternMatch, PatternMatcher
+from fdn.events.patterns.pattern_file import read_sentences
+from fdn.events.patterns.watch import PatternWatch, report_losses
 
 __all__ = ("STATE_MAX", "Pattern")
 

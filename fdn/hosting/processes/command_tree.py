@@ -39,14 +39,14 @@ class CommandTree:
         self._is_adopting = is_adopting
         self._mark = mark
         # unrelated, such as an earlier command's daemon
-        self._strangers = set(psutil.Process().children(recursive=True))
+        self._unrelated = set(psutil.Process().children(recursive=True))
         words = leash.command("fdn.hosting.processes.execute", *command)
         self.root = subprocess.Popen(words, env={**environment, mark: "1"})
 
     def living(self) -> list[psutil.Process]:
         """Return the processes of the tree that are left, each parent before its children."""
         self.reap()
-        children = [it for it in psutil.Process().children() if it not in self._strangers]
+        children = [it for it in psutil.Process().children() if it not in self._unrelated]
         return _with_descendants(children if self._is_adopting else [*children, *_marked(self._mark)])
 
     def reap(self) -> None:

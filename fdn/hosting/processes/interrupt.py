@@ -6,9 +6,9 @@ import signal
 import time
 from typing import Any, Final
 
-from fdn.background import start_task
 from fdn.errors import Error
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
+from fdn.scopes.background import start_task
 
 __all__ = ("Interrupt",)
 
@@ -40,7 +40,7 @@ class Interrupt:
 
     def on_signal(self, number: int = signal.SIGINT) -> None:
         """Count one signal."""
-        match self._signals.take(number, time.monotonic()):
+        match self._signals.classify(number, time.monotonic()):
             case "drain":
                 ignore_sigterm_at_exit()
                 self.first.set()

@@ -58,7 +58,7 @@ def launch(
         defaults["process_group"] = 0
     # The kernel sends the parent-death signal when the launching thread exits. Any thread but the main one may exit
     # long before its process.
-    prefix = _leash() if threading.current_thread() is threading.main_thread() else ()
+    prefix = _pdeathsig_prefix() if threading.current_thread() is threading.main_thread() else ()
     with contextlib.ExitStack() as files:
         if log is not None:
             defaults["stdout"] = defaults["stderr"] = files.enter_context(open(log, "ab"))
@@ -66,7 +66,7 @@ def launch(
 
 
 @functools.cache
-def _leash() -> tuple[str, ...]:
+def _pdeathsig_prefix() -> tuple[str, ...]:
     """Return the command prefix that sets a parent-death signal; empty if `setpriv` or its option is absent."""
     if (program := shutil.which("setpriv")) is None:
         return ()

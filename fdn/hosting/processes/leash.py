@@ -20,9 +20,9 @@ import threading
 from collections.abc import Iterator
 from typing import Final, NoReturn
 
-__all__ = ("LENT_INPUT", "adopting_orphans", "command", "die_with", "die_with_pipe")
+__all__ = ("SHARED_INPUT", "adopting_orphans", "command", "die_with", "die_with_pipe")
 
-LENT_INPUT: Final = "_FDN_INPUT"  # the environment variable with the descriptor of the parent's shared input
+SHARED_INPUT: Final = "_FDN_INPUT"  # the environment variable with the descriptor of the parent's shared input
 # The module name that every release knows. After a rollback, a running parent starts children of the older version.
 _PROGRAM: Final = "fdn.processes.leash"
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
@@ -81,9 +81,9 @@ if __name__ == "__main__":
     _parent, _module = int(sys.argv[1]), sys.argv[2]
     sys.argv = sys.argv[2:]
     die_with(_parent)
-    if _lent := int(os.environ.get(LENT_INPUT, "0")):
+    if _lent := int(os.environ.get(SHARED_INPUT, "0")):
         os.dup2(_lent, 0)
         os.close(_lent)
-        os.environ[LENT_INPUT] = "0"  # tells the node to share its input with its worker processes
+        os.environ[SHARED_INPUT] = "0"  # tells the node to share its input with its worker processes
     # Run by name, not imported: these processes run the command line, which is a higher layer than this package.
     runpy.run_module(_module, run_name="__main__", alter_sys=True)

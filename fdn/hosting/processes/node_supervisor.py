@@ -18,26 +18,26 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel, run_all, start_task
 from fdn.errors import DeadlineExceeded, Error, from_wire
-from fdn.hosting.processes.cluster import describe_end, send_signal
+from fdn.hosting.processes.child_cluster import describe_end, send_signal
 from fdn.hosting.processes.interrupt import Interrupt
-from fdn.hosting.processes.leash import LENT_INPUT
-from fdn.hosting.processes.spares import ChildProcess, NodeSpawner
+from fdn.hosting.processes.leash import SHARED_INPUT
+from fdn.hosting.processes.node_spawner import ChildProcess, NodeSpawner
+from fdn.hosting.processes.source_watch import SourceWatch, syntax_errors
 from fdn.hosting.processes.watchdog import WorkerWatchdog
-from fdn.hosting.processes.watching import SourceWatch, syntax_errors
-from fdn.hosting.restarts import RESTART_STATUS, SUPERVISED, WATCHDOG, feed_systemd
+from fdn.hosting.restarts import RESTART_STATUS, SUPERVISED, WATCHDOG, start_systemd_keepalives
+from fdn.scopes.background import cancel, run_all, start_task
 from fdn.transports.offload import offload
 from fdn.values.backoff import Backoff
 
 __all__ = ("INTERRUPTED", "WorkerOptions", "WorkerPlan", "WorkerProcesses", "WorkerReporter", "supervise")
 
 INTERRUPTED: Final = 130
-_START_S: Final = 60.0  # an app may have much to set up
+_START_TIMEOUT_S: Final = 60.0  # an app may have much to set up
 _BACKOFF: Final = Backoff(0.5, 30.0)
-_SETTLED_S: Final = 30.0  # after this uptime, a worker's backoff and failure count are reset
-_DEATHS_MAX: Final = 10  # consecutive failures, each before `_SETTLED_S`, beyond which a worker is given up
-_LAST_WORDS_S: Final = 1.0  # the wait for a worker's last output: an orphaned child may keep its pipes open for ever
+_STABLE_UPTIME_S: Final = 30.0  # after this uptime, a worker's backoff and failure count are reset
+_FAILURES_MAX: Final = 10  # consecutive failures, each before `_STABLE_UPTIME_S`, beyond which a worker is given up
+_OUTPUT_DRAIN_S: Final = 1.0  # the wait for a worker's last output: an orphaned child may keep its pipes open for ever
 _LINE_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -56,15 +56,15 @@ class WorkerOptions:
     Attributes:
         plans: The workers.
         seeds: The seeds that the workers join, in addition to each other.
-        looks: Whether the workers use discovery, so that a worker without seeds must not start with `--alone`.
-        end_s: How long a worker may take to stop gracefully.
+        has_discovery: Whether the workers use discovery, so that a worker without seeds must not start with `--alone`.
+        stop_timeout_s: How long a worker may take to stop gracefully.
         watch: Source folders. A change in one of them replaces all workers. None watches nothing.
     """
 
     plans: Sequence[WorkerPlan]
     seeds: Sequence[str] = ()
-    looks: bool = False
-    end_s: float = 20.0
+    has_discovery: bool = False
+    stop_timeout_s: float = 20.0
     watch: Sequence[Path] | None = None
 
 
@@ -97,7 +97,7 @@ class Worker:
         self.ready: Mapping[str, Any] = {}
         self.error: Error | None = None
         self.watchdog: WorkerWatchdog | None = None
-        self.watching: asyncio.Task[None] | None = None
+        self.watchdog_task: asyncio.Task[None] | None = None
         self.pumps: list[asyncio.Task[None]] = []
 
     @property
@@ -113,13 +113,13 @@ class Worker:
         if self.process is None:
             return 0
         status = await self.process.wait()
-        if self.watching is not None:
-            await asyncio.wait([self.watching])
+        if self.watchdog_task is not None:
+            await asyncio.wait([self.watchdog_task])
         if self.pumps:  # print the worker's last output before any note about its exit
-            await asyncio.wait(self.pumps, timeout=_LAST_WORDS_S)
+            await asyncio.wait(self.pumps, timeout=_OUTPUT_DRAIN_S)
         return status
 
-    def why(self, status: int) -> Error:
+    def start_error(self, status: int) -> Error:
         """Return the error that explains why the worker exited before it was ready."""
         return self.error or Error(f"worker {self.name} {describe_end(status)} before it was ready")
 
@@ -130,12 +130,12 @@ class Worker:
 class WorkerProcesses:
     """The supervised workers. Call the methods on one event loop, on the main thread."""
 
-    def __init__(self, order: WorkerOptions, note: Callable[[str], None]) -> None:
-        self._order = order
+    def __init__(self, options: WorkerOptions, note: Callable[[str], None]) -> None:
+        self._options = options
         self._note = note
         self._spawner = NodeSpawner()
-        several = len(order.plans) > 1
-        self.workers = [Worker(plan, f"[{plan.name}] " if several else "") for plan in order.plans]
+        several = len(options.plans) > 1
+        self.workers = [Worker(plan, f"[{plan.name}] " if several else "") for plan in options.plans]
 
     async def start(self) -> None:
         """Start all workers, and return when each is ready.
@@ -149,15 +149,15 @@ class WorkerProcesses:
             await self._start(self.workers[0])  # the other workers need a seed to join
             await run_all(self._start(worker) for worker in self.workers[1:])
 
-    async def keep(self) -> int:
+    async def keep_alive(self) -> int:
         """Restart each worker that dies, unless it exits with status 0. Return the exit status 1 when none is left."""
-        await run_all(self._tend(worker) for worker in self.workers)
+        await run_all(self._supervise_worker(worker) for worker in self.workers)
         self._note("every worker has ended")
         return 1
 
-    async def reload(self, watch: SourceWatch, voice: WorkerReporter) -> int:
+    async def reload(self, watch: SourceWatch, reporter: WorkerReporter) -> int:
         """Replace all workers whenever the source changes. Never returns."""
-        reporter = start_task(self._report_ends())
+        exit_reports = start_task(self._report_exits())
         try:
             while True:
                 changed = await watch.changed()
@@ -170,20 +170,22 @@ class WorkerProcesses:
                     )
                     continue
                 self._note(f"{names} changed: the workers are replaced")
-                reporter.cancel()
+                exit_reports.cancel()
                 await self.stop(asyncio.Event())
                 try:
                     await self.start()
                 except Error as error:
                     self._note(f"{error}; waiting for the next change")
                 else:
-                    voice.ready(self.rows())
-                reporter = start_task(self._report_ends())
+                    reporter.ready(self.start_reports())
+                exit_reports = start_task(self._report_exits())
         finally:
-            reporter.cancel()
+            exit_reports.cancel()
 
     async def stop(self, at_once: asyncio.Event) -> bool:
-        """Stop all workers with SIGTERM, which drains them. SIGKILL follows when `at_once` is set, or after `end_s`.
+        """Stop all workers with SIGTERM, which drains them.
+
+        SIGKILL follows when `at_once` is set, or after `stop_timeout_s`.
 
         Returns:
             Whether every worker drained and exited by itself.
@@ -193,16 +195,18 @@ class WorkerProcesses:
             worker.send(signal.SIGTERM)
             worker.send(signal.SIGCONT)  # a stopped process would never handle the SIGTERM
         ends: asyncio.Future[Any] = asyncio.gather(*(worker.ended() for worker in self.workers))
-        hurry = start_task(at_once.wait())
+        aborted = start_task(at_once.wait())
         try:
-            await asyncio.wait({ends, hurry}, timeout=self._order.end_s, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(
+                {ends, aborted}, timeout=self._options.stop_timeout_s, return_when=asyncio.FIRST_COMPLETED
+            )
         finally:
-            hurry.cancel()
-            stubborn = [worker for worker in self.workers if worker.runs]
-            for worker in stubborn:
+            aborted.cancel()
+            still_running = [worker for worker in self.workers if worker.runs]
+            for worker in still_running:
                 worker.send(signal.SIGKILL)
             await ends
-        drained = not stubborn
+        drained = not still_running
         for worker in serving:
             # A worker handles SIGTERM until it has drained, so death by that signal loses nothing.
             if (status := await worker.ended()) not in (0, -signal.SIGTERM, RESTART_STATUS):
@@ -210,13 +214,13 @@ class WorkerProcesses:
                 drained = False
         return drained
 
-    def rows(self) -> list[Mapping[str, Any]]:
+    def start_reports(self) -> list[Mapping[str, Any]]:
         """Return the start reports of the running workers."""
         return [worker.ready for worker in self.workers if worker.runs]
 
-    async def _tend(self, worker: Worker) -> None:
+    async def _supervise_worker(self, worker: Worker) -> None:
         """Restart one worker after each exit, with backoff, until it exits with status 0 or fails too often."""
-        pause, deaths = _BACKOFF.first_s, 0
+        backoff_s, failures = _BACKOFF.first_s, 0
         loop = asyncio.get_running_loop()
         since = loop.time()
         while True:
@@ -224,18 +228,18 @@ class WorkerProcesses:
             if status == 0:
                 self._note(f"worker {worker.name} has left")
                 return
-            if loop.time() - since >= _SETTLED_S:
-                pause, deaths = _BACKOFF.first_s, 0
-            deaths += status != RESTART_STATUS or not worker.ready
-            if deaths > _DEATHS_MAX:
-                self._note(f"worker {worker.name} {describe_end(status)}; after {deaths} failures it is given up")
+            if loop.time() - since >= _STABLE_UPTIME_S:
+                backoff_s, failures = _BACKOFF.first_s, 0
+            failures += status != RESTART_STATUS or not worker.ready
+            if failures > _FAILURES_MAX:
+                self._note(f"worker {worker.name} {describe_end(status)}; after {failures} failures it is given up")
                 return
             if status == RESTART_STATUS and worker.ready:
                 self._note(f"worker {worker.name} restarts on request")
             else:
-                self._note(f"worker {worker.name} {describe_end(status)}; it is started again in {pause:g} s")
-                await asyncio.sleep(pause)
-                pause = _BACKOFF.after(pause)
+                self._note(f"worker {worker.name} {describe_end(status)}; it is started again in {backoff_s:g} s")
+                await asyncio.sleep(backoff_s)
+                backoff_s = _BACKOFF.after(backoff_s)
             since = loop.time()
             try:
                 with worker.watchdog.reporting_start() if worker.watchdog else contextlib.nullcontext():
@@ -249,7 +253,7 @@ class WorkerProcesses:
         self._note(f"worker {worker.name} is frozen, and the healer orders its restart")
         worker.send(signal.SIGKILL)
 
-    async def _report_ends(self) -> None:
+    async def _report_exits(self) -> None:
         """With `--reload`, report each worker that exits by itself."""
         waiting = {start_task(worker.ended()): worker for worker in self.workers if worker.ready}
         try:
@@ -262,57 +266,59 @@ class WorkerProcesses:
             cancel(*waiting)
 
     async def _start(self, worker: Worker) -> None:
-        seeds = [*self._order.seeds]
+        seeds = [*self._options.seeds]
         seeds += [
             other.ready["endpoint"] for other in self.workers if other is not worker and other.runs and other.ready
         ]
-        joins = [part for seed in seeds for part in ("--join", seed)] or ([] if self._order.looks else ["--alone"])
+        joins = [part for seed in seeds for part in ("--join", seed)] or (
+            [] if self._options.has_discovery else ["--alone"]
+        )
         worker.ready, worker.error = {}, None
         watchdog = WorkerWatchdog(lambda: self._kill_frozen(worker))
-        told = {SUPERVISED: "1", WATCHDOG: f"{os.getpid()}:{watchdog.descriptor}"}
+        variables = {SUPERVISED: "1", WATCHDOG: f"{os.getpid()}:{watchdog.descriptor}"}
         process = None
-        lent = []
+        shared = []
         try:
-            if self._order.watch is not None:
-                told = {SUPERVISED: "0"}
+            if self._options.watch is not None:
+                variables = {SUPERVISED: "0"}
                 if sys.__stdin__ is not None:  # for `breakpoint()`
-                    lent.append(os.dup(0))
-                    told[LENT_INPUT] = str(lent[0])
+                    shared.append(os.dup(0))
+                    variables[SHARED_INPUT] = str(shared[0])
             worker.process = process = await self._spawner.spawn(
                 ["--json", *worker.plan.arguments, *joins],
-                {**os.environ, **told},
+                {**os.environ, **variables},
                 limit=_LINE_BYTES_MAX,
-                pass_fds=(watchdog.descriptor, *lent),
+                pass_fds=(watchdog.descriptor, *shared),
             )
         except OSError as error:
             raise Error(f"worker {worker.name} cannot be started: {error.strerror or error}") from error
         finally:
-            for descriptor in lent:
+            for descriptor in shared:
                 os.close(descriptor)
             if process is None:
                 watchdog.close()
         worker.watchdog = watchdog
-        worker.watching = watchdog.begin(process)
+        worker.watchdog_task = watchdog.begin(process)
         assert process.stdout is not None
         assert process.stderr is not None
-        worker.pumps = [start_task(_tell(process.stderr, worker))]
+        worker.pumps = [start_task(_copy_stderr(process.stderr, worker))]
         try:
-            async with asyncio.timeout(_START_S):
+            async with asyncio.timeout(_START_TIMEOUT_S):
                 line = await process.stdout.readline()
         except TimeoutError:
             worker.send(signal.SIGKILL)
             raise DeadlineExceeded(
-                f"worker {worker.name} was not ready within {_START_S:g} s", hint="see its output above"
+                f"worker {worker.name} was not ready within {_START_TIMEOUT_S:g} s", hint="see its output above"
             ) from None
         finally:
-            worker.pumps.append(start_task(_copy(process.stdout)))
+            worker.pumps.append(start_task(_copy_stdout(process.stdout)))
         if not line:
             status = await worker.ended()
-            raise worker.why(status)
+            raise worker.start_error(status)
         worker.ready = json.loads(line)
 
 
-async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
+async def supervise(options: WorkerOptions, reporter: WorkerReporter) -> int:
     """Run the workers until a signal arrives, and then stop every started process. Call it on the main thread.
 
     Returns:
@@ -322,39 +328,39 @@ async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
     Raises:
         Error: A worker could not start, and no source is watched for a change that could fix it.
     """
-    feed_systemd()
-    workers = WorkerProcesses(order, voice.note)
-    watch = None if order.watch is None else SourceWatch(order.watch)
+    start_systemd_keepalives()
+    workers = WorkerProcesses(options, reporter.note)
+    watch = None if options.watch is None else SourceWatch(options.watch)
     with Interrupt() as interrupt:
         status = INTERRUPTED
         try:
-            start = start_task(_start(workers, watch, voice))
+            start = start_task(_start(workers, watch, reporter))
             if await interrupt.finishes(start):
                 start.result()
-                work = workers.keep() if watch is None else workers.reload(watch, voice)
+                work = workers.keep_alive() if watch is None else workers.reload(watch, reporter)
                 keep = start_task(work)
                 status = keep.result() if await interrupt.finishes(keep) else 0
         finally:
             if interrupt.first.is_set():
-                voice.note("the workers drain; Ctrl-C again ends them at once")
-            in_order = await workers.stop(interrupt.second)
-        return status if in_order else INTERRUPTED
+                reporter.note("the workers drain; Ctrl-C again ends them at once")
+            has_drained = await workers.stop(interrupt.second)
+        return status if has_drained else INTERRUPTED
 
 
-async def _start(workers: WorkerProcesses, watch: SourceWatch | None, voice: WorkerReporter) -> None:
+async def _start(workers: WorkerProcesses, watch: SourceWatch | None, reporter: WorkerReporter) -> None:
     try:
         await workers.start()
     except Error as error:
         if watch is None:
             raise
-        voice.note(f"{error}; waiting for the next change")
+        reporter.note(f"{error}; waiting for the next change")
     else:
-        voice.ready(workers.rows())
+        reporter.ready(workers.start_reports())
         if watch is not None:
-            voice.note(f"{watch.count} files are watched for changes")
+            reporter.note(f"{watch.count} files are watched for changes")
 
 
-async def _tell(stream: asyncio.StreamReader, worker: Worker) -> None:
+async def _copy_stderr(stream: asyncio.StreamReader, worker: Worker) -> None:
     """Copy a worker's standard error to this process's, line by line.
 
     A JSON error line is stored in `worker.error` instead, so that it is reported only once.
@@ -375,7 +381,7 @@ async def _tell(stream: asyncio.StreamReader, worker: Worker) -> None:
         sys.stderr.flush()
 
 
-async def _copy(stdout: asyncio.StreamReader) -> None:
+async def _copy_stdout(stdout: asyncio.StreamReader) -> None:
     """Copy the app's output to this process's standard output. An unread pipe would block the app."""
     while chunk := await stdout.read(_LINE_BYTES_MAX):
         sys.stdout.buffer.write(chunk)

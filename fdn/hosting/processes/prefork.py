@@ -1,7 +1,7 @@
 """A prefork server: it imports fdn once, forks a spare process for each socket that it is given, and exits.
 
 A spare process waits for a command line on its socket, and then runs it as a new interpreter would. Nothing of the
-user's app is imported before the fork. `fdn.hosting.processes.spares` is the parent's side.
+user's app is imported before the fork. `fdn.hosting.processes.node_spawner` is the parent's side.
 """
 
 import fcntl
@@ -18,12 +18,29 @@ __all__ = ("MODULES",)
 
 # With their imports, these are nearly all modules that a starting node loads.
 MODULES: Final = (
-    *("fdn.cli.root", "fdn.cli.run", "fdn.cli.node", "fdn.cli.log_setup", "fdn.hosting.running", "fdn.hosting.loading"),
-    *("fdn.node", "fdn.assembly", "fdn.kernel", "fdn.transports.zmq.transport", "fdn.calls.gateway"),
-    *("fdn.events.gateway", "fdn.events.delivery.courier", "fdn.registry.announcer", "fdn.registry.balancing.service"),
-    *("fdn.registry.resilience.service", "fdn.registry.system.introspection", "fdn.services.blackbox.part"),
-    *("fdn.registry.system.diagnostics", "fdn.registry.answers", "fdn.calls.client_services", "fdn.problems"),
-    "fdn.workers.site",
+    *(
+        "fdn.cli.root",
+        "fdn.cli.run",
+        "fdn.cli.node",
+        "fdn.cli.log_setup",
+        "fdn.hosting.node_main",
+        "fdn.hosting.app_loader",
+    ),
+    *("fdn.node", "fdn.assembly.builder", "fdn.assembly.kernel", "fdn.transports.zmq.transport", "fdn.calls.gateway"),
+    *(
+        "fdn.events.gateway",
+        "fdn.events.delivery.acked_delivery",
+        "fdn.registry.announcer",
+        "fdn.registry.balancing.load_balancer",
+    ),
+    *("fdn.registry.resilience.resilient_caller", "fdn.registry.system.introspection", "fdn.services.blackbox.part"),
+    *(
+        "fdn.registry.system.diagnostics",
+        "fdn.registry.registry_handlers",
+        "fdn.calls.client_services",
+        "fdn.warnings.problems",
+    ),
+    "fdn.workers.loop_state",
 )
 _DESCRIPTORS_MAX: Final = 8
 
@@ -46,7 +63,7 @@ def _fork_spares(sockets: list[socket.socket]) -> socket.socket:
     os._exit(0)
 
 
-def _obey(own: socket.socket) -> None:
+def _receive_and_run(own: socket.socket) -> None:
     """Receive descriptors, an environment and a command line from the parent, and run that command."""
     with own, own.makefile("rb") as rest:
         first, received, _, _ = socket.recv_fds(own, 1, _DESCRIPTORS_MAX)
@@ -67,4 +84,4 @@ def _obey(own: socket.socket) -> None:
 
 
 if __name__ == "__main__":
-    _obey(_fork_spares([socket.socket(fileno=int(it)) for it in sys.argv[1:]]))
+    _receive_and_run(_fork_spares([socket.socket(fileno=int(it)) for it in sys.argv[1:]]))

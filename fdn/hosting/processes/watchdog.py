@@ -14,15 +14,15 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from fdn.background import start_task, stop_task
 from fdn.errors import Error
-from fdn.hosting.processes.spares import ChildProcess
+from fdn.hosting.processes.node_spawner import ChildProcess
+from fdn.scopes.background import start_task, stop_task
 
 __all__ = ("WorkerWatchdog",)
 
-_SILENT_S: Final = 4.0
+_HEARTBEAT_TIMEOUT_S: Final = 4.0
 _REPORT_EVERY_S: Final = 1.5
-_ASK_S: Final = 3.0
+_REQUEST_TIMEOUT_S: Final = 3.0
 _READ_BYTES: Final = 65_536
 
 
@@ -58,13 +58,13 @@ class WorkerWatchdog:
     def reporting_start(self) -> Iterator[None]:
         """During the block, keep reporting to the last heartbeat's members that a successor process is starting."""
 
-        async def repeat() -> None:
+        async def report_periodically() -> None:
             while self._beat.get("seeds"):
                 # with an empty process, an earlier release finds no match
                 await self._report(process="", is_starting=True)
                 await asyncio.sleep(_REPORT_EVERY_S)
 
-        reporting = start_task(repeat(), self._loop)
+        reporting = start_task(report_periodically(), self._loop)
         try:
             yield
         finally:
@@ -89,7 +89,11 @@ class WorkerWatchdog:
                 self._has_beat.clear()
                 await self._has_beat.wait()
             await asyncio.sleep(_REPORT_EVERY_S)
-            if self._silent_s() > _SILENT_S and await self._report() and self._silent_s() > _SILENT_S:
+            if (
+                self._silent_s() > _HEARTBEAT_TIMEOUT_S
+                and await self._report()
+                and self._silent_s() > _HEARTBEAT_TIMEOUT_S
+            ):
                 self._kill()
                 return
 
@@ -104,7 +108,11 @@ class WorkerWatchdog:
         for seed in beat.get("seeds", ()):
             with contextlib.suppress(Error):
                 client = Client(
-                    seed, cluster=beat["cluster"], key_file=beat["key_file"], timeout=_ASK_S, reconnect=False
+                    seed,
+                    cluster=beat["cluster"],
+                    key_file=beat["key_file"],
+                    timeout=_REQUEST_TIMEOUT_S,
+                    reconnect=False,
                 )
                 async with client:
                     payload = beat["payload"] | {"silent_s": self._silent_s(), **fields}

@@ -7,7 +7,7 @@ from fdn.registry.balancing.ewma import PeakEwma
 
 __all__ = ("Backend", "Backends")
 
-_LEAST_SHARE: Final = 0.1  # share of its weight with which an instance begins a slow start
+_SLOW_START_SHARE_MIN: Final = 0.1  # share of its weight with which an instance begins a slow start
 
 
 class Backend:
@@ -23,17 +23,17 @@ class Backend:
         tags: The tags of the instance's node, with the instance's labels.
         calls: This node's calls in flight to the instance.
         latency: The estimate of the instance's latency.
-        credit: The current weight of smooth weighted round robin; see `strategies.by_turns`.
+        credit: The current weight of smooth weighted round robin; see `strategies.round_robin`.
         failures: Consecutive failed calls.
         ejections: Consecutive ejections; not 0 while the instance is ejected or on trial.
-        back_at: When the ejection ends; 0 if the instance is not ejected.
+        ejected_until: When the ejection ends; 0 if the instance is not ejected.
     """
 
     __slots__ = (
         "_weight",
-        "back_at",
         "calls",
         "credit",
+        "ejected_until",
         "ejections",
         "failures",
         "latency",
@@ -54,7 +54,7 @@ class Backend:
         self.credit = 0.0
         self.failures = 0
         self.ejections = 0
-        self.back_at = 0.0
+        self.ejected_until = 0.0
 
     def weight(self, now: float) -> float:
         """Return the effective weight, which is reduced during a slow start. It also ends a slow start that is over."""
@@ -64,9 +64,9 @@ class Backend:
         if share >= 1.0:
             self.slow_start_s = 0.0
             return self._weight
-        return self._weight * max(share, _LEAST_SHARE)
+        return self._weight * max(share, _SLOW_START_SHARE_MIN)
 
-    def weigh(self, weight: float) -> None:
+    def set_weight(self, weight: float) -> None:
         """Set the full weight."""
         self._weight = weight
 

@@ -21,22 +21,22 @@ class PeakEwma:
         decay_s: The time in which a value loses all but 1/e of its weight.
     """
 
-    __slots__ = ("_decay_s", "_heard_at", "_value_s")
+    __slots__ = ("_decay_s", "_observed_at", "_value_s")
 
     def __init__(self, decay_s: float = DECAY_S) -> None:
         self._decay_s = decay_s
         self._value_s = 0.0
-        self._heard_at = 0.0
+        self._observed_at = 0.0
 
-    def hear(self, seconds: float, now: float) -> None:
+    def observe(self, seconds: float, now: float) -> None:
         """Record the latency of one call."""
         if seconds >= self._value_s:
             self._value_s = seconds
         else:
-            kept = math.exp((self._heard_at - now) / self._decay_s)
+            kept = math.exp((self._observed_at - now) / self._decay_s)
             self._value_s = self._value_s * kept + seconds * (1.0 - kept)
-        self._heard_at = now
+        self._observed_at = now
 
     def at(self, now: float) -> float:
         """Return the expected latency in seconds; 0 if there is no sample."""
-        return self._value_s and self._value_s * math.exp((self._heard_at - now) / self._decay_s)
+        return self._value_s and self._value_s * math.exp((self._observed_at - now) / self._decay_s)

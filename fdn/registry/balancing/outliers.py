@@ -15,7 +15,7 @@ from fdn.settings.policy import Policy
 
 __all__ = ("ejected_s",)
 
-_TIMES_MAX: Final = 10  # largest multiple of `eject_s`, for an instance that keeps failing
+_EJECT_FACTOR_MAX: Final = 10  # largest multiple of `eject_s`, for an instance that keeps failing
 
 
 def ejected_s(backend: Backend, backends: Collection[Backend], policy: Policy) -> float:
@@ -26,13 +26,13 @@ def ejected_s(backend: Backend, backends: Collection[Backend], policy: Policy) -
         backends: All instances of the service, including `backend`.
         policy: The service's policy.
     """
-    if backend.back_at or not policy.eject_after:
+    if backend.ejected_until or not policy.eject_after:
         return 0.0
     if backend.failures < (1 if backend.ejections else policy.eject_after):  # on trial, one failure is enough
         return 0.0
-    out = sum(1 for one in backends if one.back_at)
+    out = sum(1 for one in backends if one.ejected_until)
     if out + 1 > policy.eject_share_max * len(backends):
         return 0.0
-    if not any(one.failures == 0 for one in backends if not one.back_at):
+    if not any(one.failures == 0 for one in backends if not one.ejected_until):
         return 0.0
-    return policy.eject_s * min(backend.ejections + 1, _TIMES_MAX)
+    return policy.eject_s * min(backend.ejections + 1, _EJECT_FACTOR_MAX)

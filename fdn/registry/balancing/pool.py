@@ -1,6 +1,6 @@
 """The load balancing pool of one service: the state of its instances, and the choice among them.
 
-The module does no I/O. Its driver, `fdn.registry.balancing.service`, supplies the time and the outcomes of calls.
+The module does no I/O. Its driver, `fdn.registry.balancing.load_balancer`, supplies the time and the outcomes of calls.
 """
 
 import dataclasses
@@ -11,19 +11,19 @@ from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.registry.balancing.backend import Backend, Backends
-from fdn.registry.balancing.keys import backend_of_key
+from fdn.registry.balancing.consistent_hashing import backend_of_key
 from fdn.registry.balancing.outliers import ejected_s
 from fdn.registry.balancing.strategies import STRATEGIES
 from fdn.runtime.data.send_options import Key
 from fdn.settings.policy import Policy
 
-__all__ = ("SHOWN_MAX", "Choice", "InstanceStats", "Pool", "Traits")
+__all__ = ("SHOWN_MAX", "BackendPool", "BackendTraits", "InstancePicker", "InstanceStats")
 
 SHOWN_MAX: Final = 64  # most instances of one service in the statistics
 
 
 @dataclass(frozen=True, slots=True)
-class Traits:
+class BackendTraits:
     """The declared properties of an instance that load balancing uses."""
 
     weight: float = 1.0
@@ -41,7 +41,7 @@ class InstanceStats:
     failures: int  # consecutive failed calls
 
 
-class Pool:
+class BackendPool:
     """The instances of one service, with their statistics and ejections.
 
     Args:
@@ -67,7 +67,7 @@ class Pool:
         self._began_at = now
         self._on_ejected = on_ejected
 
-    def backend(self, node: str, traits: Traits, now: float) -> Backend:
+    def backend(self, node: str, traits: BackendTraits, now: float) -> Backend:
         """Return the instance on a node, with updated traits. Add it if it is new."""
         backend = self.backends.get(node)
         if backend is None:
@@ -75,11 +75,11 @@ class Pool:
             backend = Backend(node, traits.weight, now, self.policy.slow_start_s if newcomer else 0.0)
             self.backends[node] = backend
             self._changed()
-        backend.weigh(traits.weight)
+        backend.set_weight(traits.weight)
         backend.tags = traits.tags
         return backend
 
-    def keep(self, nodes: Collection[str]) -> None:
+    def retain(self, nodes: Collection[str]) -> None:
         """Remove all instances that are not on these nodes."""
         gone = self.backends.keys() - nodes
         for node in gone:
@@ -106,30 +106,30 @@ class Pool:
             return  # the instance was removed, and all its calls in flight have failed
         if failed is None:
             if took_s > backend.latency.at(now):
-                backend.latency.hear(took_s, now)
+                backend.latency.observe(took_s, now)
         elif failed:
             # An instance that fails fast must not look fast, or it would attract all calls. So raise its latency.
-            backend.latency.hear(max(took_s, 2.0 * backend.latency.at(now)), now)
+            backend.latency.observe(max(took_s, 2.0 * backend.latency.at(now)), now)
             backend.failures += 1
             seconds = ejected_s(backend, self.backends.values(), self.policy)
             if seconds:
                 backend.ejections += 1
-                backend.back_at = now + seconds
+                backend.ejected_until = now + seconds
                 self._changed()
                 self._on_ejected(backend, seconds)
         else:
-            backend.latency.hear(took_s, now)
+            backend.latency.observe(took_s, now)
             backend.failures = 0
-            if backend.ejections and not backend.back_at:
+            if backend.ejections and not backend.ejected_until:
                 backend.ejections = 0
                 self._changed()
                 self._on_ejected(backend, 0.0)
 
-    def look(self, now: float) -> None:
+    def advance(self, now: float) -> None:
         """End the ejections and slow starts that are over. The ejected instances go on trial."""
         for backend in self.backends.values():
-            if backend.back_at and backend.back_at <= now:
-                backend.back_at = 0.0
+            if backend.ejected_until and backend.ejected_until <= now:
+                backend.ejected_until = 0.0
             backend.weight(now)
         self._changed()
 
@@ -141,7 +141,7 @@ class Pool:
         return tuple(
             InstanceStats(
                 backend.node,
-                "out" if backend.back_at else "trial" if backend.ejections else "in",
+                "out" if backend.ejected_until else "trial" if backend.ejections else "in",
                 backend.calls,
                 round(backend.latency.at(now) * 1000, 3),
                 backend.failures,
@@ -151,30 +151,32 @@ class Pool:
 
     def _changed(self) -> None:
         self.changes += 1
-        self.trials = tuple(backend for backend in self.backends.values() if backend.ejections and not backend.back_at)
-        changes = [backend.back_at for backend in self.backends.values() if backend.back_at]
+        self.trials = tuple(
+            backend for backend in self.backends.values() if backend.ejections and not backend.ejected_until
+        )
+        changes = [backend.ejected_until for backend in self.backends.values() if backend.ejected_until]
         changes += [backend.since + backend.slow_start_s for backend in self.backends.values() if backend.slow_start_s]
         self.next_change_at = min(changes, default=math.inf)
 
 
-class Choice:
+class InstancePicker:
     """The picker of one target: it chooses the next instance among those that serve the target.
 
     Args:
         pool: The pool of the target's service.
         backends: The instances that serve the target; at least one.
         policy: Supplies `balance` and `prefer`.
-        home: This node's tags.
+        local_tags: This node's tags.
         clock: Returns the time, on the pool's clock.
         rng: The source of randomness.
     """
 
     def __init__(
         self,
-        pool: Pool,
+        pool: BackendPool,
         backends: Sequence[Backend],
         policy: Policy,
-        home: Mapping[str, str],
+        local_tags: Mapping[str, str],
         clock: Callable[[], float],
         rng: random.Random,
     ) -> None:
@@ -183,10 +185,10 @@ class Choice:
         self._choose = STRATEGIES[policy.balance]
         self._by_key = policy.balance == "hash"
         self._prefer = policy.prefer
-        self._home = home
+        self._local_tags = local_tags
         self._clock = clock
         self._rng = rng
-        self._seen = -1  # the value of `Pool.changes` for which `_usable` was computed
+        self._seen = -1  # the value of `BackendPool.changes` for which `_usable` was computed
         # Start the round robin at a random position after each change, so that the first instance is not favoured.
         self._usable = Backends(backends, clock(), int(rng.random() * len(backends)))
 
@@ -197,7 +199,7 @@ class Choice:
 
     def next(self) -> str:
         """Return the node for the next call. An idle instance on trial goes first."""
-        now = self._look()
+        now = self._refresh()
         for backend in self._pool.trials:
             if not backend.calls and backend in self._backends:
                 return backend.node
@@ -205,7 +207,7 @@ class Choice:
 
     def next_but(self, avoid: Collection[str]) -> str:
         """Like `next`, but prefer a node that is not in `avoid`."""
-        now = self._look()
+        now = self._refresh()
         others = [backend for backend in self._usable if backend.node not in avoid]
         # Prefer an ejected or distant instance to one that has just failed.
         others = others or [backend for backend in self._backends if backend.node not in avoid] or self._usable
@@ -216,26 +218,26 @@ class Choice:
 
         Unless the policy is `hash`, return None, so that the default hashing of keys applies.
         """
-        return backend_of_key(key, self._usable, self._look()).node if self._by_key else None
+        return backend_of_key(key, self._usable, self._refresh()).node if self._by_key else None
 
-    def _look(self) -> float:
+    def _refresh(self) -> float:
         """Bring the pool and the eligible instances up to date, and return the time."""
         now = self._clock()
         pool = self._pool
         if now >= pool.next_change_at:
-            pool.look(now)
+            pool.advance(now)
         if self._seen != pool.changes:
             self._seen = pool.changes
-            self._usable = Backends(self._those_that_are_well(), now, self._usable.turn)
+            self._usable = Backends(self._eligible(), now, self._usable.turn)
         return now
 
-    def _those_that_are_well(self) -> Sequence[Backend]:
+    def _eligible(self) -> Sequence[Backend]:
         """Return the instances that are neither ejected nor on trial, and of those the ones with the preferred tag.
 
         A filter that would leave no instance is skipped.
         """
-        well = [backend for backend in self._backends if not backend.ejections] or self._backends
-        value = self._home.get(self._prefer)
+        healthy = [backend for backend in self._backends if not backend.ejections] or self._backends
+        value = self._local_tags.get(self._prefer)
         if value is None:
-            return well
-        return [backend for backend in well if backend.tags.get(self._prefer) == value] or well
+            return healthy
+        return [backend for backend in healthy if backend.tags.get(self._prefer) == value] or healthy

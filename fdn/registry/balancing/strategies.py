@@ -10,7 +10,7 @@ kept in the backends.
 | least-loaded | join the shortest queue, as one caller sees it; HAProxy's `leastconn` |
 | p2c | Mitzenmacher, The Power of Two Choices in Randomized Load Balancing, 2001 |
 | peak-ewma | two random choices, compared by expected waiting time, as in Finagle |
-| hash | see `fdn.registry.balancing.keys`; a call without a key uses round robin |
+| hash | see `fdn.registry.balancing.consistent_hashing`; a call without a key uses round robin |
 """
 
 import random
@@ -19,13 +19,21 @@ from typing import Final, TypeAlias
 
 from fdn.registry.balancing.backend import Backend, Backends
 
-__all__ = ("STRATEGIES", "Strategy", "by_turns", "expected_first", "least_loaded", "lighter_of_two", "random_one")
+__all__ = (
+    "STRATEGIES",
+    "Strategy",
+    "least_loaded",
+    "peak_ewma",
+    "power_of_two_choices",
+    "round_robin",
+    "weighted_random",
+)
 
 Strategy: TypeAlias = Callable[[Backends, float, random.Random], Backend]
-_UNKNOWN_S: Final = 60.0  # assumed wait per call in flight, at an instance without a latency sample
+_UNKNOWN_LATENCY_S: Final = 60.0  # assumed wait per call in flight, at an instance without a latency sample
 
 
-def by_turns(backends: Backends, now: float, rng: random.Random) -> Backend:
+def round_robin(backends: Backends, now: float, rng: random.Random) -> Backend:
     """Pick by smooth weighted round robin: weights 5, 1, 1 give a a b a c a a, not a a a a a b c.
 
     Each instance gains its weight as credit. The one with the most credit is next, and pays the sum of all weights.
@@ -36,7 +44,7 @@ def by_turns(backends: Backends, now: float, rng: random.Random) -> Backend:
     return _by_credit(backends, now)
 
 
-def random_one(backends: Backends, now: float, rng: random.Random) -> Backend:
+def weighted_random(backends: Backends, now: float, rng: random.Random) -> Backend:
     """Pick a random instance, by weight."""
     if backends.even:
         return backends[int(rng.random() * len(backends))]
@@ -54,29 +62,29 @@ def least_loaded(backends: Backends, now: float, rng: random.Random) -> Backend:
     return tied[backends.turn % len(tied)]
 
 
-def lighter_of_two(backends: Backends, now: float, rng: random.Random) -> Backend:
+def power_of_two_choices(backends: Backends, now: float, rng: random.Random) -> Backend:
     """Pick two random instances, and return the one with fewer calls in flight per weight.
 
     That is nearly as good as the least loaded of all, and inspects only two. Callers with the same information also do
     not all rush to the same instance.
     """
-    one, other = _two(backends, now, rng)
+    one, other = _draw_two(backends, now, rng)
     return other if other.calls / other.weight(now) < one.calls / one.weight(now) else one
 
 
-def expected_first(backends: Backends, now: float, rng: random.Random) -> Backend:
+def peak_ewma(backends: Backends, now: float, rng: random.Random) -> Backend:
     """Pick two random instances, and return the one with the lower expected wait: its latency, scaled by its load."""
-    one, other = _two(backends, now, rng)
+    one, other = _draw_two(backends, now, rng)
     return other if _wait_s(other, now) < _wait_s(one, now) else one
 
 
 STRATEGIES: Final[Mapping[str, Strategy]] = {
-    "round-robin": by_turns,
-    "random": random_one,
+    "round-robin": round_robin,
+    "random": weighted_random,
     "least-loaded": least_loaded,
-    "p2c": lighter_of_two,
-    "peak-ewma": expected_first,
-    "hash": by_turns,
+    "p2c": power_of_two_choices,
+    "peak-ewma": peak_ewma,
+    "hash": round_robin,
 }
 
 
@@ -95,15 +103,15 @@ def _by_credit(backends: Sequence[Backend], now: float) -> Backend:
 def _wait_s(backend: Backend, now: float) -> float:
     latency_s = backend.latency.at(now)
     if not latency_s:
-        return _UNKNOWN_S * backend.calls  # allow one call to measure the latency, before sending more
+        return _UNKNOWN_LATENCY_S * backend.calls  # allow one call to measure the latency, before sending more
     # Among idle instances the weight counts only in the random draw, and not a second time here.
     return latency_s * (1.0 + backend.calls / backend.weight(now))
 
 
-def _two(backends: Backends, now: float, rng: random.Random) -> tuple[Backend, Backend]:
+def _draw_two(backends: Backends, now: float, rng: random.Random) -> tuple[Backend, Backend]:
     """Draw two different instances, the first by weight. A sole instance is returned twice."""
     count = len(backends)
-    one = random_one(backends, now, rng)
+    one = weighted_random(backends, now, rng)
     if count == 1:
         return one, one
     other = backends[int(rng.random() * count)]

@@ -35,7 +35,7 @@ class AdaptiveLimit:
         """Return the number of calls in flight at which a call of this priority is shed."""
         return max(1, min(self._high, int(self.limit + priority * max(1.0, self.limit * _PRIORITY_STEP))))
 
-    def on_answer(self, took_s: float, limit_s: float, in_flight: int, now: float) -> None:
+    def on_reply(self, took_s: float, limit_s: float, in_flight: int, now: float) -> None:
         """Adjust the limit to a reply that took `took_s` of its time limit `limit_s`."""
         self._fastest_s = min(self._fastest_s, took_s)
         if took_s <= max(_LATE * limit_s, _QUEUED * self._fastest_s):

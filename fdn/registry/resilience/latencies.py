@@ -7,48 +7,48 @@ steady traffic samples expire within half a minute.
 import math
 from typing import Final
 
-__all__ = ("Latencies",)
+__all__ = ("LatencyHistogram",)
 
 _LEAST_S: Final = 1e-5
 _GROWTH: Final = math.log(1.1)
 _BINS: Final = 193  # up to 1,000 s
-_TURN_S: Final = 15.0
-_ENOUGH: Final = 50  # samples that a percentile needs
-_EVERY: Final = 32  # samples after which a cached percentile is computed again
+_ROTATION_S: Final = 15.0
+_SAMPLES_MIN: Final = 50  # samples that a percentile needs
+_RECOMPUTE_EVERY: Final = 32  # samples after which a cached percentile is computed again
 
 
-class Latencies:
+class LatencyHistogram:
     """A histogram of recent latencies."""
 
     def __init__(self) -> None:
-        self._now, self._before = [0] * _BINS, [0] * _BINS
+        self._current, self._previous = [0] * _BINS, [0] * _BINS
         self._count = 0
-        self._turned_at = -math.inf
-        self._known: dict[float, tuple[int, float | None]] = {}  # percentile -> (sample count, cached seconds)
+        self._rotated_at = -math.inf
+        self._cached: dict[float, tuple[int, float | None]] = {}  # percentile -> (sample count, cached seconds)
 
-    def hear(self, seconds: float, now: float) -> None:
+    def observe(self, seconds: float, now: float) -> None:
         """Record the latency of a call that got a reply."""
-        if now - self._turned_at >= _TURN_S:
-            self._now, self._before = [0] * _BINS, self._now
-            self._turned_at = now
-        place = int(math.log(max(seconds, _LEAST_S) / _LEAST_S) / _GROWTH)
-        self._now[min(place, _BINS - 1)] += 1
+        if now - self._rotated_at >= _ROTATION_S:
+            self._current, self._previous = [0] * _BINS, self._current
+            self._rotated_at = now
+        index = int(math.log(max(seconds, _LEAST_S) / _LEAST_S) / _GROWTH)
+        self._current[min(index, _BINS - 1)] += 1
         self._count += 1
 
     def percentile(self, percent: float) -> float | None:
         """Return a percentile in seconds; None while there are too few samples."""
-        known = self._known.get(percent)
-        if known is None or self._count - known[0] >= _EVERY:
-            known = self._known[percent] = self._count, self._work_out(percent)
+        known = self._cached.get(percent)
+        if known is None or self._count - known[0] >= _RECOMPUTE_EVERY:
+            known = self._cached[percent] = self._count, self._compute(percent)
         return known[1]
 
-    def _work_out(self, percent: float) -> float | None:
-        total = sum(self._now) + sum(self._before)
-        if total < _ENOUGH:
+    def _compute(self, percent: float) -> float | None:
+        total = sum(self._current) + sum(self._previous)
+        if total < _SAMPLES_MIN:
             return None
         left = total * percent / 100
-        place = -1
+        index = -1
         while left > 0:
-            place += 1
-            left -= self._now[place] + self._before[place]
-        return _LEAST_S * math.exp((place + 0.5) * _GROWTH)
+            index += 1
+            left -= self._current[index] + self._previous[index]
+        return _LEAST_S * math.exp((index + 0.5) * _GROWTH)

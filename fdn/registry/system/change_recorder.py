@@ -103,7 +103,7 @@ class ChangeRecorder:
 
         match fact:
             case facts.MemberAlive(name=name):
-                cause = self._return_of(fact)
+                cause = self._cause_of_return(fact)
                 if self._has_joined and fact.before != "suspect":
                     write("member", name, f"{name} joined", cause, name)
                 elif self._has_joined and cause == AFTER_CRASH:  # before any member declared it dead
@@ -159,7 +159,7 @@ class ChangeRecorder:
                 "service", instance.service, text, cause=cause, actor=node, key=text, event=event, versions=versions
             )
 
-    def _return_of(self, fact: facts.MemberAlive) -> str:
+    def _cause_of_return(self, fact: facts.MemberAlive) -> str:
         """Record a member's id and boot generation, and return why the member was away; empty for a first join."""
         known, run = self._runs.pop(fact.name, None), (fact.node, fact.incarnation[0])
         self._runs[fact.name] = run

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.runtime.control.control_interface import ControlPlaneStats
+from fdn.runtime.data.congestion_controller import FlowStats
 from fdn.runtime.data.data_plane import DataPlaneStats
-from fdn.runtime.data.governor import FlowStats
 from fdn.runtime.membership.view import Member
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionStats, ListenerStats
@@ -15,7 +15,7 @@ __all__ = ("CHANNELS", "channel_report")
 CHANNELS: Final = "fdn.node.channels"
 _RELAYED: Final = (Channel.DATA.value, Channel.EVENTS.value)
 # The counters that are summed over a channel's links.
-_OF_LINKS: Final = (
+_LINK_COUNTERS: Final = (
     "messages_sent",
     "bytes_sent",
     "queued_messages",
@@ -61,12 +61,12 @@ def channel_report(
         }
         if stats is not None:
             flows = data.flows if stats is data and data is not None else _NO_FLOWS
-            row |= _counted(stats.links, flows, stats.listeners.get(channel.value), channel.value, members)
+            row |= _channel_counters(stats.links, flows, stats.listeners.get(channel.value), channel.value, members)
         rows.append(row)
     return rows
 
 
-def _counted(
+def _channel_counters(
     links: Mapping[str, ConnectionStats],
     flows: Mapping[str, FlowStats],
     listener: ListenerStats | None,
@@ -77,7 +77,7 @@ def _counted(
     for key, link in links.items():
         node, of, *lane = key.split(" ")
         if of == channel:
-            counts = {count: getattr(link, count) for count in _OF_LINKS}
+            counts = {count: getattr(link, count) for count in _LINK_COUNTERS}
             open_links.append(
                 {
                     "node": node,
@@ -86,7 +86,7 @@ def _counted(
                     "via": _relays_to(node, members) if channel in _RELAYED else [],
                     **counts,
                     "credit_messages": None if link.credit_messages == -1 else max(0, link.credit_messages),
-                    **_governed(flows.get(key)),
+                    **_governor_fields(flows.get(key)),
                 }
             )
     received = {
@@ -95,7 +95,7 @@ def _counted(
         "malformed": 0 if listener is None else listener.malformed,
         "refused": 0 if listener is None else listener.refused_sends,
     }
-    sums = {key: sum(link[key] for link in open_links) for key in _OF_LINKS}
+    sums = {key: sum(link[key] for link in open_links) for key in _LINK_COUNTERS}
     return {
         **sums,
         **received,
@@ -109,7 +109,7 @@ def _relays_to(node: str, members: Mapping[str, Member]) -> list[str]:
     return [members[relay].name if relay in members else relay for relay in via]
 
 
-def _governed(flow: FlowStats | None) -> dict[str, Any]:
+def _governor_fields(flow: FlowStats | None) -> dict[str, Any]:
     if flow is None:
         return {}
     return {

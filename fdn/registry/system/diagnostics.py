@@ -11,7 +11,7 @@ from typing import Any, Final
 from fdn.registry.system.channel_report import CHANNELS, channel_report
 from fdn.registry.system.round_trips import RTT, RoundTrips
 from fdn.runtime.control.control_plane import ControlPlane
-from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.data.data_plane import DataPlaneStats
 from fdn.runtime.diagnostics.inspection import loop_state, source_lines, thread_stacks
 from fdn.runtime.loops.loop_call import run_on
@@ -20,7 +20,7 @@ from fdn.transports.offload import offload
 
 __all__ = ("diagnostics",)
 
-_PATIENCE_S: Final = 0.5  # longest wait for the user's loop
+_USER_LOOP_TIMEOUT_S: Final = 0.5  # longest wait for the user's loop
 
 
 def diagnostics(
@@ -30,7 +30,7 @@ def diagnostics(
     data_stats: Callable[[], DataPlaneStats],
     work_stats: Callable[[], Coroutine[Any, Any, Mapping[str, Any]]],
     ping: Callable[[str, Channel, float], Awaitable[None]],
-) -> dict[str, Answer]:
+) -> dict[str, SystemRequestHandler]:
     """Return the handlers of the diagnostic requests, by name.
 
     Args:
@@ -43,11 +43,13 @@ def diagnostics(
     """
 
     async def channels(payload: Any) -> list[dict[str, Any]]:
-        return channel_report(control.stats(), await _asked(loop, data_stats), endpoints(), control.view().members)
+        return channel_report(
+            control.stats(), await _call_on_loop(loop, data_stats), endpoints(), control.view().members
+        )
 
     async def work(payload: Any) -> Mapping[str, Any] | None:
         try:
-            return await run_on(loop, work_stats, _PATIENCE_S)
+            return await run_on(loop, work_stats, _USER_LOOP_TIMEOUT_S)
         except TimeoutError:
             return None
 
@@ -61,26 +63,26 @@ def diagnostics(
             "state": me.state,
             "lag_ms": round(counted.data_lag_s * 1000, 3),
             "lag_worst_ms": round(counted.data_lag_worst_s * 1000, 3),
-            "where": control.where(),
+            "where": control.blocking_code(),
             **loop_state(loop),
         }
 
     return {
         CHANNELS: channels,
-        RTT: RoundTrips(control, loop, ping).answer,
+        RTT: RoundTrips(control, loop, ping).handle_request,
         "fdn.node.work": work,
         "fdn.node.stacks": stacks,
         "fdn.node.loop": state,
     }
 
 
-async def _asked(loop: asyncio.AbstractEventLoop, ask: Callable[[], Any]) -> Any:
+async def _call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], Any]) -> Any:
     """Call a plain function on the user's loop, and return its result; None if that loop is blocked."""
 
-    async def there() -> Any:
-        return ask()
+    async def run() -> Any:
+        return function()
 
     try:
-        return await run_on(loop, there, _PATIENCE_S)
+        return await run_on(loop, run, _USER_LOOP_TIMEOUT_S)
     except TimeoutError:
         return None

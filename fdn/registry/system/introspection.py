@@ -16,35 +16,35 @@ import msgspec
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.offers import decode_offers
 from fdn.runtime.control.control_plane import ControlPlane
-from fdn.runtime.control.control_requests import Answer
-from fdn.runtime.membership.sides import describe_side
+from fdn.runtime.control.control_requests import SystemRequestHandler
+from fdn.runtime.membership.network_partition import describe_side
 from fdn.runtime.membership.view import View
 from fdn.settings import Settings
 
-__all__ = ("answers",)
+__all__ = ("introspection_handlers",)
 
 
-def answers(
+def introspection_handlers(
     control: ControlPlane,
     settings: Settings,
     version: str,
-    where: Callable[[], Mapping[str, str]],
+    endpoints: Callable[[], Mapping[str, str]],
     stop: Callable[[], None],
     times: Callable[[], dict[str, float]],
-) -> dict[str, Answer]:
+) -> dict[str, SystemRequestHandler]:
     """Return the handlers of the introspection requests, by name.
 
     Args:
         control: The control plane, on whose loop the handlers run.
         settings: The node's settings.
         version: The version of fdn.
-        where: Returns the advertised endpoints.
+        endpoints: Returns the advertised endpoints.
         stop: Begins to stop the node; returns at once.
         times: Returns the machine's time and the cluster's.
     """
 
     def info(payload: Any) -> dict[str, Any]:
-        return _describe(control.view(), settings, version, where()) | times()
+        return _describe(control.view(), settings, version, endpoints()) | times()
 
     def members(payload: Any) -> Any:
         wants_side = isinstance(payload, dict) and payload.get("side") is True
@@ -121,14 +121,14 @@ def _evidence(control: ControlPlane, node: str) -> list[dict[str, Any]]:
     return [
         {
             "age_ms": round(age_s * 1000),
-            "status": said.status.value,
-            "incarnation": said.incarnation,
-            "by": said.by,
-            "by_name": name(said.by),
-            "reason": said.reason,
-            "from": said.from_whom,
-            "from_name": name(said.from_whom),
-            "confirms": said.confirms,
+            "status": entry.status.value,
+            "incarnation": entry.incarnation,
+            "by": entry.by,
+            "by_name": name(entry.by),
+            "reason": entry.reason,
+            "from": entry.from_whom,
+            "from_name": name(entry.from_whom),
+            "confirms": entry.confirms,
         }
-        for age_s, said in control.why(node)
+        for age_s, entry in control.status_evidence(node)
     ]

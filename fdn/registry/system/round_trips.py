@@ -33,7 +33,7 @@ class ControlSide(Protocol):
     async def ping(self, node: str, channel: Channel, timeout_s: float) -> None: ...
 
 
-class _Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _RttRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The request's payload.
 
     Attributes:
@@ -50,7 +50,7 @@ class _Wish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RoundTrips:
-    """Measures round trips to other members. `answer` runs on the control plane's loop.
+    """Measures round trips to other members. `handle_request` runs on the control plane's loop.
 
     Args:
         control: The control plane.
@@ -68,41 +68,41 @@ class RoundTrips:
         self._loop = loop
         self._ping = ping
 
-    async def answer(self, payload: Any) -> list[dict[str, Any]]:
+    async def handle_request(self, payload: Any) -> list[dict[str, Any]]:
         """Return a map for each member and channel: `node`, `name`, `channel`, `samples_us` (sorted) and `error`.
 
         Raises:
             BadRequest: The payload is invalid.
             NotFound: The payload names an unknown member.
         """
-        wish = _read(payload)
-        members = _members(self._control.view(), wish.nodes)
-        channels = wish.channels or tuple(Channel)
+        request = _read(payload)
+        members = _members(self._control.view(), request.nodes)
+        channels = request.channels or tuple(Channel)
         turn = asyncio.Semaphore(_AT_ONCE_MAX)
 
         async def measure(member: Member) -> list[dict[str, Any]]:
             async with turn:
-                return [await self._series(member, channel, wish) for channel in channels]
+                return [await self._series(member, channel, request) for channel in channels]
 
         return [row for rows in await asyncio.gather(*map(measure, members)) for row in rows]
 
-    async def _series(self, member: Member, channel: Channel, wish: _Wish) -> dict[str, Any]:
+    async def _series(self, member: Member, channel: Channel, request: _RttRequest) -> dict[str, Any]:
         samples: list[float] = []
-        timeout_s = wish.timeout_ms / 1000
+        timeout_s = request.timeout_ms / 1000
 
-        async def here() -> None:
-            await _sample(self._control.ping, member.node, channel, timeout_s, wish.count, samples)
+        async def on_control_loop() -> None:
+            await _sample(self._control.ping, member.node, channel, timeout_s, request.count, samples)
 
-        async def there() -> None:
-            await _sample(self._ping, member.node, channel, timeout_s, wish.count, samples)
+        async def on_user_loop() -> None:
+            await _sample(self._ping, member.node, channel, timeout_s, request.count, samples)
 
         error = ""
         try:
             if channel in _CONTROL:
-                await here()
+                await on_control_loop()
             else:
                 # Each ping has its own timeout on the user's loop, unless user code blocks that loop.
-                await run_on(self._loop, there, timeout_s * (wish.count + 1))
+                await run_on(self._loop, on_user_loop, timeout_s * (request.count + 1))
         except Error as problem:
             error = problem.message
         except TimeoutError:
@@ -132,18 +132,18 @@ async def _sample(
         samples.append(round((time() - started) * 1e6, 1))
 
 
-def _read(payload: Any) -> _Wish:
+def _read(payload: Any) -> _RttRequest:
     try:
-        wish = msgspec.convert({} if payload is None else payload, _Wish)
+        request = msgspec.convert({} if payload is None else payload, _RttRequest)
     except msgspec.ValidationError as error:
         raise BadRequest(f"{RTT}: {error}", hint="expected a map of nodes, channels, count and timeout_ms") from error
     for name, value, most in (
-        ("count", wish.count, _COUNT_MAX),
-        ("timeout_ms", wish.timeout_ms, _TIMEOUT_MS_MAX),
+        ("count", request.count, _COUNT_MAX),
+        ("timeout_ms", request.timeout_ms, _TIMEOUT_MS_MAX),
     ):
         if not 1 <= value <= most:
             raise BadRequest(f"{RTT}: {name}={value}", hint=f"expected 1 to {most}")
-    return wish
+    return request
 
 
 def _members(view: View, names: Collection[str]) -> Sequence[Member]:

@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest
-from fdn.handle import Handle
-from fdn.runtime.control.control_requests import Answer
+from fdn.runtime.control.control_requests import SystemRequestHandler
+from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.runtime.control.control_plane import ControlPlane
 
-__all__ = ("Topology", "topology_answers")
+__all__ = ("Topology", "topology_handlers")
 
 _SHOW: Final = "fdn.topology.show"
 _SET: Final = "fdn.topology.set"
@@ -22,14 +22,14 @@ _PLAN: Final = "fdn.topology.plan"
 _HISTORY: Final = "fdn.topology.history"
 _TIMEOUT_S: Final = 60.0  # a switch times out by itself much earlier
 
-Ask = Callable[..., Awaitable[Any]]
+SendRequest = Callable[..., Awaitable[Any]]
 
 
 class Topology(Handle):
     """The cluster's overlay topology: `node.topology`."""
 
-    def __init__(self, ask: Ask) -> None:
-        self._ask = ask
+    def __init__(self, ask: SendRequest) -> None:
+        self._send_request = ask
 
     def __repr__(self) -> str:
         return "<topology: show, set, plan, history>"
@@ -41,7 +41,7 @@ class Topology(Handle):
             A dict of `topology`, `epoch`, `preparing` (the next topology, or empty), `coordinator`, `members`,
             `neighbours` and `links`. Each link has `name`, `neighbour`, `open` and `why`.
         """
-        return dict(await self._ask(_SHOW, None, timeout=None))
+        return dict(await self._send_request(_SHOW, None, timeout=None))
 
     async def set(self, name: str, timeout: Duration = _TIMEOUT_S) -> dict[str, Any]:
         """Switch the running cluster to another topology, and wait for the outcome.
@@ -61,20 +61,20 @@ class Topology(Handle):
             Conflict: The topology is already active, or another switch is running.
             DeadlineExceeded: No outcome came in time.
         """
-        return dict(await self._ask(_SET, name, timeout=timeout))
+        return dict(await self._send_request(_SET, name, timeout=timeout))
 
     async def plan(self) -> dict[str, Any]:
         """Return the advisor's `recommended` topology, and the estimated `costs` of each topology."""
-        return dict(await self._ask(_PLAN, None, timeout=None))
+        return dict(await self._send_request(_PLAN, None, timeout=None))
 
     async def history(self) -> list[dict[str, Any]]:
         """Return this node's topology changes, oldest first: dicts of `age_s`, `epoch`, `topology` and `said`."""
-        return list(await self._ask(_HISTORY, None, timeout=None))
+        return list(await self._send_request(_HISTORY, None, timeout=None))
 
 
-def topology_answers(control: "ControlPlane") -> dict[str, Answer]:
+def topology_handlers(control: "ControlPlane") -> dict[str, SystemRequestHandler]:
     """Return the handlers of `fdn.topology.*`, by name. They run on the control plane's loop."""
-    from fdn.runtime.membership.overlays import shape_named  # `Topology` is imported without the control plane
+    from fdn.runtime.membership.overlay_driver import shape_named  # `Topology` is imported without the control plane
 
     async def change(payload: Any) -> dict[str, Any]:
         if not isinstance(payload, str):
@@ -82,13 +82,13 @@ def topology_answers(control: "ControlPlane") -> dict[str, Answer]:
         name = shape_named(payload).value
         overlays = control.overlays
         assert overlays is not None
-        if overlays.leads:
+        if overlays.is_coordinator:
             return await overlays.switch(name)
-        return dict(await control.ask(overlays.coordinator, _SET, name, _TIMEOUT_S))
+        return dict(await control.send_request(overlays.coordinator, _SET, name, _TIMEOUT_S))
 
     return {
         _SHOW: lambda payload: control.overlays and control.overlays.describe(),
         _SET: change,
-        _PLAN: lambda payload: control.advising and control.advising.plan(),
+        _PLAN: lambda payload: control.advisor and control.advisor.plan(),
         _HISTORY: lambda payload: control.overlays and control.overlays.history(),
     }

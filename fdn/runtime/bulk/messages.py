@@ -7,9 +7,19 @@ import msgspec
 
 from fdn.topologies.errors import RemoteProtocolError
 
-__all__ = ("DIGEST_BYTES", "PIECE_BYTES_MAX", "Ack", "BulkMessage", "Piece", "Refuse", "RefuseCode", "decode", "encode")
+__all__ = (
+    "BULK_CHUNK_BYTES_MAX",
+    "DIGEST_BYTES",
+    "Ack",
+    "BulkChunk",
+    "BulkMessage",
+    "Refuse",
+    "RefuseCode",
+    "decode",
+    "encode",
+)
 
-PIECE_BYTES_MAX: Final = 64 * 1024
+BULK_CHUNK_BYTES_MAX: Final = 64 * 1024
 DIGEST_BYTES: Final = 32
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 _Transfer = Annotated[int, msgspec.Meta(ge=0)]  # 64 bits
@@ -23,7 +33,7 @@ class RefuseCode(enum.StrEnum):
     CORRUPT = "corrupt"  # the reassembled message does not match its digest
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True, tag="Piece"):
+class BulkChunk(msgspec.Struct, frozen=True, array_like=True, tag="Piece"):
     """One chunk of a message. Every chunk carries the header that the receiver needs to begin the transfer."""
 
     transfer: _Transfer  # chosen by the sender, which begins at a random number at every start
@@ -31,7 +41,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, tag="Piece"):
     protocol: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
     size: Annotated[int, msgspec.Meta(ge=1, le=2**53)]  # of the whole message, bytes
     offset: _Count  # the position of `data` in the whole message
-    data: Annotated[bytes, msgspec.Meta(min_length=1, max_length=PIECE_BYTES_MAX)]
+    data: Annotated[bytes, msgspec.Meta(min_length=1, max_length=BULK_CHUNK_BYTES_MAX)]
     # BLAKE3 of the whole message; only in the last chunk
     digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)] = b""
 
@@ -50,7 +60,7 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag="Refuse"):
     code: Annotated[str, msgspec.Meta(max_length=64)]
 
 
-BulkMessage = Piece | Ack | Refuse
+BulkMessage = BulkChunk | Ack | Refuse
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[BulkMessage] = msgspec.msgpack.Decoder(BulkMessage)

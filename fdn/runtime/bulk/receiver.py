@@ -5,7 +5,7 @@ transfer can finish.
 
 The driver's duties:
 
-1. Call `on_piece` for each chunk from a live member. Send the reply, and deliver a completed message.
+1. Call `on_chunk` for each chunk from a live member. Send the reply, and deliver a completed message.
 2. Call `on_gone` when a member is dead or has left.
 3. Call `tick` when `next_deadline()` has come.
 """
@@ -16,7 +16,7 @@ from typing import Final
 from blake3 import blake3
 
 from fdn._dataclass import dataclass
-from fdn.runtime.bulk.messages import DIGEST_BYTES, Ack, Piece, Refuse, RefuseCode
+from fdn.runtime.bulk.messages import DIGEST_BYTES, Ack, BulkChunk, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
 
@@ -52,9 +52,9 @@ class _Assembly:
 
     __slots__ = ("body", "expires", "hasher", "protocol", "size")
 
-    def __init__(self, piece: Piece) -> None:
-        self.protocol = piece.protocol
-        self.size = piece.size
+    def __init__(self, chunk: BulkChunk) -> None:
+        self.protocol = chunk.protocol
+        self.size = chunk.size
         self.body = bytearray()
         self.hasher = blake3()
         self.expires = 0.0
@@ -69,12 +69,12 @@ class BulkReceiver:
 
     def __init__(self, settings: BulkSettings) -> None:
         self._settings = settings
-        self._held: dict[str, dict[int, _Assembly]] = {}
+        self._incomplete: dict[str, dict[int, _Assembly]] = {}
         self._done: dict[str, collections.deque[tuple[int, int]]] = {}  # (transfer, size)
-        self._announced = 0
-        self._n_delivered = self._n_pieces = self._n_repeated = self._n_refused = self._n_expired = 0
+        self._announced_bytes = 0
+        self._n_delivered = self._n_chunks = self._n_duplicates = self._n_refused = self._n_expired = 0
 
-    def on_piece(self, peer: str, piece: Piece, now: float) -> tuple[Ack | Refuse, Reassembled | None]:
+    def on_chunk(self, peer: str, chunk: BulkChunk, now: float) -> tuple[Ack | Refuse, Reassembled | None]:
         """Process one chunk from a peer.
 
         Returns:
@@ -83,41 +83,41 @@ class BulkReceiver:
         Raises:
             RemoteProtocolError: The chunk violates the protocol. Its transfer is dropped.
         """
-        self._check(peer, piece)
-        transfer = piece.transfer
-        assembly = self._held.get(peer, {}).get(transfer)
+        self._check(peer, chunk)
+        transfer = chunk.transfer
+        assembly = self._incomplete.get(peer, {}).get(transfer)
         if assembly is None:
-            if (transfer, piece.size) in self._done.get(peer, ()):
-                self._n_repeated += 1
-                return Ack(transfer, piece.size), None  # our Ack of the last chunk was lost
-            code = self._objection(peer, piece)
+            if (transfer, chunk.size) in self._done.get(peer, ()):
+                self._n_duplicates += 1
+                return Ack(transfer, chunk.size), None  # our Ack of the last chunk was lost
+            code = self._refusal_code(peer, chunk)
             if code is not None:
                 self._n_refused += 1
                 return Refuse(transfer, code), None
-            if piece.offset:  # the transfer has expired, or began before our start: ask the sender to restart it
-                self._n_repeated += 1
+            if chunk.offset:  # the transfer has expired, or began before our start: ask the sender to restart it
+                self._n_duplicates += 1
                 return Ack(transfer, 0), None
-            assembly = self._begin(peer, piece)
+            assembly = self._begin(peer, chunk)
         assembly.expires = now + self._settings.stale_s
-        if piece.offset != len(assembly.body):
-            self._n_repeated += 1
+        if chunk.offset != len(assembly.body):
+            self._n_duplicates += 1
             return Ack(transfer, len(assembly.body)), None
-        assembly.body += piece.data
-        assembly.hasher.update(piece.data)
-        self._n_pieces += 1
+        assembly.body += chunk.data
+        assembly.hasher.update(chunk.data)
+        self._n_chunks += 1
         if len(assembly.body) < assembly.size:
             return Ack(transfer, len(assembly.body)), None
         self._drop(peer, transfer)
-        if assembly.hasher.digest() != piece.digest:
+        if assembly.hasher.digest() != chunk.digest:
             self._n_refused += 1
             return Refuse(transfer, RefuseCode.CORRUPT), None
-        self._done.setdefault(peer, collections.deque(maxlen=_DONE_MAX)).append((transfer, piece.size))
+        self._done.setdefault(peer, collections.deque(maxlen=_DONE_MAX)).append((transfer, chunk.size))
         self._n_delivered += 1
-        return Ack(transfer, piece.size), Reassembled(peer, assembly.protocol, assembly.body)
+        return Ack(transfer, chunk.size), Reassembled(peer, assembly.protocol, assembly.body)
 
     def on_gone(self, peer: str) -> None:
         """Drop all transfers of a member that is dead, has left or is forgotten."""
-        for transfer in list(self._held.get(peer, ())):
+        for transfer in list(self._incomplete.get(peer, ())):
             self._drop(peer, transfer)
             self._n_expired += 1
         self._done.pop(peer, None)
@@ -126,7 +126,7 @@ class BulkReceiver:
         """Drop the transfers that have received no chunk for `stale_s`."""
         stale = [
             (peer, transfer)
-            for peer, assemblies in self._held.items()
+            for peer, assemblies in self._incomplete.items()
             for transfer, assembly in assemblies.items()
             if assembly.expires <= now
         ]
@@ -136,59 +136,59 @@ class BulkReceiver:
 
     def next_deadline(self) -> float | None:
         """Return the time at which `tick` is due, or None without incomplete transfers."""
-        return min((one.expires for held in self._held.values() for one in held.values()), default=None)
+        return min((one.expires for held in self._incomplete.values() for one in held.values()), default=None)
 
     def stats(self) -> BulkReceiverStats:
-        assemblies = [assembly for held in self._held.values() for assembly in held.values()]
+        assemblies = [assembly for held in self._incomplete.values() for assembly in held.values()]
         return BulkReceiverStats(
             delivered=self._n_delivered,
-            pieces=self._n_pieces,
-            repeated=self._n_repeated,
+            pieces=self._n_chunks,
+            repeated=self._n_duplicates,
             refused=self._n_refused,
             expired=self._n_expired,
             held=len(assemblies),
             held_bytes=sum(len(assembly.body) for assembly in assemblies),
         )
 
-    def _check(self, peer: str, piece: Piece) -> None:
+    def _check(self, peer: str, chunk: BulkChunk) -> None:
         """Raise `RemoteProtocolError` if a chunk is invalid, or contradicts the earlier chunks of its transfer."""
-        end = piece.offset + len(piece.data)
-        assembly = self._held.get(peer, {}).get(piece.transfer)
-        if end > piece.size:
-            flaw = f"bytes up to {end} of a message of {piece.size}"
-        elif len(piece.digest) != (DIGEST_BYTES if end == piece.size else 0):
-            flaw = f"a digest of {len(piece.digest)} bytes at {end} of {piece.size}"
-        elif assembly is not None and (assembly.size, assembly.protocol) != (piece.size, piece.protocol):
-            flaw = (
-                f"{piece.size} bytes of {piece.protocol} in a transfer of {assembly.size} bytes of {assembly.protocol}"
+        end = chunk.offset + len(chunk.data)
+        assembly = self._incomplete.get(peer, {}).get(chunk.transfer)
+        if end > chunk.size:
+            violation = f"bytes up to {end} of a message of {chunk.size}"
+        elif len(chunk.digest) != (DIGEST_BYTES if end == chunk.size else 0):
+            violation = f"a digest of {len(chunk.digest)} bytes at {end} of {chunk.size}"
+        elif assembly is not None and (assembly.size, assembly.protocol) != (chunk.size, chunk.protocol):
+            violation = (
+                f"{chunk.size} bytes of {chunk.protocol} in a transfer of {assembly.size} bytes of {assembly.protocol}"
             )
         else:
             return
         if assembly is not None:
-            self._drop(peer, piece.transfer)
-        raise RemoteProtocolError(f"piece of bulk transfer {piece.transfer} from {peer}: {flaw}")
+            self._drop(peer, chunk.transfer)
+        raise RemoteProtocolError(f"piece of bulk transfer {chunk.transfer} from {peer}: {violation}")
 
-    def _objection(self, peer: str, piece: Piece) -> RefuseCode | None:
+    def _refusal_code(self, peer: str, chunk: BulkChunk) -> RefuseCode | None:
         """Return why a new transfer would exceed a limit, or None if it is accepted."""
-        settings, held = self._settings, self._held.get(peer, {})
-        if piece.size > min(settings.transfer_bytes_max, settings.taken_bytes_max, settings.taken_total_bytes_max):
+        settings, held = self._settings, self._incomplete.get(peer, {})
+        if chunk.size > min(settings.transfer_bytes_max, settings.taken_bytes_max, settings.taken_total_bytes_max):
             return RefuseCode.TOO_LARGE
         announced = sum(assembly.size for assembly in held.values())
         if (
             len(held) >= settings.taken_max
-            or announced + piece.size > settings.taken_bytes_max
-            or self._announced + piece.size > settings.taken_total_bytes_max
+            or announced + chunk.size > settings.taken_bytes_max
+            or self._announced_bytes + chunk.size > settings.taken_total_bytes_max
         ):
             return RefuseCode.BUSY
         return None
 
-    def _begin(self, peer: str, piece: Piece) -> _Assembly:
-        assembly = self._held.setdefault(peer, {})[piece.transfer] = _Assembly(piece)
-        self._announced += piece.size
+    def _begin(self, peer: str, chunk: BulkChunk) -> _Assembly:
+        assembly = self._incomplete.setdefault(peer, {})[chunk.transfer] = _Assembly(chunk)
+        self._announced_bytes += chunk.size
         return assembly
 
     def _drop(self, peer: str, transfer: int) -> None:
-        held = self._held[peer]
-        self._announced -= held.pop(transfer).size
+        held = self._incomplete[peer]
+        self._announced_bytes -= held.pop(transfer).size
         if not held:
-            del self._held[peer]
+            del self._incomplete[peer]

@@ -19,18 +19,18 @@ from typing import assert_never
 from blake3 import blake3
 
 from fdn._dataclass import dataclass
-from fdn.runtime.bulk.messages import Ack, Piece, Refuse, RefuseCode
+from fdn.runtime.bulk.messages import Ack, BulkChunk, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
 
 __all__ = (
     "BulkEffect",
     "BulkInput",
+    "BulkReplyReceived",
     "BulkSend",
     "BulkSender",
     "BulkSenderStats",
     "Ended",
-    "Heard",
     "Idle",
     "PeerGone",
     "PeerUp",
@@ -60,11 +60,11 @@ class Idle:
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class BulkReplyReceived:
     """A peer has replied to a chunk."""
 
     peer: str
-    answer: Ack | Refuse
+    reply: Ack | Refuse
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class Tick:
     """Time has passed."""
 
 
-BulkInput = Submit | Idle | Heard | PeerUp | PeerGone | Tick
+BulkInput = Submit | Idle | BulkReplyReceived | PeerUp | PeerGone | Tick
 
 # -- effects
 
@@ -103,7 +103,7 @@ class BulkSend:
     """The driver must send this chunk immediately. It may be lost."""
 
     peer: str
-    piece: Piece
+    chunk: BulkChunk
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,14 +152,14 @@ class _Transfer:
 class _Peer:
     """The transfers to one peer, and the state of its connection."""
 
-    __slots__ = ("active", "asked", "deadline", "in_flight", "up", "waiting")
+    __slots__ = ("active", "awaits_idle", "deadline", "in_flight", "up", "waiting")
 
     def __init__(self) -> None:
         self.active: collections.deque[_Transfer] = collections.deque()  # round-robin: the first transfer sends next
         self.waiting: collections.deque[_Transfer] = collections.deque()
         self.in_flight: _Transfer | None = None
         self.deadline = 0.0  # for the Ack of the chunk in flight
-        self.asked = False  # whether a `WaitIdle` still awaits its `Idle`
+        self.awaits_idle = False  # whether a `WaitIdle` still awaits its `Idle`
         self.up = False
 
     def all(self) -> list[_Transfer]:
@@ -169,7 +169,7 @@ class _Peer:
         """Return when the Ack times out or the first backoff ends; None if no timer is needed."""
         if self.in_flight is not None:
             return self.deadline
-        if self.up and not self.asked and self.active:  # every active transfer is backing off
+        if self.up and not self.awaits_idle and self.active:  # every active transfer is backing off
             return min(transfer.not_before for transfer in self.active)
         return None
 
@@ -185,7 +185,7 @@ class BulkSender:
         self._settings = settings
         self._peers: dict[str, _Peer] = {}
         self._out: list[BulkEffect] = []
-        self._n_delivered = self._n_failed = self._n_pieces = self._n_resent = 0
+        self._n_delivered = self._n_failed = self._n_chunks = self._n_resent = 0
 
     def handle(self, input: BulkInput, now: float) -> list[BulkEffect]:
         """Process one input, and return the effects to carry out, in order.
@@ -198,12 +198,12 @@ class BulkSender:
                 self._on_submit(input, now)
             case Idle(name):
                 self._on_idle(name, now)
-            case Heard(name, answer):
-                self._on_heard(name, answer, now)
+            case BulkReplyReceived(name, reply):
+                self._on_reply(name, reply, now)
             case PeerUp(name):
                 peer = self._peers.setdefault(name, _Peer())
-                peer.up, peer.asked, peer.in_flight = True, False, None
-                self._go_on(name, peer, now)
+                peer.up, peer.awaits_idle, peer.in_flight = True, False, None
+                self._advance(name, peer, now)
             case PeerGone(name):
                 gone = self._peers.pop(name, None)
                 for transfer in [] if gone is None else gone.all():
@@ -224,7 +224,7 @@ class BulkSender:
         return BulkSenderStats(
             delivered=self._n_delivered,
             failed=self._n_failed,
-            pieces=self._n_pieces,
+            pieces=self._n_chunks,
             resent=self._n_resent,
             queued=len(queued),
             queued_bytes=sum(len(transfer.body) - transfer.acked for transfer in queued),
@@ -245,14 +245,14 @@ class BulkSender:
             self._end(submitted.peer, transfer, f"more than queue_bytes_max={settings.queue_bytes_max} would wait")
         else:
             peer.waiting.append(transfer)
-            self._go_on(submitted.peer, peer, now)
+            self._advance(submitted.peer, peer, now)
 
     def _on_idle(self, name: str, now: float) -> None:
         peer = self._peers.get(name)
-        if peer is None or not peer.asked:
+        if peer is None or not peer.awaits_idle:
             return
-        peer.asked = False
-        transfer = self._next(peer, now)
+        peer.awaits_idle = False
+        transfer = self._next_transfer(peer, now)
         if transfer is None:
             return
         start, end = transfer.acked, min(transfer.acked + self._settings.piece_bytes, len(transfer.body))
@@ -261,41 +261,43 @@ class BulkSender:
             transfer.hasher.update(transfer.body[transfer.hashed : end])
             transfer.hashed = end
         digest = transfer.hasher.digest() if end == len(transfer.body) else b""
-        self._n_pieces += 1
+        self._n_chunks += 1
         self._n_resent += end <= transfer.sent
         transfer.sent = max(transfer.sent, end)
         peer.in_flight, peer.deadline = transfer, now + self._settings.ack_timeout_s
-        self._out.append(BulkSend(name, Piece(transfer.id, transfer.protocol, len(transfer.body), start, data, digest)))
+        self._out.append(
+            BulkSend(name, BulkChunk(transfer.id, transfer.protocol, len(transfer.body), start, data, digest))
+        )
 
-    def _on_heard(self, name: str, answer: Ack | Refuse, now: float) -> None:
+    def _on_reply(self, name: str, reply: Ack | Refuse, now: float) -> None:
         peer = self._peers.get(name)
         transfer = None if peer is None else peer.in_flight
-        if peer is None or transfer is None or transfer.id != answer.transfer:
+        if peer is None or transfer is None or transfer.id != reply.transfer:
             return  # the reply came after our timeout, or the transfer has ended
-        if isinstance(answer, Refuse):
-            self._on_refused(name, peer, transfer, answer.code, now)
-        elif answer.received > transfer.sent:
+        if isinstance(reply, Refuse):
+            self._on_refused(name, peer, transfer, reply.code, now)
+        elif reply.received > transfer.sent:
             raise RemoteProtocolError(
-                f"{name} acknowledges {answer.received} bytes of bulk transfer {transfer.id}; {transfer.sent} were sent"
+                f"{name} acknowledges {reply.received} bytes of bulk transfer {transfer.id}; {transfer.sent} were sent"
             )
         else:
             peer.in_flight = None
-            transfer.acked = answer.received
-            if answer.received == len(transfer.body):
+            transfer.acked = reply.received
+            if reply.received == len(transfer.body):
                 peer.active.remove(transfer)
                 self._end(name, transfer, "")
-            elif answer.received > transfer.highest:
-                transfer.highest, transfer.attempts = answer.received, 0
+            elif reply.received > transfer.highest:
+                transfer.highest, transfer.attempts = reply.received, 0
             else:
-                self._tried_too_often(name, peer, transfer, "the peer keeps restarting the transfer")
-        self._go_on(name, peer, now)
+                self._count_failed_attempt(name, peer, transfer, "the peer keeps restarting the transfer")
+        self._advance(name, peer, now)
 
     def _on_refused(self, name: str, peer: _Peer, transfer: _Transfer, code: str, now: float) -> None:
         peer.in_flight = None
         if code != RefuseCode.BUSY:
             peer.active.remove(transfer)
             self._end(name, transfer, f"refused: {code}")
-        elif not self._tried_too_often(name, peer, transfer, "the peer is busy"):
+        elif not self._count_failed_attempt(name, peer, transfer, "the peer is busy"):
             transfer.not_before = now + self._settings.retry_s
 
     def _on_tick(self, now: float) -> None:
@@ -303,22 +305,27 @@ class BulkSender:
             transfer = peer.in_flight
             if transfer is not None and peer.deadline <= now:
                 peer.in_flight = None
-                self._tried_too_often(name, peer, transfer, "not acknowledged")
-            self._go_on(name, peer, now)
+                self._count_failed_attempt(name, peer, transfer, "not acknowledged")
+            self._advance(name, peer, now)
 
     # -- scheduling and completion
 
-    def _go_on(self, name: str, peer: _Peer, now: float) -> None:
+    def _advance(self, name: str, peer: _Peer, now: float) -> None:
         """Activate waiting transfers, and emit `WaitIdle` if a chunk is ready to be sent."""
         while peer.waiting and len(peer.active) < self._settings.active_max:
             peer.active.append(peer.waiting.popleft())
         if not peer.up and not peer.active:
             del self._peers[name]
-        elif peer.up and not peer.asked and peer.in_flight is None and any(t.not_before <= now for t in peer.active):
-            peer.asked = True
+        elif (
+            peer.up
+            and not peer.awaits_idle
+            and peer.in_flight is None
+            and any(t.not_before <= now for t in peer.active)
+        ):
+            peer.awaits_idle = True
             self._out.append(WaitIdle(name))
 
-    def _next(self, peer: _Peer, now: float) -> _Transfer | None:
+    def _next_transfer(self, peer: _Peer, now: float) -> _Transfer | None:
         """Return the next transfer in round-robin order that is not backing off."""
         for _ in range(len(peer.active)):
             transfer = peer.active[0]
@@ -327,7 +334,7 @@ class BulkSender:
                 return transfer
         return None
 
-    def _tried_too_often(self, name: str, peer: _Peer, transfer: _Transfer, reason: str) -> bool:
+    def _count_failed_attempt(self, name: str, peer: _Peer, transfer: _Transfer, reason: str) -> bool:
         """Count a failed attempt, and fail the transfer at `attempts_max`. Return whether it has failed."""
         transfer.attempts += 1
         if transfer.attempts < self._settings.attempts_max:

@@ -18,7 +18,6 @@ import math
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import as_future, cancel, start_task, stop_task
 from fdn.errors import Error
 from fdn.runtime.clocks.cluster_time import (
     TOLERANCE_S,
@@ -29,11 +28,12 @@ from fdn.runtime.clocks.cluster_time import (
     references_of,
 )
 from fdn.runtime.membership.view import Member, View
+from fdn.scopes.background import as_future, cancel, start_task, stop_task
 from fdn.transports.channel import Channel
 
 if TYPE_CHECKING:
-    from fdn.problems import Problem
     from fdn.runtime.control.control_plane import ControlPlane
+    from fdn.warnings.problems import Problem
 
 __all__ = ("ClusterClock",)
 
@@ -41,10 +41,10 @@ _log = logging.getLogger("fdn.runtime.cluster_clock")
 # The key of a counter in this node's gossiped record. It rises with each clock step, so that the members synchronise
 # again.
 _RECORD: Final = "clock"
-_ANSWER_S: Final = 2.0
+_REQUEST_TIMEOUT_S: Final = 2.0
 _RETRY_S: Final = 2.0
-_FRESH_S: Final = 60.0
-_WRONG_S: Final = 5.0  # a larger difference from the cluster's time is reported as a problem
+_SYNC_INTERVAL_S: Final = 60.0
+_SKEW_S_MAX: Final = 5.0  # a larger difference from the cluster's time is reported as a problem
 
 
 class ClusterClock:
@@ -53,7 +53,7 @@ class ClusterClock:
     Attributes:
         machine: Returns this machine's wall time, in seconds since 1970.
         is_confirmed: Whether the time rests on more than one clock, or on the clock of the only voter.
-        former_at: The last time that the node stored before this start, or 0.
+        last_stored_at: The last time that the node stored before this start, or 0.
         on_jump: Called on the control plane's loop after the cluster's time has jumped, or was first confirmed.
     """
 
@@ -63,7 +63,7 @@ class ClusterClock:
     def __init__(self, machine: Callable[[], float]) -> None:
         self.machine = machine
         self.is_confirmed = False
-        self.former_at = 0.0
+        self.last_stored_at = 0.0
         self.on_jump: Callable[[], object] = lambda: None
         self._monotonic: Callable[[], float] | None = None  # None unless the node runs
         self._offsets = (0.0, 0.0)  # (wall clock minus monotonic clock, cluster time minus wall clock)
@@ -73,7 +73,7 @@ class ClusterClock:
         self._seen: object = None
         self._changes = 0
         self._skipped_s = 0.0  # the total that tests have skipped; a skip may fall into a running synchronisation
-        self._comparing: asyncio.Task[None] | None = None
+        self._sync_task: asyncio.Task[None] | None = None
         self._is_due = False
 
     def now(self) -> float:
@@ -86,7 +86,7 @@ class ClusterClock:
         if (has_stepped or steady > self._stale_at) and not self._is_due:
             self._is_due = True
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._compare_soon)
+                self._loop.call_soon_threadsafe(self._sync_soon)
         if not has_stepped:
             return wall + correction_s
         return wall if self._is_alone else steady + own_s + correction_s
@@ -98,15 +98,15 @@ class ClusterClock:
 
     def describe(self) -> dict[str, float]:
         """Return the times for `fdn.node.info`."""
-        known = {"cluster_time": self.now()} if self.is_confirmed else {"former_time": self.former_at}
+        known = {"cluster_time": self.now()} if self.is_confirmed else {"former_time": self.last_stored_at}
         return {"time": self.machine()} | known
 
     def problems(self, node: str) -> "Iterator[Problem]":
         """Report this machine's clock if it differs from the cluster's time."""
-        from fdn.problems import Problem
         from fdn.runtime.parts.trends import rough_duration
+        from fdn.warnings.problems import Problem
 
-        if abs(ahead_s := self.machine() - self.now()) > _WRONG_S and abs(self._offsets[1]) > _WRONG_S:
+        if abs(ahead_s := self.machine() - self.now()) > _SKEW_S_MAX and abs(self._offsets[1]) > _SKEW_S_MAX:
             side = "ahead of" if ahead_s > 0 else "behind"
             yield Problem(
                 kind="clock_wrong",
@@ -127,18 +127,18 @@ class ClusterClock:
         self._offsets = self.machine() - monotonic(), 0.0
         self._monotonic = monotonic
         control.layers.append(self)
-        control.on_tick = self._look_for_step
+        control.on_tick = self._check_for_step
 
     async def settle(self) -> None:
-        """Wait for the synchronisation with the current members, up to `_ANSWER_S`."""
+        """Wait for the synchronisation with the current members, up to `_REQUEST_TIMEOUT_S`."""
         self.on_view(self._control.view())
-        if self._comparing is not None:
-            await asyncio.wait([self._comparing], timeout=_ANSWER_S)
+        if self._sync_task is not None:
+            await asyncio.wait([self._sync_task], timeout=_REQUEST_TIMEOUT_S)
 
     async def close(self) -> None:
         """Stop synchronising. The time keeps its last correction."""
         self._monotonic = None
-        await stop_task(self._comparing)
+        await stop_task(self._sync_task)
 
     def on_view(self, view: View) -> None:
         """Synchronise again if the reference nodes have changed, or one of their clocks has stepped."""
@@ -153,7 +153,7 @@ class ClusterClock:
         self._confirm(is_only_voter)
         if (seen, self._is_alone) != self._seen:
             self._seen = seen, self._is_alone
-            self._compare_soon()
+            self._sync_soon()
 
     def on_message(self, sender: str, protocol: str, body: Any) -> bool:
         """Return False: this layer has no protocol of its own."""
@@ -167,41 +167,41 @@ class ClusterClock:
             self.is_confirmed = True
             self.on_jump()
 
-    def _look_for_step(self) -> None:
+    def _check_for_step(self) -> None:
         """Schedule a synchronisation if the wall clock has stepped. `now` does that as a side effect."""
         if self._monotonic is not None and abs(self.machine() - self._monotonic() - self._offsets[0]) > TOLERANCE_S:
             self.now()
 
-    def _compare_soon(self) -> None:
+    def _sync_soon(self) -> None:
         self._is_due = True
-        if self._comparing is None and self._monotonic is not None:
-            work = self._compare_while_due(self._monotonic)
-            self._comparing = start_task(work, self._loop, name="fdn-clock", context=contextvars.Context())
+        if self._sync_task is None and self._monotonic is not None:
+            work = self._sync_while_due(self._monotonic)
+            self._sync_task = start_task(work, self._loop, name="fdn-clock", context=contextvars.Context())
 
-    async def _compare_while_due(self, monotonic: Callable[[], float]) -> None:
+    async def _sync_while_due(self, monotonic: Callable[[], float]) -> None:
         try:
             while self._is_due:
                 self._is_due = False
                 self._stale_at = math.inf
-                is_whole = await self._compare(monotonic)
-                self._stale_at = monotonic() + (_FRESH_S if is_whole else _RETRY_S)
+                is_complete = await self._sync(monotonic)
+                self._stale_at = monotonic() + (_SYNC_INTERVAL_S if is_complete else _RETRY_S)
         finally:
-            self._comparing = None
+            self._sync_task = None
 
-    async def _compare(self, monotonic: Callable[[], float]) -> bool:
+    async def _sync(self, monotonic: Callable[[], float]) -> bool:
         """Read the reference clocks, and adopt the agreed time. Return whether enough references have replied."""
         known_s = sum(self._offsets) - self._skipped_s
         own_s = self.machine() - monotonic() - self._skipped_s
         if self._is_alone:
-            self._follow(own_s, monotonic)
+            self._adopt_offset(own_s, monotonic)
             return True
         # keep the known time, but rebase it, so that only a further step of the own clock is detected
-        self._follow(known_s, monotonic)
+        self._adopt_offset(known_s, monotonic)
         links, references = self._control.links, self._references
-        asked = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
-        former_s = self.former_at - monotonic() - self._skipped_s
+        peers = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
+        former_s = self.last_stored_at - monotonic() - self._skipped_s
         readings = [ClockReading(own_s, former_s=former_s)] * any(it.me for it in references)
-        waiting = {as_future(self._read(node, known_s, monotonic)) for node in asked}
+        waiting = {as_future(self._read_clock(node, known_s, monotonic)) for node in peers}
         try:
             while waiting and not (readings[1:] and _is_decided(readings, len(references))):
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -210,15 +210,15 @@ class ClusterClock:
             cancel(*waiting)
         if readings:
             offset_s, is_confirmed = agreed_offset(readings, known_s if self.is_confirmed else None)
-            self._follow(offset_s, monotonic)
+            self._adopt_offset(offset_s, monotonic)
             self._confirm(is_confirmed)
         return len(readings) == len(references) or _is_decided(readings, len(references))
 
-    async def _read(self, node: str, known_s: float, monotonic: Callable[[], float]) -> ClockReading | None:
+    async def _read_clock(self, node: str, known_s: float, monotonic: Callable[[], float]) -> ClockReading | None:
         """Request one node's clocks, and return them as offsets. Return None if there is no valid reply."""
         began = monotonic() + self._skipped_s
         try:
-            info = await self._control.requests.request(node, "fdn.node.info", None, _ANSWER_S)
+            info = await self._control.requests.request(node, "fdn.node.info", None, _REQUEST_TIMEOUT_S)
         except Error:
             return None
         ended = monotonic() + self._skipped_s
@@ -232,7 +232,7 @@ class ClusterClock:
             return None
         return ClockReading(machine_s, offset_of(info.get("cluster_time")), offset_of(info.get("former_time")))
 
-    def _follow(self, offset_s: float, monotonic: Callable[[], float]) -> None:
+    def _adopt_offset(self, offset_s: float, monotonic: Callable[[], float]) -> None:
         """Set the cluster's time to the monotonic clock plus `offset_s`, and announce a step or a jump."""
         own_s = self.machine() - monotonic()
         correction_s = offset_s + self._skipped_s - own_s
@@ -240,7 +240,7 @@ class ClusterClock:
         before, self._offsets = self._offsets, (own_s, correction_s)
         has_stepped = abs(own_s - before[0]) > TOLERANCE_S
         has_jumped = abs(own_s + correction_s - sum(before)) > 2 * TOLERANCE_S
-        if abs(correction_s) > _WRONG_S >= abs(before[1]):
+        if abs(correction_s) > _SKEW_S_MAX >= abs(before[1]):
             _log.warning("this machine's clock differs from the cluster's time by %+.0f s", -correction_s)
         if has_stepped or has_jumped:
             self._changes += 1

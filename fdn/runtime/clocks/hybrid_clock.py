@@ -10,7 +10,7 @@ from typing import Final
 __all__ = ("HybridClock", "wall_ms_of")
 
 _COUNT_BITS: Final = 16
-_HEARD_MAX: Final = 1 << 62  # in the year 4199; a later remote time does not move our clock
+_REMOTE_TIME_MAX: Final = 1 << 62  # in the year 4199; a later remote time does not move our clock
 
 
 class HybridClock:
@@ -24,9 +24,9 @@ class HybridClock:
         self._last = max(self._last + 1, wall_ms << _COUNT_BITS)
         return self._last
 
-    def heard(self, time: int) -> None:
+    def observe(self, time: int) -> None:
         """Advance the clock with a time received from another node."""
-        if time < _HEARD_MAX:
+        if time < _REMOTE_TIME_MAX:
             self._last = max(self._last, time)
 
 

@@ -12,14 +12,14 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.background import cancel, start_task
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Unreachable
-from fdn.repetition import repeat
 from fdn.runtime.control.control_plane import ControlPlane
-from fdn.runtime.control.control_requests import decode_answer
+from fdn.runtime.control.control_requests import decode_reply
 from fdn.runtime.loops.plane_thread import PlaneHost
 from fdn.runtime.membership.view import Member, View
+from fdn.scopes.background import cancel, start_task
 from fdn.settings import CallSettings
+from fdn.system_requests.retry import with_retries
 
 __all__ = ("AskAll", "ClusterAnswers", "MemberSelection", "Merge", "MissingAnswer")
 
@@ -98,9 +98,9 @@ class AskAll:
         self._merge = merge
         self._merged = initial
         self._selected = _select(control.last_view, members)
-        self._answers: dict[str, Any] = {}
+        self._replies: dict[str, Any] = {}
         self._missing: dict[str, MissingAnswer] = {}
-        self._window = asyncio.Semaphore(settings.ask_all_concurrency)
+        self._slots = asyncio.Semaphore(settings.ask_all_concurrency)
         # A silent member loses its concurrency slot after this time, so all requests are sent within half the timeout.
         self._slot_s = self._timeout_s / 2 / max(1, math.ceil(len(self._selected) / settings.ask_all_concurrency))
 
@@ -121,19 +121,19 @@ class AskAll:
         for outcome in outcomes:
             if isinstance(outcome, Exception):
                 raise outcome
-        answers = dict(sorted(self._answers.items()))
-        missing = {name: self._why_missing(name) for name in sorted(self._selected.keys() - answers.keys())}
-        return ClusterAnswers(tuple(answers), missing, answers if self._merge is None else {}, self._merged)
+        replies = dict(sorted(self._replies.items()))
+        missing = {name: self._why_missing(name) for name in sorted(self._selected.keys() - replies.keys())}
+        return ClusterAnswers(tuple(replies), missing, replies if self._merge is None else {}, self._merged)
 
     async def _collect(self, name: str, member: Member, ends_at: float) -> None:
         """Store or merge one member's reply, or record why it is missing."""
         try:
-            body = await self._ask_in_turn(member, ends_at)
+            body = await self._request_in_slot(member, ends_at)
             if len(body) > self._bytes_left:
                 detail = f"the answer has {len(body)} bytes, and {self._bytes_left} bytes of bytes_max are left"
                 self._missing[name] = MissingAnswer("too_large", detail)
                 return
-            answer = decode_answer(body)
+            reply = decode_reply(body)
         except Error as error:
             if isinstance(error, DeadlineExceeded | Unreachable) and not error.node:
                 self._missing[name] = MissingAnswer("silent", error.message)
@@ -142,25 +142,25 @@ class AskAll:
             return
         self._bytes_left -= len(body)
         if self._merge is not None:
-            self._merged, answer = self._merge(self._merged, member, answer), None
-        self._answers[name] = answer
+            self._merged, reply = self._merge(self._merged, member, reply), None
+        self._replies[name] = reply
 
-    async def _ask_in_turn(self, member: Member, ends_at: float) -> msgspec.Raw:
+    async def _request_in_slot(self, member: Member, ends_at: float) -> msgspec.Raw:
         """Send the request once a concurrency slot is free. The slot is released after `_slot_s` at the latest."""
-        await self._window.acquire()
+        await self._slots.acquire()
 
         def release() -> None:
             if not slot.cancelled():
                 slot.cancel()
-                self._window.release()
+                self._slots.release()
 
         slot: asyncio.TimerHandle = asyncio.get_running_loop().call_later(self._slot_s, release)
         try:
-            return await self._ask(member, ends_at)
+            return await self._send_request(member, ends_at)
         finally:
             release()
 
-    async def _ask(self, member: Member, ends_at: float) -> msgspec.Raw:
+    async def _send_request(self, member: Member, ends_at: float) -> msgspec.Raw:
         """Send the request to one member. Retry while the member is live and has no link, until `ends_at`."""
         loop, requests = asyncio.get_running_loop(), self._control.requests
 
@@ -174,7 +174,7 @@ class AskAll:
             is_unsent = isinstance(error, Unreachable) and error.retryable and not error.node
             return is_unsent and not requests.is_closed and self._current(member).status in _LIVING
 
-        return await repeat(attempt, _RESEND_S, when=lacks_link, limit_s=ends_at - loop.time())
+        return await with_retries(attempt, _RESEND_S, when=lacks_link, limit_s=ends_at - loop.time())
 
     def _current(self, member: Member) -> Member:
         """Return the member as the newest view shows it."""

@@ -12,9 +12,9 @@ from typing import Final, assert_never
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel
 from fdn.runtime.bulk import (
     Ack,
+    BulkChunk,
     BulkReceiver,
     BulkReceiverStats,
     BulkSender,
@@ -24,15 +24,15 @@ from fdn.runtime.bulk import (
     Idle,
     PeerGone,
     PeerUp,
-    Piece,
     Refuse,
     Submit,
     WaitIdle,
     decode,
     encode,
 )
-from fdn.runtime.bulk.sender import BulkEffect, BulkInput, BulkSend, Heard, Tick
+from fdn.runtime.bulk.sender import BulkEffect, BulkInput, BulkReplyReceived, BulkSend, Tick
 from fdn.runtime.control.control_links import ControlLinks
+from fdn.scopes.background import cancel
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -113,14 +113,14 @@ class ControlBulk:
         """
         message = decode(body)
         match message:
-            case Piece():
-                answer, delivered = self._receiver.on_piece(peer, message, self._loop.time())
-                self._links.send(peer, Channel.GOSSIP, _envelope(answer), self._endpoint_of(peer))
+            case BulkChunk():
+                reply, delivered = self._receiver.on_chunk(peer, message, self._loop.time())
+                self._links.send(peer, Channel.GOSSIP, _envelope(reply), self._endpoint_of(peer))
                 self._set_timer()
                 if delivered is not None:
                     self._deliver(peer, delivered.protocol, delivered.body)
             case Ack() | Refuse():
-                self._feed(Heard(peer, message))
+                self._feed(BulkReplyReceived(peer, message))
             case _:
                 assert_never(message)
 
@@ -154,8 +154,8 @@ class ControlBulk:
             case WaitIdle(peer):
                 self._links.reach(peer, Channel.GOSSIP, self._endpoint_of(peer))
                 self._links.when_idle(peer, Channel.GOSSIP, lambda: self._feed(Idle(peer)))
-            case BulkSend(peer, piece):
-                self._links.send(peer, Channel.GOSSIP, _envelope(piece))
+            case BulkSend(peer, chunk):
+                self._links.send(peer, Channel.GOSSIP, _envelope(chunk))
             case Ended(peer, transfer, protocol, reason):
                 if reason:
                     _log.warning(
@@ -184,5 +184,5 @@ class ControlBulk:
         self._feed(Tick())
 
 
-def _envelope(message: Ack | Refuse | Piece) -> Envelope:
+def _envelope(message: Ack | Refuse | BulkChunk) -> Envelope:
     return Envelope(Kind.CORE, BULK, body=msgspec.Raw(encode(message)))

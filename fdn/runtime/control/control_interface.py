@@ -34,10 +34,10 @@ class DataPlaneSide(Protocol):
             `ControlPlane.on_beat`.
         """
 
-    def where(self) -> str:
+    def blocking_code(self) -> str:
         """Describe the code that is blocking the user's loop, for logs and operators."""
 
-    def holder(self) -> tuple[str, bool]:
+    def blocking_work(self) -> tuple[str, bool]:
         """Return a name for the work that blocks the user's loop, and whether that work has no waiting caller."""
 
 

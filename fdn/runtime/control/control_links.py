@@ -9,7 +9,7 @@ sessions, so a reply to a member travels on the replier's own link. There are fo
 - A *seed dial* is a single attempt to reach a bare endpoint, of a seed or of a member declared dead. If the handshake
   succeeds, the connection becomes that node's link.
 - A *claimed-address* link leads to the address in a node's HELLO while membership has another address; see
-  `send_aside`.
+  `send_to_claimed`.
 """
 
 import asyncio
@@ -19,14 +19,14 @@ from typing import Protocol
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
-from fdn.runtime.links.greeting import Greeter
-from fdn.runtime.links.link import CROWD_PATIENCE, Link
+from fdn.runtime.links.greeter import Greeter
+from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link
 from fdn.runtime.links.sessions import Session, Sessions, SessionsStats
 from fdn.runtime.membership.mesh_pacer import MeshPacer
+from fdn.scopes.background import cancel
 from fdn.settings import LinkSettings
-from fdn.topologies.sizes import LARGE_MEMBERS
+from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.transports.channel import Channel
 from fdn.transports.transport import (
     Batch,
@@ -56,17 +56,17 @@ DIRECT_LANE = 1
 _DIRECT_BYTES_MAX = 128 * 1024  # of a reply on such a connection; every frame limit is higher
 NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node is joining, has no member list yet, and can wait for one
 _CORE = int(Kind.CORE)
-_ASIDES_MAX = 64
-_SILENT_MAX = 1024  # unreachable endpoints whose last failure is remembered
+_CLAIMED_LINKS_MAX = 64
+_DIAL_FAILURES_MAX = 1024  # unreachable endpoints whose last failure is remembered
 UNDELIVERED = "the dial got no answer"
-_PASSING_MAX = 1024  # transient links at a time
-_PASSING_S = 2.5  # a transient link is closed after this long without a message
+_TRANSIENT_MAX = 1024  # transient links at a time
+_TRANSIENT_IDLE_S = 2.5  # a transient link is closed after this long without a message
 
 
 class LinksOwner(Protocol):
     """The receiver of link events: the control plane's driver."""
 
-    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
+    def on_handshake(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         """Handle a handshake, which proves that the node is alive. For `is_newcomer`, see `NEWCOMER_FEATURE`."""
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
@@ -100,7 +100,7 @@ class ControlLinks:
     Args:
         publish: Publishes a fact.
         owner: Receives the events of all links and sessions.
-        is_patient: Returns whether peers are expected to be slow, as in a join storm. Timeouts are then extended.
+        is_cluster_slow: Returns whether peers are expected to be slow, as in a join storm. Timeouts are then extended.
         has_joiners: Returns whether joiners wait for admission by this node. Transient links then stay open.
     """
 
@@ -114,11 +114,11 @@ class ControlLinks:
         rng: random.Random,
         publish: Callable[[Fact], None],
         owner: LinksOwner,
-        is_patient: Callable[[], bool] = bool,
+        is_cluster_slow: Callable[[], bool] = bool,
         has_joiners: Callable[[], bool] = bool,
     ) -> None:
         self._has_joiners = has_joiners
-        self._is_patient = is_patient
+        self._is_cluster_slow = is_cluster_slow
         self._transport = transport
         self._greeter = greeter
         self._settings = settings
@@ -129,11 +129,11 @@ class ControlLinks:
         self._listeners: dict[Channel, Listener] = {}
         self._links: dict[tuple[str, Channel], Link] = {}
         self._dials: dict[str, Link] = {}  # seed dials in flight, by endpoint
-        self._silent: dict[str, str] = {}  # the last reported dial failure, by endpoint
+        self._dial_failures: dict[str, str] = {}  # the last reported dial failure, by endpoint
         self._wanted: dict[str, Mapping[str, str]] = {}  # the endpoints of the overlay's neighbours, by node
         self._features: dict[str, tuple[str, ...]] = {}  # the features in the WELCOME of each member's gossip link
-        self._asides: dict[tuple[str, Channel], Link] = {}  # claimed-address links; see `send_aside`
-        self._passing: dict[Link, int] = {}  # transient links, each with its count of sent messages at the last sweep
+        self._claimed_links: dict[tuple[str, Channel], Link] = {}  # claimed-address links; see `send_to_claimed`
+        self._transient: dict[Link, int] = {}  # transient links, each with its count of sent messages at the last sweep
         self._sweeper: asyncio.TimerHandle | None = None
         self._skipped_sweeps = 0
         self._pacer = MeshPacer(loop, rng, self._open)
@@ -182,7 +182,7 @@ class ControlLinks:
         elif not self.is_open(node) or node not in self._wanted:
             self._gossip_only.add(node)
         self._wanted[node] = endpoints
-        self._close_asides(node)
+        self._close_claimed_links(node)
         if paced:
             self._paced.add(node)
         if paced and not self.has(node):
@@ -200,14 +200,14 @@ class ControlLinks:
             endpoint = endpoints.get(channel.value, "")
             link = self._links.get((node, channel))
             if link is not None and link.endpoint != endpoint and endpoint:
-                self._passing.pop(link, None)
+                self._transient.pop(link, None)
                 link.close()
                 link = None
             if link is None and endpoint:
                 link = self._make(node, channel, endpoint, kept=True)
             if link is not None:
                 link.kept = True
-                self._passing.pop(link, None)
+                self._transient.pop(link, None)
                 link.open()
                 link.redial_now()
         if self.are_open(node):
@@ -218,7 +218,7 @@ class ControlLinks:
         self.release(node, goodbye)
         self._sessions.drop_peer(node)
 
-    def moved(self, node: str, endpoints: Mapping[str, str]) -> None:
+    def on_moved(self, node: str, endpoints: Mapping[str, str]) -> None:
         """Drop the links and sessions of a node's former address. Its new sessions stay: they carry its join."""
         self.release(node, "")
         for session in self._sessions.open_sessions():
@@ -229,7 +229,7 @@ class ControlLinks:
         """Close the links to this node. Its sessions stay open."""
         was_wanted = self._wanted.pop(node, None) is not None
         self._features.pop(node, None)
-        self._close_asides(node)
+        self._close_claimed_links(node)
         self._gossip_only.discard(node)
         self._paced.discard(node)
         was_waiting = node in self._pacer
@@ -239,7 +239,7 @@ class ControlLinks:
         for channel in CONTROL_CHANNELS:
             link = self._links.pop((node, channel), None)
             if link is not None:
-                self._passing.pop(link, None)
+                self._transient.pop(link, None)
                 link.close(goodbye)
         self._owner.on_links_changed()
 
@@ -272,8 +272,8 @@ class ControlLinks:
         if (node, channel) not in self._links and node in self._pacer:
             self._open(node)
         link = self._links.get((node, channel))
-        if link is None and endpoint and len(self._passing) < _PASSING_MAX:
-            self._pass(link := self._make(node, channel, endpoint, kept=False))
+        if link is None and endpoint and len(self._transient) < _TRANSIENT_MAX:
+            self._mark_transient(link := self._make(node, channel, endpoint, kept=False))
             link.open()
         return link
 
@@ -288,27 +288,27 @@ class ControlLinks:
             return False
         return session.listener.send(session.source, Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body)))
 
-    def said_endpoint(self, node: str, channel: Channel) -> str:
+    def claimed_endpoint(self, node: str, channel: Channel) -> str:
         """Return the endpoint that a node advertised in the newest HELLO of its open sessions, or an empty string."""
         identity = self._sessions.identity_of(node)
         return "" if identity is None else identity.endpoints.get(channel.value, "")
 
-    def send_aside(self, node: str, channel: Channel, envelope: Envelope, endpoint: str) -> bool:
+    def send_to_claimed(self, node: str, channel: Channel, envelope: Envelope, endpoint: str) -> bool:
         """Send to the address that a node claims, while membership has another address for it. Never waits.
 
         That happens if a membership claim was forged, or the node's data directory was restored from a copy. Membership
         then holds a higher incarnation at a wrong address. The node can learn of that claim only at its real address,
         and then refutes it.
         """
-        link = self._asides.get((node, channel))
+        link = self._claimed_links.get((node, channel))
         if link is not None and link.endpoint != endpoint:
             link.close()
             link = None
         if link is None:
-            if len(self._asides) >= _ASIDES_MAX:
+            if len(self._claimed_links) >= _CLAIMED_LINKS_MAX:
                 self.unsent += 1
                 return False
-            link = self._asides[node, channel] = self._new_link(node, channel, endpoint, kept=False)
+            link = self._claimed_links[node, channel] = self._new_link(node, channel, endpoint, kept=False)
         if link.send_exempt(envelope):
             return True
         self.unsent += 1
@@ -352,7 +352,7 @@ class ControlLinks:
 
     def open_to(self, feature: str) -> list[str]:
         """Return the peers that support a feature and have open links on both channels."""
-        return [node for node, said in self._features.items() if feature in said and self.are_open(node)]
+        return [node for node, features in self._features.items() if feature in features and self.are_open(node)]
 
     def down(self) -> list[str]:
         """Return the neighbours for which `is_down` is true."""
@@ -370,7 +370,7 @@ class ControlLinks:
         """Whether a member is known not to support a feature. False until our gossip link to it has opened."""
         return node in self._features and feature not in self._features[node]
 
-    def speaks(self, node: str, feature: str) -> bool:
+    def supports(self, node: str, feature: str) -> bool:
         """Whether a member announced a feature when our gossip link to it last opened."""
         return feature in self._features.get(node, ())
 
@@ -390,28 +390,28 @@ class ControlLinks:
         """
         for session in self._sessions.open_sessions():
             if session.is_client and only in ("", session.peer):
-                session.answer(envelope)
+                session.reply(envelope)
 
     def probe_clients(self, clients: Collection[str], probe: Envelope) -> set[str]:
         """Send `probe` to these clients, and return those whose connection has not ended."""
         sessions = [it for it in self._sessions.open_sessions() if it.is_client and it.peer in clients]
         return {it.peer for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone}
 
-    def judge_keys(self) -> None:
+    def recheck_keys(self) -> None:
         """End the sessions and connections whose key is not authorised any more. Call it when the keys change."""
-        self._sessions.judge_keys()
-        for link in [*self._links.values(), *self._asides.values()]:
-            link.judge_key()
+        self._sessions.recheck_keys()
+        for link in [*self._links.values(), *self._claimed_links.values()]:
+            link.recheck_key()
 
     def close(self, goodbye: str) -> None:
         """Close all links with a BYE. The transport stays open."""
         cancel(self._sweeper)
-        self._passing.clear()
+        self._transient.clear()
         self._pacer.close()
-        for link in [*self._links.values(), *self._dials.values(), *self._asides.values()]:
+        for link in [*self._links.values(), *self._dials.values(), *self._claimed_links.values()]:
             link.close(goodbye)
         self._links.clear()
-        self._asides.clear()
+        self._claimed_links.clear()
         self._dials.clear()
 
     def link_stats(self) -> dict[str, ConnectionStats]:
@@ -445,14 +445,14 @@ class ControlLinks:
         if session.is_client or session.lane == DIRECT_LANE:
             return
         identity = session.hello.identity
-        session.answer = lambda envelope: self._answer(session, envelope)
-        self._compare(identity, session.hello.fingerprint)
+        session.reply = lambda envelope: self._reply(session, envelope)
+        self._check_fingerprint(identity, session.hello.fingerprint)
         link = self._links.get((session.peer, session.channel))
         if link is not None:
             link.redial_now()  # the peer has just proved that it is alive
-        self._owner.on_met(identity, True, NEWCOMER_FEATURE in session.hello.features)
+        self._owner.on_handshake(identity, True, NEWCOMER_FEATURE in session.hello.features)
 
-    def _answer(self, session: Session, envelope: Envelope) -> None:
+    def _reply(self, session: Session, envelope: Envelope) -> None:
         """Reply to a member on our own link to it, which is dialled if necessary."""
         endpoint = session.hello.identity.endpoints.get(session.channel.value, "")
         self.send(session.peer, session.channel, envelope, endpoint)
@@ -483,22 +483,24 @@ class ControlLinks:
             loop=self._loop,
             rng=self._rng,
         )
-        link.patience = lambda: CROWD_PATIENCE if endpoint in self._slow or self._is_patient() else 1
+        link.timeout_factor = lambda: (
+            JOIN_STORM_TIMEOUT_FACTOR if endpoint in self._slow or self._is_cluster_slow() else 1
+        )
         return link
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
         self._slow.discard(link.endpoint)
         identity = welcome.identity
-        self._compare(identity, welcome.fingerprint)
+        self._check_fingerprint(identity, welcome.fingerprint)
         if not link.peer:
-            self._silent.pop(link.endpoint, None)
+            self._dial_failures.pop(link.endpoint, None)
             del self._dials[link.endpoint]
-            self._take_over(link, identity)
+            self._adopt_dial(link, identity)
             self._owner.on_seed(link.endpoint, identity)
             if identity.node == self._greeter.identity.node:
                 return
-        if link.connection is None or self._is_aside(link):  # a redundant seed dial, or a claimed-address link
-            self._owner.on_met(identity, False)
+        if link.connection is None or self._is_claimed_link(link):  # a redundant seed dial, or a claimed-address link
+            self._owner.on_handshake(identity, False)
             return
         if link.channel is Channel.GOSSIP:
             self._features[identity.node] = welcome.features
@@ -506,10 +508,10 @@ class ControlLinks:
             self._pacer.done(identity.node)
         self._publish(LinkUp(self._loop.time(), identity.node, link.channel.value, link.endpoint))
         self._owner.on_links_changed()
-        self._owner.on_met(identity, False)
+        self._owner.on_handshake(identity, False)
         self._owner.on_link_up(identity.node, link.channel)
 
-    def _take_over(self, link: Link, identity: Identity) -> None:
+    def _adopt_dial(self, link: Link, identity: Identity) -> None:
         """Adopt a seed dial's connection as the node's link.
 
         Close it if an open link exists, or it leads back to us.
@@ -520,13 +522,13 @@ class ControlLinks:
             link.close("not needed")
             return
         if former is not None:
-            self._passing.pop(former, None)
+            self._transient.pop(former, None)
             link.replace(former)
         link.peer = identity.node
         link.kept = identity.node in self._wanted and identity.node not in self._gossip_only
         self._links[key] = link
         if not link.kept:
-            self._pass(link)
+            self._mark_transient(link)
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
@@ -542,21 +544,21 @@ class ControlLinks:
         elif link.kept:
             self._owner.on_link_down(link.peer, link.channel, refused.reason)
         else:
-            self._let_go(link)
+            self._discard(link)
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
         self._end_turn(link.peer)
         if not link.peer:
             self._slow.discard(link.endpoint)
-            if event.kind is EventKind.UNREACHABLE and link.was_connected and len(self._slow) < _SILENT_MAX:
+            if event.kind is EventKind.UNREACHABLE and link.was_connected and len(self._slow) < _DIAL_FAILURES_MAX:
                 self._slow.add(link.endpoint)
             self._dials.pop(link.endpoint, None)
             link.close()
-            self._on_silence(link.endpoint, event.detail or event.kind.value)
+            self._report_dial_failure(link.endpoint, event.detail or event.kind.value)
             self._owner.on_seed(link.endpoint, event)
             return
-        if self._is_aside(link):
-            self._let_go(link)
+        if self._is_claimed_link(link):
+            self._discard(link)
             return
         if was_open:
             reason = f"{event.kind.value}{': ' if event.detail else ''}{event.detail}"
@@ -570,10 +572,10 @@ class ControlLinks:
                 link.redial_late()  # every member of a large mesh dials this address, and one refusal is proof enough
             self._owner.on_link_down(link.peer, link.channel, event.detail or event.kind.value)
         else:
-            self._let_go(link)
+            self._discard(link)
         # A seed loses hundreds of links in a join storm. Only its neighbours and its waiting joiners need to probe it
         # then.
-        leaves_to_neighbours = self._is_patient() and not self._greeter.has_feature(NEWCOMER_FEATURE)
+        leaves_to_neighbours = self._is_cluster_slow() and not self._greeter.has_feature(NEWCOMER_FEATURE)
         if link.kept or event.kind is EventKind.REFUSED or (was_open and not leaves_to_neighbours):
             # otherwise the link was dialled for a probe, which reports its own timeout
             self._owner.on_evidence(link.peer, event)
@@ -585,31 +587,31 @@ class ControlLinks:
             self._pacer.done(node)
             self._owner.on_links_changed()
 
-    def _on_silence(self, endpoint: str, why: str) -> None:
+    def _report_dial_failure(self, endpoint: str, why: str) -> None:
         """Publish `DialFailed` for an endpoint, unless the previous attempt failed for the same reason."""
-        if self._silent.pop(endpoint, "") != why:
+        if self._dial_failures.pop(endpoint, "") != why:
             self._publish(DialFailed(self._loop.time(), endpoint, why))
-        if len(self._silent) >= _SILENT_MAX:
-            del self._silent[next(iter(self._silent))]
-        self._silent[endpoint] = why
+        if len(self._dial_failures) >= _DIAL_FAILURES_MAX:
+            del self._dial_failures[next(iter(self._dial_failures))]
+        self._dial_failures[endpoint] = why
 
     def on_link_batch(self, link: Link, batch: Batch) -> None:
         """Drop the batch. Nodes reply on their own links, so nothing is expected on ours."""
 
-    def _is_aside(self, link: Link) -> bool:
-        return self._asides.get((link.peer, link.channel)) is link
+    def _is_claimed_link(self, link: Link) -> bool:
+        return self._claimed_links.get((link.peer, link.channel)) is link
 
-    def _close_asides(self, node: str) -> None:
+    def _close_claimed_links(self, node: str) -> None:
         for channel in CONTROL_CHANNELS:
-            link = self._asides.pop((node, channel), None)
+            link = self._claimed_links.pop((node, channel), None)
             if link is not None:
                 link.close()
 
-    def _pass(self, link: Link) -> None:
+    def _mark_transient(self, link: Link) -> None:
         """Mark a link as transient, so that `_sweep` closes it when it is idle."""
-        self._passing[link] = -1
+        self._transient[link] = -1
         if self._sweeper is None:
-            self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
+            self._sweeper = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
 
     def _sweep(self) -> None:
         """Close the transient links that have sent nothing since the last sweep.
@@ -617,28 +619,28 @@ class ControlLinks:
         During a join storm most sweeps are skipped, because the links would be redialled.
         """
         self._sweeper = None
-        self._skipped_sweeps = (self._skipped_sweeps + 1) % CROWD_PATIENCE if self._is_patient() else 0
-        for link, sent_before in [] if self._skipped_sweeps or self._has_joiners() else list(self._passing.items()):
+        self._skipped_sweeps = (self._skipped_sweeps + 1) % JOIN_STORM_TIMEOUT_FACTOR if self._is_cluster_slow() else 0
+        for link, sent_before in [] if self._skipped_sweeps or self._has_joiners() else list(self._transient.items()):
             sent = -1 if link.connection is None else link.connection.stats().messages_sent
             if link.connection is not None and sent == sent_before:
-                self._let_go(link, "not needed")
+                self._discard(link, "not needed")
                 self._owner.on_links_changed()
             else:
-                self._passing[link] = sent
-        if self._passing:
-            self._sweeper = self._loop.call_later(_PASSING_S, self._sweep)
+                self._transient[link] = sent
+        if self._transient:
+            self._sweeper = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
 
-    def _let_go(self, link: Link, goodbye: str = "") -> None:
+    def _discard(self, link: Link, goodbye: str = "") -> None:
         """Close and forget a link that is not kept."""
-        self._passing.pop(link, None)
-        if self._is_aside(link):
-            del self._asides[link.peer, link.channel]
+        self._transient.pop(link, None)
+        if self._is_claimed_link(link):
+            del self._claimed_links[link.peer, link.channel]
             link.close()
         if self._links.get((link.peer, link.channel)) is link:
             del self._links[link.peer, link.channel]
             link.close(goodbye)
 
-    def _compare(self, identity: Identity, theirs: str) -> None:
+    def _check_fingerprint(self, identity: Identity, theirs: str) -> None:
         """Publish `SettingsDiffer` if a peer's fingerprint of the shared settings differs from ours."""
         if theirs and theirs != self._greeter.fingerprint:
             self._publish(SettingsDiffer(self._loop.time(), identity.node, theirs, self._greeter.fingerprint))

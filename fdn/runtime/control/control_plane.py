@@ -22,7 +22,7 @@ from typing import Any, assert_never
 
 import msgspec
 
-from fdn.runtime.control.broadcasting import BROADCAST, Broadcasting
+from fdn.runtime.control.broadcaster import BROADCAST, Broadcaster
 from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
 from fdn.runtime.control.control_links import DIRECT_FEATURE, NEWCOMER_FEATURE, ControlLinks
@@ -31,35 +31,35 @@ from fdn.runtime.control.member_sender import MemberSender
 from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
-from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
-from fdn.runtime.loops.pump import CorePump, Driven
-from fdn.runtime.membership.admitting import RECORDS, SWIM, Admitting
-from fdn.runtime.membership.advising import Advising
+from fdn.runtime.loops.pump import CorePump, DrivenCore
+from fdn.runtime.membership.advisor_driver import AdvisorDriver
+from fdn.runtime.membership.batch_admission import RECORDS, SWIM, BatchAdmission
 from fdn.runtime.membership.cluster_view import DecodedRecords, make_view
-from fdn.runtime.membership.duplicates import DuplicateWatch, lives_elsewhere
+from fdn.runtime.membership.duplicate_nodes import DuplicateWatch, lives_elsewhere
 from fdn.runtime.membership.joiner import Joiner
 from fdn.runtime.membership.member_claims import (
     claim_of,
     is_live,
-    is_ours_to_tell,
     is_restarted,
     log_refutation,
-    name_objection,
+    name_refusal,
+    should_broadcast,
 )
 from fdn.runtime.membership.member_facts import MemberReports
-from fdn.runtime.membership.overlays import OVERLAY, OVERLAY_FEATURE, Overlays
+from fdn.runtime.membership.network_partition import CutOffNotices
+from fdn.runtime.membership.overlay_driver import OVERLAY, OVERLAY_FEATURE, OverlayDriver
 from fdn.runtime.membership.own_record import OwnRecord
-from fdn.runtime.membership.sides import CutOffNotices
 from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.runtime.membership.view_pacer import ViewPacer
 from fdn.settings import Settings
 from fdn.topologies import records, relay, swim, switching
 from fdn.topologies.anti_entropy import Message as RecordsMessage
+from fdn.topologies.cluster_sizes import HUGE_MEMBERS, LARGE_MEMBERS
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
-from fdn.topologies.sizes import HUGE_MEMBERS, LARGE_MEMBERS
 from fdn.topologies.swim.messages import Gossip, PushPull
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
@@ -76,8 +76,8 @@ _EVIDENCE = {
     EventKind.FAILED: swim.EvidenceKind.UNREACHABLE,
 }
 _RECORDS_SLACK_S = 1.0  # an anti-entropy round may wait this long, to share a wake-up with a probe
-_CHORES_WAIT_S = 2.0  # after a death on a starved machine, anti-entropy and dials to dead members wait this long
-_ROUTES_PAUSE_S = 0.5
+_BACKGROUND_DELAY_S = 2.0  # after a death on a starved machine, anti-entropy and dials to dead members wait this long
+_LINK_REPORT_DELAY_S = 0.5
 _FIRST_NEIGHBOUR_S = 60.0  # the first view of a huge cluster waits this long for a link to a neighbour
 _READ_S_MAX = 0.1  # after a stall of this loop: time to read pending replies, before any peer is suspected
 _encode = msgspec.msgpack.Encoder().encode
@@ -94,7 +94,7 @@ class ControlPlane:
 
     Args:
         identity: This node's identity; the endpoints are filled in by `start`.
-        greeter: Builds and checks this plane's handshakes. It is expected to consult `object_to` for each HELLO.
+        greeter: Builds and checks this plane's handshakes. It is expected to consult `check_hello` for each HELLO.
         data_side: Carries views, facts and heartbeats to the user's loop.
         is_overloaded: Returns whether the machine has far more runnable threads than processors just now.
 
@@ -124,9 +124,9 @@ class ControlPlane:
         self._loop = loop
         self._rng = rng
         self._data_side = data_side
-        self._pump = CorePump(loop, self._settle)
+        self._pump = CorePump(loop, self._on_settled)
         self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self._is_starved_now)
-        self.fact = self.tell = self._views.tell  # publishes a fact on the user's loop
+        self.fact = self.publish_fact = self._views.publish_fact  # publishes a fact on the user's loop
         self.links = ControlLinks(
             transport=transport,
             greeter=greeter,
@@ -135,28 +135,28 @@ class ControlPlane:
             rng=rng,
             publish=self.fact,
             owner=self,
-            is_patient=self._is_patient,
+            is_cluster_slow=self._is_cluster_slow,
             has_joiners=lambda: self._swim is not None and bool(self._swim.waiting),
         )
         make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
         self.duplicates = DuplicateWatch(greeter, loop, make_link)
-        self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_request)
+        self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_envelope)
         self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk, endpoint_of=self._gossip_endpoint)
-        self.overlays: Overlays | None = None
-        self.advising: Advising | None = None
-        self._broadcasting: Broadcasting | None = None
-        self._admitting: Admitting | None = None
+        self.overlays: OverlayDriver | None = None
+        self.advisor: AdvisorDriver | None = None
+        self._broadcaster: Broadcaster | None = None
+        self._admission: BatchAdmission | None = None
         # the last SWIM message and its encoding: all joiners of a batch get the same member list
         self._encoded: tuple[swim.Message | None, bytes] = None, b""
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # SWIM's current claim about each other member
         self._reports = MemberReports(self._claims, self._is_huge_and_starved)
-        self._has_news = False
+        self._has_updates = False
         self._published = b""  # this node's last published record, encoded
         self._records: records.Records | None = None
         self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
-        self._driven: dict[str, Driven[Any]] = {}
+        self._driven: dict[str, DrivenCore[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
         self.layers: list[ControlLayer] = []
         self.on_tick: Callable[[], None] = lambda: None
@@ -167,7 +167,7 @@ class ControlPlane:
             identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_seed_slow
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
-        self.join, self.found = self._joiner.join, self._joiner.found
+        self.join, self.set_discovered = self._joiner.join, self._joiner.set_discovered
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
@@ -176,7 +176,9 @@ class ControlPlane:
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         self._load_due_at = self._views_wait_until = loop.time()
-        self._closed = self._is_in_touch = self._is_newcomer = self._was_overloaded = self._tells_routes = False
+        self._closed = self._has_linked_neighbour = self._is_newcomer = self._was_overloaded = (
+            self._is_link_report_due
+        ) = False
 
     # -- life cycle
 
@@ -188,13 +190,13 @@ class ControlPlane:
             offers: The encoded services and subscriptions of this node.
         """
         self._identity = identity
-        self._greeter.now_known_as(identity)
+        self._greeter.set_identity(identity)
         pace = {"local": swim.SwimSettings.local, "lan": swim.SwimSettings.lan, "wan": swim.SwimSettings.wan}
         swim_settings = pace[self._settings.pace]()
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, self._may_rest, self._saves_work, self.is_crowded)
+        self._own.start(pump.on_other_timer, self._may_defer_beats, self._saves_work, self.is_join_storm)
         pump.on_wake = self._on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
@@ -204,16 +206,18 @@ class ControlPlane:
             RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
         }
         self._joiner.start(self._rng)
-        self.routes.start(node, self._settings.relay, self._rng, self._is_patient)
-        self._broadcasting = Broadcasting(
+        self.routes.start(node, self._settings.relay, self._rng, self._is_cluster_slow)
+        self._broadcaster = Broadcaster(
             node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
         )
         # without chunks, which need further turns of the loop: after a batch, a seed is short of processor time
         send_whole = functools.partial(self.send_core, is_whole=True)
-        self._admitting = Admitting(self._claims, self._records, send_whole, self._broadcast_on_tree)
-        self.overlays = Overlays(me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self)
-        self.advising = Advising(
-            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._is_patient
+        self._admission = BatchAdmission(self._claims, self._records, send_whole, self._broadcast_on_tree)
+        self.overlays = OverlayDriver(
+            me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self
+        )
+        self.advisor = AdvisorDriver(
+            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._is_cluster_slow
         )
         self._own.offer(offers, draining=False)
         self._on_wake()
@@ -229,11 +233,11 @@ class ControlPlane:
         """Publish this node's encoded services and subscriptions, and whether it is draining."""
         self._own.offer(offers, draining)
 
-    def stand(self, standing: Standing) -> None:
+    def set_raft_status(self, standing: Standing) -> None:
         """Publish this node's role in consensus, in its record and in its handshakes."""
         self._greeter.cluster_id = standing.cluster_id
         self._greeter.restored_at = standing.restored_at
-        self._own.stand(standing)
+        self._own.set_raft_status(standing)
 
     def publish_part(self, name: str, data: bytes) -> None:
         """Gossip a part's bytes in this node's record."""
@@ -248,9 +252,9 @@ class ControlPlane:
             for node in self._claims if wanted_by is None else wanted_by:
                 self.send_core(NodeId(node), protocol, body)
 
-    def is_crowded(self) -> bool:
+    def is_join_storm(self) -> bool:
         """Whether a join storm is in progress: many members have arrived recently, so all members are slow."""
-        return self._swim is not None and self._swim.is_crowded(self._loop.time())
+        return self._swim is not None and self._swim.is_join_storm(self._loop.time())
 
     def is_starved(self) -> bool:
         """Whether this machine has lacked processors recently."""
@@ -258,39 +262,39 @@ class ControlPlane:
 
     def _is_starved_now(self) -> bool:
         """Whether the machine was still overloaded at the last check, or a huge cluster is in a join storm."""
-        return (self._was_overloaded and self.is_starved()) or self._is_swamped()
+        return (self._was_overloaded and self.is_starved()) or self._is_huge_join_storm()
 
-    def _is_swamped(self) -> bool:
-        return len(self._claims) > HUGE_MEMBERS and self.is_crowded()
+    def _is_huge_join_storm(self) -> bool:
+        return len(self._claims) > HUGE_MEMBERS and self.is_join_storm()
 
     def _is_huge_and_starved(self) -> bool:
         return len(self._claims) > HUGE_MEMBERS and self.is_starved()
 
     def _saves_work(self) -> bool:
         """Whether optional background work is reduced, on a starved machine or in a huge cluster's join storm."""
-        return self.is_starved() or self._is_swamped()
+        return self.is_starved() or self._is_huge_join_storm()
 
     def _is_seed_slow(self) -> bool:
-        return self.is_starved() or self.is_crowded()
+        return self.is_starved() or self.is_join_storm()
 
-    def _may_rest(self) -> bool:
+    def _may_defer_beats(self) -> bool:
         """Whether heartbeats to an idle user loop may wait for another timer, which saves wake-ups."""
         return len(self._claims) >= LARGE_MEMBERS or self._is_seed_slow()
 
-    def _is_patient(self) -> bool:
+    def _is_cluster_slow(self) -> bool:
         """Whether a peer's silence proves little: this node is joining, is starved, or sees a join storm."""
-        return self._swim is not None and self._swim.is_patient(self._loop.time())
+        return self._swim is not None and self._swim.is_cluster_slow(self._loop.time())
 
-    def is_well(self) -> bool:
+    def is_responsive(self) -> bool:
         """Whether the user's loop is not wedged, which means blocked for `data.stall_max_s`."""
-        return self._own.is_well
+        return self._own.is_responsive
 
     @property
     def stalls(self) -> list[LoopStall]:
         """The latest stalls of the user's loop, oldest first."""
         return list(self._own.watch.stalls)
 
-    def send_clients_away(self, only: str = "") -> None:
+    def notify_clients_of_drain(self, only: str = "") -> None:
         """Notify all clients, or the client `only`, that this node will stop. Wire specification: section 5."""
         self.links.send_clients(Envelope(Kind.CORE, "fdn.draining"), only)
 
@@ -346,14 +350,14 @@ class ControlPlane:
         record = None if self._records is None else self._records.get(NodeId(node))
         return None if record is None else record.version
 
-    async def ask(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
+    async def send_request(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
         """Send a system request to a member's control plane, or to this one, and return the reply.
 
         Raises:
             As `ControlRequests.request`.
         """
         if node == self._identity.node:
-            return await self.requests.answer_here(request, payload)
+            return await self.requests.handle_locally(request, payload)
         return await self.requests.request(node, request, payload, timeout_s)
 
     async def ping(self, node: str, channel: Channel, timeout_s: float) -> None:
@@ -365,20 +369,20 @@ class ControlPlane:
         if node != self._identity.node:
             await self.requests.request(node, "fdn.node.ping", None, timeout_s, channel)
 
-    def where(self) -> str:
+    def blocking_code(self) -> str:
         """Describe the code that is blocking the user's loop, for logs and operators."""
-        return self._data_side.where()
+        return self._data_side.blocking_code()
 
     def watch_stalls(self, on_stall: Callable[[], None]) -> None:
         """Call `on_stall` on this plane's loop whenever the user's loop stalls. Either loop may call this method."""
         self._own.on_stall.append(on_stall)
 
-    def holder(self) -> tuple[str, bool]:
+    def blocking_work(self) -> tuple[str, bool]:
         """Return a name for the work that has wedged the user's loop, and whether that work has no waiting caller.
 
         The name is empty while the loop is not wedged.
         """
-        return ("", False) if self._own.is_well else self._data_side.holder()
+        return ("", False) if self._own.is_responsive else self._data_side.blocking_work()
 
     def gone_s(self) -> dict[str, float]:
         """Return the seconds since each remembered member died or left, by node id."""
@@ -386,24 +390,24 @@ class ControlPlane:
         claims = self._swim.members(self._loop.time())
         return {node: claim.age_s for node, claim in claims.items() if not is_live(claim)}
 
-    def why(self, node: str) -> list[tuple[float, swim.Statement]]:
+    def status_evidence(self, node: str) -> list[tuple[float, swim.ClaimHistoryEntry]]:
         """Return the evidence behind another member's status, oldest first, each statement with its age in seconds."""
         assert self._swim is not None
         now = self._loop.time()
-        return [(now - said.at, said) for said in self._swim.why(NodeId(node))]
+        return [(now - statement.at, statement) for statement in self._swim.claim_history(NodeId(node))]
 
     def stats(self) -> ControlPlaneStats:
         assert self._swim is not None
         assert self._records is not None
         assert self.overlays is not None
-        assert self._broadcasting is not None
+        assert self._broadcaster is not None
         return ControlPlaneStats(
             swim=self._swim.stats(),
             records=self._records.stats(),
             bulk=self.bulk.stats(),
             relay=None if self.routes.core is None else self.routes.core.stats(),
             topology=self.overlays.stats(),
-            broadcasts=self._broadcasting.stats(),
+            broadcasts=self._broadcaster.stats(),
             sessions=self.links.session_stats(),
             listeners=self.links.listener_stats(),
             links=self.links.link_stats(),
@@ -414,7 +418,7 @@ class ControlPlane:
             data_lag_worst_s=self._own.watch.worst_lag_s,
         )
 
-    def object_to(self, hello: Hello) -> Refused | None:
+    def check_hello(self, hello: Hello) -> Refused | None:
         """Return why an otherwise valid HELLO is refused, or None.
 
         This node may be not ready or leaving, or a live member may already have the peer's id or name.
@@ -424,11 +428,13 @@ class ControlPlane:
         if self._swim.me.status is swim.Status.LEFT:
             return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is leaving", retry=True)
         them = hello.identity
-        if refused := self.duplicates.objection(hello, self._claims.get(NodeId(them.node))):
+        if refused := self.duplicates.refusal_for(hello, self._claims.get(NodeId(them.node))):
             # The member may have moved: a probe of its former address settles that soon.
-            self._feed(SWIM, swim.Evidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere"))
+            self._feed(
+                SWIM, swim.LinkEvidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere")
+            )
             return refused
-        return name_objection(hello, (self._swim.me, *self._claims.values(), *self._swim.waiting.values()))
+        return name_refusal(hello, (self._swim.me, *self._claims.values(), *self._swim.waiting.values()))
 
     def on_beat(self) -> None:
         """Record that the user's loop has replied to a heartbeat."""
@@ -439,13 +445,13 @@ class ControlPlane:
         self.decider(key, value, timeout_s, done)
 
     def pin(self, nodes: Collection[str]) -> None:
-        """Keep direct links to these members, such as the voters, in any overlay. See `Overlays.pin`."""
+        """Keep direct links to these members, such as the voters, in any overlay. See `OverlayDriver.pin`."""
         assert self.overlays is not None
         self.overlays.pin(nodes)
 
     # -- events from the links; see `LinksOwner`
 
-    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
+    def on_handshake(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         if inbound:
             self.requests.on_dialled_by(identity.node)
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
@@ -457,7 +463,7 @@ class ControlPlane:
                 )  # the seed list may name this node itself
                 if is_new and (record := self._records.published()) is not None:
                     self.send_core(NodeId(identity.node), RECORDS, records.encode(record), identity.endpoints)
-            self._feed(SWIM, swim.Met(claim_of(identity), is_newcomer))
+            self._feed(SWIM, swim.PeerMet(claim_of(identity), is_newcomer))
 
     def on_id_taken(self, refused: Refused) -> None:
         # A refusal without `retry` comes from the duplicate process itself. An established member does not yield to it.
@@ -468,7 +474,7 @@ class ControlPlane:
         claim = self._claims.get(NodeId(node))
         if claim is None or event.endpoint not in claim.endpoints.values():
             return  # the evidence concerns a former address of the member
-        self._feed(SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
+        self._feed(SWIM, swim.LinkEvidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
 
     def on_link_lost(self, node: str, why: str) -> None:
         self.requests.on_link_lost(node)
@@ -482,9 +488,9 @@ class ControlPlane:
         if self.overlays is not None and self.links.keeps(node, channel) and self.links.are_open(node):
             self.overlays.on_link(node, is_up=True)
         if channel is Channel.GOSSIP and is_live(self._claims.get(NodeId(node))):
-            self._on_within_earshot(NodeId(node))
+            self._on_reachable(NodeId(node))
 
-    def _on_within_earshot(self, peer: NodeId, *, has_records: bool = False) -> None:
+    def _on_reachable(self, peer: NodeId, *, has_records: bool = False) -> None:
         """Handle a live member that has become reachable. Its link may have opened before it refuted its death."""
         self.bulk.on_link_up(peer)
         if self._neighbours is None or peer in self._neighbours:
@@ -503,28 +509,31 @@ class ControlPlane:
             self._unknown_kinds += 1
 
     def on_links_changed(self) -> None:
-        was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.leads_to, self._neighbours or ()))
+        had_linked_neighbour, self._has_linked_neighbour = (
+            self._has_linked_neighbour,
+            any(map(self.links.leads_to, self._neighbours or ())),
+        )
         # while a neighbour is linked, the other links do not affect the view
-        if not (was_in_touch and self._is_in_touch):
+        if not (had_linked_neighbour and self._has_linked_neighbour):
             self._changed = None
             self._views.request()
-        self._tell_routes_soon()
+        self._report_links_soon()
 
-    def _tell_routes_soon(self) -> None:
+    def _report_links_soon(self) -> None:
         """Report the state of the links to the relay core. With very many links, batch the reports.
 
         A seed's links change by the thousand, and each report iterates over all of them.
         """
 
-        def tell() -> None:
-            self._tells_routes = False
+        def report() -> None:
+            self._is_link_report_due = False
             self.routes.on_links(self.links)
 
         if self.links.count < HUGE_MEMBERS:
             self.routes.on_links(self.links)
-        elif not self._tells_routes:
-            self._tells_routes = True
-            self._loop.call_later(_ROUTES_PAUSE_S, tell)
+        elif not self._is_link_report_due:
+            self._is_link_report_due = True
+            self._loop.call_later(_LINK_REPORT_DELAY_S, report)
 
     # -- incoming messages, and the effects of the cores
 
@@ -535,9 +544,9 @@ class ControlPlane:
             if sender == self._identity.node:
                 raise RemoteProtocolError("the peer claims to be this node")
             if envelope.to == BULK:
-                self._on_piece(sender, envelope.body)
+                self._on_bulk_message(sender, envelope.body)
             else:
-                self._take_in(sender, envelope.to, envelope.body)
+                self._dispatch(sender, envelope.to, envelope.body)
         except RemoteProtocolError as error:
             self._on_malformed(sender, error)
 
@@ -547,7 +556,7 @@ class ControlPlane:
         if self._malformed & (self._malformed - 1) == 0:
             _log.warning("message from %s dropped: %s", peer, error, extra={"peer": peer})
 
-    def _on_piece(self, sender: NodeId, body: msgspec.Raw) -> None:
+    def _on_bulk_message(self, sender: NodeId, body: msgspec.Raw) -> None:
         if not is_live(self._claims.get(sender)):  # no later membership event would free the chunks of such a sender
             raise RemoteProtocolError(f"bulk from {sender}, which is not a living member")
         self.bulk.on_message(sender, body)
@@ -558,33 +567,33 @@ class ControlPlane:
 
     def _on_bulk(self, sender: str, protocol: str, body: bytearray) -> None:
         """Dispatch a message that was reassembled from chunks."""
-        self._take_in(NodeId(sender), protocol, body)
+        self._dispatch(NodeId(sender), protocol, body)
 
-    def _take_in(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> None:
+    def _dispatch(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> None:
         """Pass a member's message to the core or the layer that implements its protocol."""
         if protocol == SWIM:
             message = swim.decode(body)
             self._feed(SWIM, swim.Received(sender, message))
             if isinstance(message, PushPull):
                 self._joiner.on_member_list(sender, [claim.subject for claim in message.claims])
-                self._pump.run(lambda: None)  # runs `_settle`, which ends the joining state
+                self._pump.run(lambda: None)  # runs `_on_settled`, which ends the joining state
         elif protocol == RECORDS:
             self._on_records_message(sender, records.decode(body))
         elif protocol == RELAY and self.routes.core is not None and is_live(self._claims.get(sender)):
-            self.routes.feed(relay.Received(sender, relay.decode(body)))
+            self.routes.feed(relay.RelayReceived(sender, relay.decode(body)))
         elif protocol == OVERLAY and self.overlays is not None:
             self.overlays.on_message(sender, switching.decode(body))
-        elif protocol == BROADCAST and self._broadcasting is not None:
-            self._broadcasting.on_message(sender, body)
+        elif protocol == BROADCAST and self._broadcaster is not None:
+            self._broadcaster.on_message(sender, body)
         elif not self._pass_to_layers(sender, protocol, body):
             self._unknown_kinds += 1
 
     def _on_records_message(self, sender: NodeId, message: RecordsMessage) -> None:
         """Feed an anti-entropy message to its core, unless the sender is a joiner that waits for admission."""
-        if self._swim is None or self._admitting is None or sender not in self._swim.waiting:
+        if self._swim is None or self._admission is None or sender not in self._swim.waiting:
             self._feed(RECORDS, records.RecordReceived(sender, message, passes_on=True))
         else:
-            self._admitting.hold(sender, message, self._swim.waiting)
+            self._admission.hold(sender, message, self._swim.waiting)
 
     def _end_joining(self) -> None:
         """Resume anti-entropy and the overlay, once this node has a member list or has stopped joining."""
@@ -605,7 +614,7 @@ class ControlPlane:
         if driven is not None:
             driven.feed(message)
 
-    def _settle(self) -> None:
+    def _on_settled(self) -> None:
         """Update the joining state, and publish a view if one is due. The pump calls this when it has no input left."""
         if self._joiner.is_newcomer != self._is_newcomer:
             self._is_newcomer = not self._is_newcomer
@@ -613,11 +622,11 @@ class ControlPlane:
             self._views_wait_until = self._loop.time() + _FIRST_NEIGHBOUR_S * (len(self._claims) > HUGE_MEMBERS)
         if self._swim is not None and self._swim.is_joining:
             self._end_joining()
-        if self._has_news and self.advising is not None:
-            self._has_news = False
+        if self._has_updates and self.advisor is not None:
+            self._has_updates = False
             if not self._is_huge_and_starved():
                 self._reports.flush()
-            self.advising.on_news()
+            self.advisor.on_update()
         # a seed sends the member list of a huge batch in several parts, and each would cost a view
         has_preview = self._is_newcomer and len(self._claims) > HUGE_MEMBERS
         if not (has_preview or self._lacks_first_neighbour()):
@@ -626,7 +635,7 @@ class ControlPlane:
 
     def _lacks_first_neighbour(self) -> bool:
         """Whether a view would show a huge cluster as unreachable, so that the next one would change every member."""
-        is_early = not self._is_in_touch and self._loop.time() < self._views_wait_until
+        is_early = not self._has_linked_neighbour and self._loop.time() < self._views_wait_until
         return is_early and self.overlays is not None and self.overlays.shape is switching.Shape.HYPARVIEW
 
     def _publish_view(self) -> None:
@@ -647,50 +656,51 @@ class ControlPlane:
             self.on_tick()
             was_overloaded, self._was_overloaded = self._was_overloaded, self._is_overloaded()
             if was_overloaded and self._was_overloaded:  # a single sample may just catch timers that fire together
-                self._feed(SWIM, swim.Starved())
+                self._feed(SWIM, swim.CpuStarved())
 
     def _on_late(self, lag_s: float) -> float:
         """Tell SWIM that this loop ran late. Return how long its ticks wait, so that pending replies are read first."""
-        self._driven[SWIM].feed_now(swim.Late(lag_s))  # before any queued input, because SWIM restarts its probes on it
+        # before any queued input, because SWIM restarts its probes on it
+        self._driven[SWIM].feed_now(swim.RanLate(lag_s))
         return min(lag_s, _READ_S_MAX)
 
     def _on_swim(self, effect: swim.Effect) -> None:
-        assert self._admitting is not None
+        assert self._admission is not None
         match effect:
             case swim.Send(peer, message):
                 if message is not self._encoded[0]:
                     self._encoded = message, swim.encode(message)
-                is_joiner = peer not in self._claims or self._admitting.is_recent(peer, self._loop.time())
+                is_joiner = peer not in self._claims or self._admission.is_recent(peer, self._loop.time())
                 self.send_core(peer, SWIM, self._encoded[1], is_whole=is_joiner)
-            case swim.Previewed(joiners, readers):
-                self._admitting.preview(joiners, readers)
-            case swim.Admitted():
+            case swim.JoinersPreviewed(joiners, readers):
+                self._admission.preview(joiners, readers)
+            case swim.JoinersAdmitted():
                 self._on_admitted(effect)
             case swim.MemberChanged():
                 self._on_member_changed(effect)
-            case swim.Refuted(me, heard, sender):
+            case swim.Refuted(me, accusation, sender):
                 self._identity = msgspec.structs.replace(self._identity, incarnation=me.incarnation)
-                self._greeter.now_known_as(self._identity)
+                self._greeter.set_identity(self._identity)
                 self._views.is_stale = True
-                log_refutation(heard, sender, me.subject, self.name_of)
-                if not self.is_crowded():  # otherwise gossip carries many refutations in one message
+                log_refutation(accusation, sender, me.subject, self.name_of)
+                if not self.is_join_storm():  # otherwise gossip carries many refutations in one message
                     self._broadcast_claim(me)
             case _:
                 assert_never(effect)
 
-    def _on_admitted(self, batch: swim.Admitted) -> None:
+    def _on_admitted(self, batch: swim.JoinersAdmitted) -> None:
         """Apply a batch of joiners that this seed has admitted, and announce the batch to the cluster."""
-        assert self._admitting is not None
+        assert self._admission is not None
         assert self.overlays is not None
         for change in batch.changes:
             self._on_member_changed(change, is_batched=True)
-        for held in self._admitting.release(batch.joiners):
+        for held in self._admission.release(batch.joiners):
             self._driven[RECORDS].feed_now(held)
         self.overlays.on_admitted(batch.joiners, self._decoded.adapts)
-        self._admitting.on_admitted(batch.joiners, self._loop.time())
+        self._admission.on_admitted(batch.joiners, self._loop.time())
         for joiner in batch.joiners:
             if self.links.is_open(joiner, Channel.GOSSIP):
-                self._on_within_earshot(joiner, has_records=True)
+                self._on_reachable(joiner, has_records=True)
 
     def _set_records_slack(self) -> None:
         """Let anti-entropy share wake-ups with other timers in a large cluster, unless it has a batch to forward."""
@@ -703,14 +713,14 @@ class ControlPlane:
             case records.RecordSend(peer, message):
                 self.send_core(peer, RECORDS, records.encode(message))
             case records.RecordPublished(message):
-                assert self._broadcasting is not None
-                if self.is_crowded():
-                    self._feed(RECORDS, records.PassOn(NodeId(self.node)))
+                assert self._broadcaster is not None
+                if self.is_join_storm():
+                    self._feed(RECORDS, records.ForwardRecord(NodeId(self.node)))
                 else:
-                    self._broadcasting.broadcast(RECORDS, records.encode(message))
+                    self._broadcaster.broadcast(RECORDS, records.encode(message))
             case records.RecordChanged(owner):
                 self._note_changed(owner)
-                self._has_news = True
+                self._has_updates = True
             case _:
                 assert_never(effect)
 
@@ -726,7 +736,7 @@ class ControlPlane:
         assert self.overlays is not None
         is_joining = self._swim is not None and self._swim.is_joining
         self.overlays.on_member_changed(change, waits=is_joining or is_batched)
-        self._has_news = True
+        self._has_updates = True
         self._joiner.on_member_changed(change)
         assert self._swim is not None
         for fact in self._reports.facts_of(change, self._swim.me):
@@ -738,10 +748,10 @@ class ControlPlane:
             else:
                 self._feed(RECORDS, alive)
                 if self.links.is_open(change.subject, Channel.GOSSIP):
-                    self._on_within_earshot(change.subject)
+                    self._on_reachable(change.subject)
         elif is_live(change.after) and is_restarted(change):  # requests to the former process will get no reply
             self.on_link_lost(change.subject, "it has restarted")
-        if is_ours_to_tell(change, self._swim.me.subject) and not self._is_left_to_gossip():
+        if should_broadcast(change, self._swim.me.subject) and not self._is_left_to_gossip():
             self._broadcast_claim(change.after)
         if not is_live(change.after):
             for layer in self.layers:
@@ -751,14 +761,14 @@ class ControlPlane:
             self._feed(RECORDS, records.PeerGone(change.subject))
             self.routes.feed(relay.PeerGone(change.subject))
             if self._is_starved_now():  # detecting further deaths needs the processors more
-                self._driven[RECORDS].waits_until = self._joiner.driven.waits_until = change.at + _CHORES_WAIT_S
+                self._driven[RECORDS].waits_until = self._joiner.driven.waits_until = change.at + _BACKGROUND_DELAY_S
 
     def _is_left_to_gossip(self) -> bool:
         """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""
         assert self._swim is not None
         return self._swim.stats().members >= LARGE_MEMBERS
 
-    def _send_request(self, node: str, envelope: Envelope, channel: Channel) -> bool:
+    def _send_envelope(self, node: str, envelope: Envelope, channel: Channel) -> bool:
         claim = self._claims.get(NodeId(node))
         endpoint = ""
         # a full mesh always has a kept link, so nothing is dialled
@@ -770,7 +780,7 @@ class ControlPlane:
 
     def on_neighbours(self) -> None:
         assert self.overlays is not None
-        assert self._broadcasting is not None
+        assert self._broadcaster is not None
         former, self._neighbours = self._neighbours, self.overlays.neighbours
         if former != self._neighbours:
             moved = None if former is None or self._neighbours is None else sorted(former ^ self._neighbours)
@@ -779,7 +789,7 @@ class ControlPlane:
             elif self._changed is not None:
                 self._changed.update(dict.fromkeys(moved))
             self._feed(SWIM, swim.Neighbours(self._neighbours))
-            self._feed(RECORDS, records.Broadcasts(self._neighbours is not None))
+            self._feed(RECORDS, records.SetBroadcastMode(self._neighbours is not None))
             if former is None:  # coming from a full mesh, only the peers of anti-entropy can be affected
                 assert self._records is not None
                 moved = self._records.peers()
@@ -791,20 +801,20 @@ class ControlPlane:
                     self._feed(RECORDS, records.PeerUp(node))
             self.on_links_changed()
         self._views.is_stale = True
-        if self._broadcasting.neighbours(self.overlays.broadcast_peers):
-            self._introduce_us()
+        if self._broadcaster.set_neighbours(self.overlays.broadcast_peers):
+            self._announce_self()
 
-    def _introduce_us(self) -> None:
+    def _announce_self(self) -> None:
         """Broadcast this node's claim and record, now that it has its first broadcast peer."""
         assert self._swim is not None
         assert self._records is not None
-        assert self._broadcasting is not None
-        if self.is_crowded():  # the neighbours forward our claim and our record in batches
+        assert self._broadcaster is not None
+        if self.is_join_storm():  # the neighbours forward our claim and our record in batches
             return
         self._broadcast_claim(self._swim.me)
         published = self._records.published()
         if published is not None:
-            self._broadcasting.broadcast(RECORDS, records.encode(published))
+            self._broadcaster.broadcast(RECORDS, records.encode(published))
 
     def _broadcast_claim(self, claim: swim.MemberClaim | None) -> None:
         if claim is not None:
@@ -812,15 +822,15 @@ class ControlPlane:
 
     def _broadcast_on_tree(self, protocol: str, body: bytes) -> bool:
         """Broadcast along the Plumtree tree. Return False in a full mesh, which has no tree."""
-        if self._neighbours is None or self._broadcasting is None:
+        if self._neighbours is None or self._broadcaster is None:
             return False
-        self._broadcasting.broadcast(protocol, body)
+        self._broadcaster.broadcast(protocol, body)
         return True
 
     def _on_broadcast(self, root: NodeId, protocol: str, body: msgspec.Raw) -> None:
         try:
             if protocol == SWIM:
-                self._feed(SWIM, swim.Told(swim.decode(body).claims))
+                self._feed(SWIM, swim.ClaimsBroadcast(swim.decode(body).claims))
             elif protocol == RECORDS:
                 self._feed(RECORDS, records.RecordReceived(root, records.decode(body)))
             elif not self._pass_to_layers(root, protocol, body):
@@ -855,7 +865,7 @@ class ControlPlane:
 
     def _publish_record(self, record: NodeRecord) -> None:
         if self._records is not None:
-            self._feed(RECORDS, records.Publish(payload := _encode(record)))
+            self._feed(RECORDS, records.PublishRecord(payload := _encode(record)))
             if payload != self._published:
                 self._published = payload
                 self._views.request()

@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 
-from fdn.background import cancel_all, settle, start_task
 from fdn.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -27,22 +26,23 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import cancel_all, settle, start_task
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("Answer", "ControlRequests", "asking", "decode_answer")
+__all__ = ("ControlRequests", "SystemRequestHandler", "decode_reply", "requester_var")
 
-Answer = Callable[[Any], Any | Awaitable[Any]]
-asking: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("asking", default="")
+SystemRequestHandler = Callable[[Any], Any | Awaitable[Any]]
+requester_var: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("asking", default="")
 """The requester that the current asynchronous handler serves: `Session.owner`, or empty for this node itself."""
 
 _log = logging.getLogger("fdn.runtime.control_requests")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 _REQUEST_BYTES_MAX = 2 * 1024 * 1024  # twice the Raft log's limit; decoding more would delay heartbeats
-_ANSWERING_MAX = 4096  # asynchronous handlers at a time, watches included; further requests are refused
-_LAST_WORDS_S = 1.0
+_HANDLERS_RUNNING_MAX = 4096  # asynchronous handlers at a time, watches included; further requests are refused
+_LATE_REPLY_GRACE_S = 1.0
 
 
 class ControlRequests:
@@ -54,13 +54,13 @@ class ControlRequests:
         send: Sends an envelope to a node on `coordination` or `gossip`. Returns False if there is no usable link.
 
     Attributes:
-        answers: The handlers, by request name.
-        find_answer: Looks up a handler that `answers` lacks, given the name and whether the requester is a client.
+        handlers: The handlers, by request name.
+        find_handler: Looks up a handler that `handlers` lacks, given the name and whether the requester is a client.
         hooks: Callbacks by request name. Each gets the requester's id before the handler runs.
         is_closed: Whether `close` was called.
-        object_to: Authorises a session's request and payload: returns a denial, or None. If unset, every request is
+        authorise: Authorises a session's request and payload: returns a denial, or None. If unset, every request is
             allowed.
-        object_to_answer: Authorises again before an asynchronous reply is sent, because the handler may have waited for
+        authorise_reply: Authorises again before an asynchronous reply is sent, because the handler may have waited for
             long.
     """
 
@@ -72,16 +72,16 @@ class ControlRequests:
         self._next_id = first_id
         self._send = send
         self._pending: dict[int, tuple[str, asyncio.Future[Any]]] = {}
-        self._repeatable: set[int] = set()  # the ids of pending requests that fail when their link is lost
+        self._retryable: set[int] = set()  # the ids of pending requests that fail when their link is lost
         self._tasks: set[asyncio.Task[None]] = set()
         # the number of `_tasks`, by `Session.owner`
-        self._of_owner: collections.Counter[bytes | str] = collections.Counter()
+        self._tasks_by_owner: collections.Counter[bytes | str] = collections.Counter()
         self.is_closed = False
-        self.answers: dict[str, Answer] = {}
-        self.find_answer: Callable[[str, bool], Answer | None] = lambda name, is_client: None
+        self.handlers: dict[str, SystemRequestHandler] = {}
+        self.find_handler: Callable[[str, bool], SystemRequestHandler | None] = lambda name, is_client: None
         self.hooks: dict[str, Callable[[str], None]] = {}
-        self.object_to: Callable[[Session, str, Any], Denied | None] | None = None
-        self.object_to_answer: Callable[[Session, str, Any], Denied | None] = lambda session, request, payload: None
+        self.authorise: Callable[[Session, str, Any], Denied | None] | None = None
+        self.authorise_reply: Callable[[Session, str, Any], Denied | None] = lambda session, request, payload: None
 
     async def request(
         self, node: str, target: str, payload: Any, timeout_s: float, channel: Channel = Channel.COORDINATION
@@ -93,48 +93,46 @@ class ControlRequests:
             DeadlineExceeded: No reply came in time, or the node is gone. The request may have run.
             Error: The node replied with this error.
         """
-        return decode_answer(
-            await self.request_encoded(node, target, msgspec.Raw(_encode(payload)), timeout_s, channel)
-        )
+        return decode_reply(await self.request_encoded(node, target, msgspec.Raw(_encode(payload)), timeout_s, channel))
 
-    async def request_repeatable(self, node: str, target: str, payload: Any, timeout_s: float) -> Any:
+    async def request_retryable(self, node: str, target: str, payload: Any, timeout_s: float) -> Any:
         """Like `request`, but raise `Unreachable` when the link is lost, so that the caller can retry at once."""
-        call_id = self._coming_id()
-        self._repeatable.add(call_id)
+        call_id = self._peek_next_id()
+        self._retryable.add(call_id)
         try:
             return await self.request(node, target, payload, timeout_s)
         finally:
-            self._repeatable.discard(call_id)
+            self._retryable.discard(call_id)
 
     def on_link_lost(self, node: str) -> None:
         """Fail the retryable requests to a member. The lost connection may have held them, or their replies."""
-        _fail_as_lost(node, self._repeatable_to(node))
+        _fail_as_lost(node, self._retryable_to(node))
 
     def on_dialled_by(self, node: str) -> None:
         """Fail the pending retryable requests to a member that has dialled again, after a grace period.
 
         Their replies may have been lost with the member's former connection.
         """
-        if waiting := self._repeatable_to(node):
-            self._loop.call_later(_LAST_WORDS_S, _fail_as_lost, node, waiting)
+        if waiting := self._retryable_to(node):
+            self._loop.call_later(_LATE_REPLY_GRACE_S, _fail_as_lost, node, waiting)
 
-    def _repeatable_to(self, node: str) -> list[asyncio.Future[Any]]:
-        pending = (self._pending[call_id] for call_id in sorted(self._repeatable & self._pending.keys()))
-        return [future for asked, future in pending if asked == node]
+    def _retryable_to(self, node: str) -> list[asyncio.Future[Any]]:
+        pending = (self._pending[call_id] for call_id in sorted(self._retryable & self._pending.keys()))
+        return [future for peer, future in pending if peer == node]
 
-    def _coming_id(self) -> int:
+    def _peek_next_id(self) -> int:
         return (self._next_id + 1) & 0xFFFF_FFFF_FFFF_FFFF
 
     async def request_encoded(
         self, node: str, target: str, body: msgspec.Raw, timeout_s: float, channel: Channel = Channel.COORDINATION
     ) -> msgspec.Raw:
         """Send a request to any member, this node included, and return the encoded reply. Raises as `request`."""
-        call_id = self._next_id = self._coming_id()
+        call_id = self._next_id = self._peek_next_id()
         future: asyncio.Future[msgspec.Raw] = self._loop.create_future()
         try:
             if node == self._node:
                 async with asyncio.timeout(timeout_s):
-                    return await self._answer_as_peer(target, body)
+                    return await self._handle_as_peer(target, body)
             self._pending[call_id] = (node, future)
             if not self._send(node, Envelope(Kind.CALL, target, call_id, int(timeout_s * 1000), None, body), channel):
                 raise Unreachable(f"there is no {channel} link to node {node}", hint="`fdn members` shows its state")
@@ -149,20 +147,20 @@ class ControlRequests:
 
     def on_gone(self, node: str) -> None:
         """Fail the requests to a member that is dead or has left, after a grace period for its last replies."""
-        waiting = [future for asked, future in self._pending.values() if asked == node]
+        waiting = [future for peer, future in self._pending.values() if peer == node]
         if waiting:
-            self._loop.call_later(_LAST_WORDS_S, _give_up, node, waiting)
+            self._loop.call_later(_LATE_REPLY_GRACE_S, _give_up, node, waiting)
 
-    async def answer_here(self, target: str, payload: Any) -> Any:
+    async def handle_locally(self, target: str, payload: Any) -> Any:
         """Run this node's own handler. The result is encoded and decoded, so that it equals a remote reply.
 
         Raises:
             NotFound: There is no such request.
         """
-        answer = self.answers.get(target) or self.find_answer(target, False)
-        if answer is None:
+        handler = self.handlers.get(target) or self.find_handler(target, False)
+        if handler is None:
             raise NotFound(f"there is no request {target!r}")
-        result = answer(payload)
+        result = handler(payload)
         return _decode(_encode(await result if inspect.isawaitable(result) else result))
 
     def on_envelope(self, session: Session, envelope: Envelope) -> bool:
@@ -187,10 +185,10 @@ class ControlRequests:
                 )
         await cancel_all(*self._tasks)
 
-    async def _answer_as_peer(self, target: str, body: msgspec.Raw) -> msgspec.Raw:
+    async def _handle_as_peer(self, target: str, body: msgspec.Raw) -> msgspec.Raw:
         """Serve this node's own request, with the same bytes or error that a peer would get."""
         try:
-            return msgspec.Raw(_encode(await self.answer_here(target, _decode(body))))
+            return msgspec.Raw(_encode(await self.handle_locally(target, _decode(body))))
         except Exception as error:
             raise from_wire(to_wire(error, node=self._node)) from error
 
@@ -199,19 +197,22 @@ class ControlRequests:
             future.set_result(envelope.body.copy())
             return
         try:
-            future.set_exception(from_wire(decode_answer(envelope.body)))
+            future.set_exception(from_wire(decode_reply(envelope.body)))
         except Error as error:
             future.set_exception(error)
 
     def _on_call(self, session: Session, envelope: Envelope) -> None:
         """Check a request's limits and permission, and run its handler. An awaitable result gets its own task."""
-        answer = self.answers.get(envelope.to) or self.find_answer(envelope.to, session.is_client)
-        if answer is None:
+        handler = self.handlers.get(envelope.to) or self.find_handler(envelope.to, session.is_client)
+        if handler is None:
             hint = "services are called on the data channel" if not envelope.to.startswith("fdn.") else ""
             message = f"this node does not answer {envelope.to[:200]!r} here"
             self._fail(session, envelope.id, NotFound(message, hint=hint, reason="unknown_request"))
             return
-        if len(self._tasks) >= _ANSWERING_MAX or self._of_owner[session.owner] >= _ANSWERING_MAX // 2:
+        if (
+            len(self._tasks) >= _HANDLERS_RUNNING_MAX
+            or self._tasks_by_owner[session.owner] >= _HANDLERS_RUNNING_MAX // 2
+        ):
             full = Overloaded(
                 f"{len(self._tasks)} requests are being answered, or half that number for one caller", hint="try again"
             )
@@ -229,45 +230,45 @@ class ControlRequests:
         except (ValueError, RecursionError) as error:
             self._fail(session, envelope.id, BadRequest(f"the payload cannot be read: {error}"))
             return
-        if self.object_to is not None and (denied := self.object_to(session, envelope.to, payload)):
+        if self.authorise is not None and (denied := self.authorise(session, envelope.to, payload)):
             self._fail(session, envelope.id, denied)
             return
         if envelope.to in self.hooks:
             self.hooks[envelope.to](session.peer)
         try:
-            result = answer(payload)
+            result = handler(payload)
             if not inspect.isawaitable(result):
-                session.answer(Envelope(Kind.REPLY, "", envelope.id, 0, None, msgspec.Raw(_encode(result))))
+                session.reply(Envelope(Kind.REPLY, "", envelope.id, 0, None, msgspec.Raw(_encode(result))))
                 return
         except Exception as error:
             self._fail(session, envelope.id, error)
             return
-        task = start_task(self._answer_later(session, envelope, payload, result), self._loop)
+        task = start_task(self._reply_later(session, envelope, payload, result), self._loop)
         self._tasks.add(task)
-        self._of_owner[session.owner] += 1
+        self._tasks_by_owner[session.owner] += 1
         task.add_done_callback(lambda task: self._done(session.owner, task, result))
 
     def _done(self, owner: bytes | str, task: "asyncio.Task[None]", result: Awaitable[Any]) -> None:
         if inspect.iscoroutine(result):
             result.close()  # a task that is cancelled before its first step never awaits it
         self._tasks.discard(task)
-        self._of_owner[owner] -= 1
-        if not self._of_owner[owner]:
-            del self._of_owner[owner]
+        self._tasks_by_owner[owner] -= 1
+        if not self._tasks_by_owner[owner]:
+            del self._tasks_by_owner[owner]
 
-    async def _answer_later(self, session: Session, call: Envelope, payload: Any, result: Awaitable[Any]) -> None:
+    async def _reply_later(self, session: Session, call: Envelope, payload: Any, result: Awaitable[Any]) -> None:
         """Await a handler's result, authorise the requester again, and send the reply or the error."""
-        asking.set(session.owner)  # in this task's context alone
+        requester_var.set(session.owner)  # in this task's context alone
         value = None
         try:
             value = await result
-            answer = msgspec.Raw(_encode(value))
-            if denied := self.object_to_answer(session, call.to, payload):
+            reply = msgspec.Raw(_encode(value))
+            if denied := self.authorise_reply(session, call.to, payload):
                 raise denied
-            session.answer(Envelope(Kind.REPLY, "", call.id, 0, None, answer))
-        except OversizedEnvelope as misfit:
+            session.reply(Envelope(Kind.REPLY, "", call.id, 0, None, reply))
+        except OversizedEnvelope as oversized:
             large = BadRequest(
-                f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
+                f"too much for one answer: {oversized.size} bytes of {oversized.limit}",
                 hint="read less at once; any change that was asked for is made",
                 reason="too_large",
             )
@@ -282,12 +283,10 @@ class ControlRequests:
             _log.error("answering a request failed", exc_info=error, extra={"peer": session.peer})
         elif error.facts.get("stopping"):  # final for this node's own code, but the caller can ask another node
             error = Unreachable(error.message, hint="ask another node", **error.facts)
-        session.answer(
-            Envelope(Kind.ERROR, "", call_id, 0, None, msgspec.Raw(_encode(to_wire(error, node=self._node))))
-        )
+        session.reply(Envelope(Kind.ERROR, "", call_id, 0, None, msgspec.Raw(_encode(to_wire(error, node=self._node)))))
 
 
-def decode_answer(body: msgspec.Raw) -> Any:
+def decode_reply(body: msgspec.Raw) -> Any:
     """Decode the reply to a system request.
 
     Raises:

@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.metrics.histogram import HistogramMetric
-from fdn.metrics.interpreter import GC
+from fdn.metrics.interpreter_pauses import GC
+from fdn.metrics.thread_frames import current_frames, frame_attribute
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.membership.view import View
 
@@ -26,7 +26,7 @@ _WORK_MAX = 200
 _WORK_KINDS = ("task", "timer", "durable", "actor")  # of the asyncio tasks that are named `fdn-KIND-NAME`
 _FDN = __file__.removesuffix(os.path.join("runtime", "control", "data_side.py"))
 _ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
-_CHORES_S = 1.5  # between two calls of `on_beat` on a sleeping loop
+_PERIODIC_WORK_S = 1.5  # between two calls of `on_beat` on a sleeping loop
 _QUIET_NS = 2_000_000  # a loop that used more processor time between two beats counts as busy, and its lag is measured
 # The same limit as a share of the time between two beats. Without it, nodes that share a loop would keep each other
 # awake.
@@ -42,8 +42,8 @@ class LoopSide:
         on_view: Called on the user's loop with the newest view. A busy loop skips intermediate views.
         on_fact: Called on the user's loop with each fact.
         on_beat: Called on the user's loop with each heartbeat.
-        has_chores: Returns whether `on_beat` has periodic work even on a sleeping loop. Called on the control plane's
-            thread.
+        has_periodic_work: Returns whether `on_beat` has periodic work even on a sleeping loop. Called on the control
+            plane's thread.
     """
 
     def __init__(
@@ -53,29 +53,29 @@ class LoopSide:
         on_view: Callable[[View], None],
         on_fact: Callable[[Fact], None],
         on_beat: Callable[[], None],
-        has_chores: Callable[[], bool] = lambda: True,
+        has_periodic_work: Callable[[], bool] = lambda: True,
     ) -> None:
         self._loop = loop
         self._thread_id = thread_id
         self._on_view = on_view
         self._on_fact = on_fact
         self._on_beat = on_beat
-        self._has_chores = has_chores
+        self._has_periodic_work = has_periodic_work
         has_clock = sys.platform == "linux" and thread_id == threading.get_ident()
         self._cpu_clock = time.pthread_getcpuclockid(thread_id) if has_clock else None
         self._cpu_ns = 0
-        self._looked_ns = time.monotonic_ns()
-        self._chores_at = 0.0
+        self._checked_ns = time.monotonic_ns()
+        self._periodic_work_at = 0.0
         self._posted: collections.deque[tuple[Callable[..., None], tuple[Any, ...]]] = collections.deque()
         self._is_woken = False
         self._was_asleep = False
         self._newest: View | None = None
-        self._taken: View | None = None
+        self._delivered: View | None = None
         self.lag = HistogramMetric("fdn_loop_lag_seconds")
 
     def view_changed(self, view: View) -> None:
         self._newest = view
-        self._post(self._take_view)
+        self._post(self._deliver_view)
 
     def fact(self, fact: Fact) -> None:
         self._post(self._on_fact, fact)
@@ -84,22 +84,22 @@ class LoopSide:
         # both planes share one loop, so a posted beat would only measure the caller's own lag
         if threading.get_ident() == self._thread_id:
             GC.drain()
-            if has_chores := self._has_chores():
+            if has_chores := self._has_periodic_work():
                 self._on_beat()
             return not has_chores
         now = time.monotonic()
         if not self._is_asleep():
-            self._chores_at = now + _CHORES_S
-            self._post(self._take_beat, now)
+            self._periodic_work_at = now + _PERIODIC_WORK_S
+            self._post(self._deliver_beat, now)
             return False
         self.lag.observe(0.0)
         GC.drain()
-        if now >= self._chores_at and self._has_chores():
-            self._chores_at = now + _CHORES_S
+        if now >= self._periodic_work_at and self._has_periodic_work():
+            self._periodic_work_at = now + _PERIODIC_WORK_S
             self._post(self._on_beat)
         return True
 
-    def where(self) -> str:
+    def blocking_code(self) -> str:
         """Describe the innermost frames of the user's thread. Inside C code, that is the calling Python frame."""
         frame = current_frames().get(self._thread_id)
         if frame is None:
@@ -111,7 +111,7 @@ class LoopSide:
             frame = frame_attribute(frame, "f_back")
         return ", called from ".join(places)
 
-    def holder(self) -> tuple[str, bool]:
+    def blocking_work(self) -> tuple[str, bool]:
         """Return a name for the work that blocks the loop, and whether it is background work without a caller.
 
         The same work has the same name on every node.
@@ -132,8 +132,8 @@ class LoopSide:
         """Return whether the loop is waiting in `select`. Only the standard loop on Linux reveals that."""
         if self._cpu_clock is None or not self._loop.is_running():
             return False
-        before_ns, looked_ns, self._looked_ns = self._cpu_ns, self._looked_ns, time.monotonic_ns()
-        quiet_ns = max(_QUIET_NS, _QUIET_SHARE * (self._looked_ns - looked_ns))
+        before_ns, checked_ns, self._checked_ns = self._cpu_ns, self._checked_ns, time.monotonic_ns()
+        quiet_ns = max(_QUIET_NS, _QUIET_SHARE * (self._checked_ns - checked_ns))
         try:
             self._cpu_ns = time.clock_gettime_ns(self._cpu_clock)
         except OSError:  # the thread has just ended
@@ -146,15 +146,15 @@ class LoopSide:
             self._was_asleep = caller is not None and caller.f_code.co_name == "_run_once"
         return self._was_asleep
 
-    def _take_beat(self, sent_at: float) -> None:
+    def _deliver_beat(self, sent_at: float) -> None:
         self.lag.observe(time.monotonic() - sent_at)
         GC.drain()
         self._on_beat()
 
-    def _take_view(self) -> None:
+    def _deliver_view(self) -> None:
         view = self._newest
-        if view is not None and view is not self._taken:  # otherwise an earlier call has delivered the newest view
-            self._taken = view
+        if view is not None and view is not self._delivered:  # otherwise an earlier call has delivered the newest view
+            self._delivered = view
             self._on_view(view)
 
     def _post(self, function: Callable[..., None], *arguments: Any) -> None:
@@ -163,12 +163,12 @@ class LoopSide:
         if not self._is_woken:
             self._is_woken = True
             try:
-                self._loop.call_soon_threadsafe(self._take_posted)
+                self._loop.call_soon_threadsafe(self._run_posted)
             except RuntimeError:  # a program forgot to stop its node, and its loop is closed
                 self._posted.clear()
                 self._is_woken = False
 
-    def _take_posted(self) -> None:
+    def _run_posted(self) -> None:
         self._is_woken = False
         for _ in range(len(self._posted)):
             function, arguments = self._posted.popleft()

@@ -49,7 +49,11 @@ class MemberSender:
             endpoints: The peer's endpoints, used if membership does not know the peer.
             is_whole: Never send chunks, which need further turns of this loop.
         """
-        if not is_whole and len(body) > self._bulk.settings.whole_bytes_max and self._links.speaks(peer, BULK_FEATURE):
+        if (
+            not is_whole
+            and len(body) > self._bulk.settings.whole_bytes_max
+            and self._links.supports(peer, BULK_FEATURE)
+        ):
             self._bulk.send(peer, protocol, body)
             return
         claim = self._claims.get(peer)
@@ -57,9 +61,9 @@ class MemberSender:
         endpoint = known.get(Channel.GOSSIP.value, "")
         envelope = Envelope(Kind.CORE, protocol, body=msgspec.Raw(body))
         if not self._links.is_open(peer, Channel.GOSSIP):
-            said = self._links.said_endpoint(peer, Channel.GOSSIP)
-            if claim is not None and said and said != endpoint:
-                self._links.send_aside(peer, Channel.GOSSIP, envelope, said)
+            claimed = self._links.claimed_endpoint(peer, Channel.GOSSIP)
+            if claim is not None and claimed and claimed != endpoint:
+                self._links.send_to_claimed(peer, Channel.GOSSIP, envelope, claimed)
                 return
-            endpoint = endpoint or said  # a joiner that waits for admission is known only by its HELLO
+            endpoint = endpoint or claimed  # a joiner that waits for admission is known only by its HELLO
         self._links.send(peer, Channel.GOSSIP, envelope, endpoint)

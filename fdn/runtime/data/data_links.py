@@ -4,28 +4,28 @@ A link is opened at its first use, closed when idle, and moved when the member's
 relayed. Links only send: a peer replies on its own link, so all incoming traffic arrives at `DataPlane`.
 
 There are three special kinds of link. A *trial* tests whether a relayed member can be reached directly again. A
-*claimed-address* link carries only replies; see `aside`. A *private* link belongs to one other component.
+*claimed-address* link carries only replies; see `claimed_link`. A *private* link belongs to one other component.
 """
 
 import asyncio
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from fdn.background import cancel
 from fdn.errors import Error, Unreachable
 from fdn.runtime.data.data_routes import DataRoutes, Relays
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.relaying import Relaying
 from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, LinkDown, LinkUp
-from fdn.runtime.links.greeting import Greeter
-from fdn.runtime.links.link import CROWD_PATIENCE, Link, LinkOwner, LinkState
+from fdn.runtime.links.greeter import Greeter
+from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link, LinkOwner, LinkState
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.membership.view import EMPTY_VIEW
+from fdn.scopes.background import cancel
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.detours import StagingBudget
 from fdn.transports.limits import Limits
-from fdn.transports.order import PeerReceivers
+from fdn.transports.send_order import PeerReceivers
 from fdn.transports.shm.handles import Lender
 from fdn.transports.transport import (
     DETOURS,
@@ -43,8 +43,8 @@ from fdn.transports.wire.handshake import Refused, Welcome
 __all__ = ("DATA_CHANNELS", "DataLinks")
 
 DATA_CHANNELS = (Channel.DATA, Channel.EVENTS)
-_HURRY_S = 1.0  # between two sweeps for idle links while more than `links.open_max` are open
-_SILENT_LOOKS = 4  # checks of a retransmitting connection, spread over more than one retransmission
+_FAST_SWEEP_S = 1.0  # between two sweeps for idle links while more than `links.open_max` are open
+_RETRANSMIT_CHECKS = 4  # checks of a retransmitting connection, spread over more than one retransmission
 _STALL_CHECK_S = 1.0  # between two checks for connections in a long TCP retransmission backoff
 
 
@@ -110,7 +110,7 @@ class DataLinks:
         self._stall_check_at = 0.0
         self._heartbeat_timeout_s = limits.heartbeat_timeout_s
         self._routes = DataRoutes(loop)
-        self._asides: dict[Session, Link] = {}  # claimed-address links; see `aside`
+        self._claimed_links: dict[Session, Link] = {}  # claimed-address links; see `claimed_link`
         self._trials: dict[str, Link] = {}  # direct dials to members that are relayed because a direct dial has failed
         self._private: set[Link] = set()
         self.on_close: list[Callable[[], None]] = []
@@ -156,21 +156,21 @@ class DataLinks:
         """Close all links with a BYE. Idempotent."""
         while self.on_close:
             self.on_close.pop()()
-        for link in self._all():
+        for link in self._all_with_special():
             link.close(goodbye="stopping")
         self.relaying.close()
         self.first.clear()
         self._trials.clear()
-        self._asides.clear()
+        self._claimed_links.clear()
         self._lanes.clear()
 
-    def judge_keys(self) -> None:
+    def recheck_keys(self) -> None:
         """End the connections whose peer's key is not authorised any more. Call it when the keys change."""
-        for link in self._all():
-            link.judge_key()
+        for link in self._all_with_special():
+            link.recheck_key()
 
-    def _all(self) -> list[Link]:
-        return [*self.every(), *self._trials.values(), *self._asides.values(), *self._private]
+    def _all_with_special(self) -> list[Link]:
+        return [*self.all_links(), *self._trials.values(), *self._claimed_links.values(), *self._private]
 
     def forget(self, node: str) -> None:
         """Drop the route and the links to a node that is gone, or has another address."""
@@ -188,11 +188,11 @@ class DataLinks:
         """Return the `Lanes` that a link belongs to, or None if they have not been created."""
         return self._lanes.get((link.peer, link.channel))
 
-    def close_aside(self, session: Session) -> None:
+    def close_claimed_link(self, session: Session) -> None:
         """Close the claimed-address link of a session that has ended, if it has one."""
-        aside = self._asides.pop(session, None)
-        if aside is not None:
-            aside.close()
+        link = self._claimed_links.pop(session, None)
+        if link is not None:
+            link.close()
 
     def lead_elsewhere(self, node: str, endpoints: Mapping[str, str]) -> bool:
         """Return whether a link to a member leads to another address than its `endpoints`.
@@ -229,7 +229,7 @@ class DataLinks:
         """
         lanes = self._lanes.get((node, channel))
         if lanes is None:
-            lanes = self._lanes_behind(self.link(node, channel))
+            lanes = self._make_lanes(self.link(node, channel))
         return lanes
 
     def direct_link(self, node: str, channel: Channel) -> Link:
@@ -267,7 +267,7 @@ class DataLinks:
         member = self.view.members.get(node)
         return member is not None and member.status in ("alive", "suspect")
 
-    def has_chores(self) -> bool:
+    def has_periodic_work(self) -> bool:
         """Return whether `in_use` has anything to check or report. Any thread may call it."""
         return bool(self.first) or not self._routes.is_empty()
 
@@ -279,20 +279,20 @@ class DataLinks:
         """
         for node in self._routes.unconfirmed():
             member = self.view.members.get(node)
-            self.choose_way(node, () if member is None else member.via)
+            self.set_route(node, () if member is None else member.via)
         if self._loop.time() >= self._stall_check_at:
             self._stall_check_at = self._loop.time() + _STALL_CHECK_S
             # A network outage this long would have ended the control links too, so only this connection is broken.
-            self._replace_stalled(self.every(), self._heartbeat_timeout_s)
+            self._replace_stalled(self.all_links(), self._heartbeat_timeout_s)
         for node in self._routes.failing():
             self._try_direct(node)
-        return self._routes.report(link for link in self.every() if self.is_member(link.peer))
+        return self._routes.report(link for link in self.all_links() if self.is_member(link.peer))
 
     def queued(self) -> int:
         """Return the number of messages that wait to be sent on all links, open or not."""
         return sum(
             link.held + (0 if link.connection is None else link.connection.stats().queued_messages)
-            for link in self.every()
+            for link in self.all_links()
         )
 
     def to(self, node: str) -> Iterator[Link]:
@@ -301,18 +301,18 @@ class DataLinks:
             first = self.first.get((node, channel))
             if first is not None:
                 yield from (first, *first.siblings)
-        yield from (link for link in self._asides.values() if link.peer == node)
+        yield from (link for link in self._claimed_links.values() if link.peer == node)
 
-    def aside(self, session: Session) -> Link:
+    def claimed_link(self, session: Session) -> Link:
         """Return a link to the address in a session's HELLO, while membership has another address for the member.
 
         The claim is unverified, so the link carries only the replies to that session.
         """
-        link = self._asides.get(session)
+        link = self._claimed_links.get(session)
         if link is None:
             endpoint = session.hello.identity.endpoints[session.channel.value]
             link = self._new_link(session.peer, session.channel, endpoint, 0, self._transport)
-            self._asides[session] = link
+            self._claimed_links[session] = link
         return link
 
     def make(self, node: str, channel: Channel, endpoint: str, lane: int = 0) -> Link:
@@ -350,11 +350,12 @@ class DataLinks:
             lane=lane,
             compresses=self._compresses.get(channel, False),
         )
-        link.patience = lambda: CROWD_PATIENCE if self.is_starved() else 1
+        link.timeout_factor = lambda: JOIN_STORM_TIMEOUT_FACTOR if self.is_starved() else 1
         return link
 
-    def _lanes_behind(self, first: Link) -> Lanes:
+    def _make_lanes(self, first: Link) -> Lanes:
         """Create the `Lanes` whose lane 0 is `first`."""
+
         def make(lane: int) -> Link:
             link = self.make(first.peer, first.channel, first.endpoint, lane)
             first.siblings = (*first.siblings, link)
@@ -370,7 +371,7 @@ class DataLinks:
         )
         return lanes
 
-    def every(self) -> Iterator[Link]:
+    def all_links(self) -> Iterator[Link]:
         """Yield the regular links to all peers, with all their lanes."""
         for link in self.first.values():
             yield link
@@ -381,33 +382,33 @@ class DataLinks:
         if relays[0] in self._routes:
             return
         if self._routes.adopt(node, relays):
-            self._take_way(node, at_once=True)
+            self._apply_route(node, at_once=True)
         self.on_reached(node, relays)
 
-    def choose_way(self, node: str, relays: Relays) -> None:
+    def set_route(self, node: str, relays: Relays) -> None:
         """Apply the route that the control plane has chosen for a member. Empty `relays` mean the direct route."""
-        self._routes.confirmed(node)
+        self._routes.on_confirmed(node)
         if self._routes.set(node, relays):
-            self._take_way(node)
+            self._apply_route(node)
 
     def on_reachable(self, node: str) -> None:
         """Revive the links to a member that is reachable again, without waiting for a redial or TCP backoff."""
         if node not in self._routes:
-            self._routes.attempted(node, True)
+            self._routes.on_direct_dial(node, True)
             for link in self.to(node):
                 if link.connection is None and link.losses:
                     link.reroute(self._transport)
         self._replace_stalled(self.to(node), self._settings.links.handshake_timeout_s)
         for link in self.to(node):
-            self._watch_silent(link, link.connection, _SILENT_LOOKS)
+            self._watch_retransmits(link, link.connection, _RETRANSMIT_CHECKS)
 
-    def _watch_silent(self, link: Link, connection: Connection | None, looks: int) -> None:
+    def _watch_retransmits(self, link: Link, connection: Connection | None, checks: int) -> None:
         """Replace a connection that keeps retransmitting although its member is back, as after a NAT's restart."""
         if connection is None or link.connection is not connection or not connection.backoff_s or self.closed:
             return
-        if looks:
-            pause_s = (connection.backoff_s + _STALL_CHECK_S) / _SILENT_LOOKS
-            self._loop.call_later(pause_s, self._watch_silent, link, connection, looks - 1)
+        if checks:
+            delay_s = (connection.backoff_s + _STALL_CHECK_S) / _RETRANSMIT_CHECKS
+            self._loop.call_later(delay_s, self._watch_retransmits, link, connection, checks - 1)
         else:
             self._replace_stalled(iter([link]), 0.0)
 
@@ -418,7 +419,7 @@ class DataLinks:
             if member and member.reachable and link.connection and link.connection.backoff_s > backoff_s_max:
                 link.reconnect("the member answers, but this connection does not")
 
-    def _take_way(self, node: str, *, at_once: bool = False) -> None:
+    def _apply_route(self, node: str, *, at_once: bool = False) -> None:
         """Move all links to a member to its current route."""
         if node not in self._routes:
             self._end_trial(node)
@@ -447,7 +448,7 @@ class DataLinks:
     def _close_idle(self) -> None:
         """Close the connections that have sent nothing since the last sweep, and schedule the next sweep."""
         self._on_sweep()
-        for link in list(self.every()):
+        for link in list(self.all_links()):
             if link.connection is None:
                 # This link was made to reply to a peer that never became a member. Nothing else would remove it.
                 if link.state is LinkState.IDLE and link.peer not in self.view.members and not link.lane:
@@ -463,19 +464,19 @@ class DataLinks:
                 link.hang_up("idle")
             self._sent_before[link] = sent
         self._sweep = self._loop.call_later(self._settings.links.idle_close_s / 2, self._close_idle)
-        self._hurry()
+        self._sweep_soon_if_full()
 
-    def _hurry(self) -> None:
+    def _sweep_soon_if_full(self) -> None:
         """Bring the next sweep forward if more than `links.open_max` links are open."""
-        soon = self._loop.time() + _HURRY_S
+        soon = self._loop.time() + _FAST_SWEEP_S
         if self._sweep is None or self._sweep.when() <= soon:
             return
-        if sum(link.connection is not None for link in self.every()) > self._settings.links.open_max:
+        if sum(link.connection is not None for link in self.all_links()) > self._settings.links.open_max:
             self._sweep.cancel()
             self._sweep = self._loop.call_at(soon, self._close_idle)
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
-        self._hurry()
+        self._sweep_soon_if_full()
         self.on_opened()
         if link.connection is not None:
             link.connection.on_dropped = self.report_dropped
@@ -485,12 +486,12 @@ class DataLinks:
         if SHARED_MEMORY in welcome.features and link.connection is not None:
             lender = self.lender(link.peer)
             if lender is not None:
-                link.connection.lend_by(lender)
+                link.connection.set_lender(lender)
         if DETOURS in welcome.features and link.connection is not None:
             staging = self.staging if SHARED_MEMORY in welcome.features else None
             link.connection.use_detour(staging, self._settings.data.stripes)
         if link.channel is Channel.DATA and (self._trials.get(link.peer) is link or link.peer not in self._routes):
-            self._routes.attempted(link.peer, True)
+            self._routes.on_direct_dial(link.peer, True)
         self._publish(LinkUp(self._loop.time(), link.peer, link.channel.value, link.endpoint))
 
     def report_dropped(self, envelope: Envelope, reason: str) -> None:
@@ -507,12 +508,12 @@ class DataLinks:
         lanes = self._lanes.get((link.peer, link.channel))
         if lanes is not None:
             lanes.on_lost(link.lane)
-        if self._trials.get(link.peer) is link or link in self._asides.values():
+        if self._trials.get(link.peer) is link or link in self._claimed_links.values():
             return  # the loss of a trial or claimed-address link proves nothing about the member
         self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
         if link.peer not in self._routes:
             if link.channel is Channel.DATA and not was_open and self.is_member(link.peer):
-                self._routes.attempted(link.peer, False)
+                self._routes.on_direct_dial(link.peer, False)
             self.relaying.on_hop_lost(link.peer, link.channel)
         if link.channel is not Channel.DATA:  # calls and their replies travel on `data`
             return

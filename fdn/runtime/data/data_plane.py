@@ -17,24 +17,24 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.errors import Overloaded, may_have_run, to_wire
-from fdn.runtime.data.bulk_intake import BULK, BulkIntake, read_bulk_credit
+from fdn.runtime.data.chunk_receiver import BULK, ChunkReceiver, read_bulk_credit
+from fdn.runtime.data.congestion_controller import PROBE, CongestionController, FlowStats
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.flow_credit import FLOWS, BatchCredit, FlowCredit, FlowTicket
-from fdn.runtime.data.governor import PROBE, FlowStats, Governor
 from fdn.runtime.data.outlets import Outlet
-from fdn.runtime.data.relayed import RelayedListener
+from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.data.relaying import RelayingStats
 from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, PeerOverdrew
-from fdn.runtime.links.answering import Answering
-from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.greeter import Greeter
+from fdn.runtime.links.reply_paths import ReplyPaths
 from fdn.runtime.links.sessions import Session, Sessions, SessionsStats
 from fdn.runtime.membership.view import View
 from fdn.settings import Settings
-from fdn.transports.assembly import AssemblyStats
 from fdn.transports.channel import Channel
+from fdn.transports.compression import ZLIB
 from fdn.transports.credit import EXEMPT_KINDS
 from fdn.transports.limits import Limits
-from fdn.transports.packing import ZLIB
+from fdn.transports.reassembly import AssemblyStats
 from fdn.transports.transport import (
     ATTACHMENTS,
     CHUNKS,
@@ -51,16 +51,16 @@ from fdn.transports.transport import (
 )
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Refused
-from fdn.transports.wire.runs import members
+from fdn.transports.wire.runs import run_length
 
 __all__ = ("DATA_FEATURES", "OVERTAKEN", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 
 _log = logging.getLogger("fdn.runtime.data_plane")
-_LAST_WORDS_S = 1.0  # for the last replies of a member that has left: the membership update may overtake them
-_OVERDREW_S = 1.0  # between two facts about a peer that sends without credit
+_LATE_REPLY_GRACE_S = 1.0  # for the last replies of a member that has left: the membership update may overtake them
+_OVERDRAFT_REPORT_S = 1.0  # between two facts about a peer that sends without credit
 _SENT = int(Kind.SENT)
-_AGED_S = 0.02  # deadlines are checked on arrival only above this queueing delay
-_ANSWER_S = 0.005  # the least time that a reply needs
+_DELAY_MIN_S = 0.02  # deadlines are checked on arrival only above this queueing delay
+_REPLY_TIME_S = 0.005  # the least time that a reply needs
 _TRANSIT_SHARE = 1 / 32  # a margin, as a share of the message's delay: a long delay is measured less precisely
 _OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message: a busy node replies slowly too
 _OVERLOAD_S = 1.0
@@ -84,7 +84,7 @@ class Origin(Protocol):
     def is_client(self) -> bool:
         """Whether the sender is a client, and not a member."""
 
-    answer: Callable[[Envelope], None]
+    reply: Callable[[Envelope], None]
 
     outlet: Callable[[], Outlet]
     """Returns an `Outlet` for the items of one stream to the sender."""
@@ -158,7 +158,7 @@ class DataPlaneStats:
     relaying: RelayingStats
 
 
-class _Late:
+class _DeadlineFilter:
     """Subtracts the queueing delay from the deadlines of one delayed batch, and finds the expired messages."""
 
     __slots__ = ("_age_s", "_began", "_now", "_share")
@@ -169,11 +169,11 @@ class _Late:
         self._began = loop.time()
         self._share = _OVERLOAD_SHARE if self._began - missed_at < _OVERLOAD_S else _TRANSIT_SHARE
 
-    def judge(self, envelope: Envelope) -> bool:
+    def is_expired(self, envelope: Envelope) -> bool:
         """Return True if a reply would miss the deadline. Otherwise subtract the delay from `deadline_ms`."""
         gone_s = self._age_s + self._now() - self._began  # includes the handling of the batch's earlier messages
         left_s = envelope.deadline_ms / 1000 - gone_s
-        if left_s <= _ANSWER_S + gone_s * self._share:
+        if left_s <= _REPLY_TIME_S + gone_s * self._share:
             return True
         envelope.deadline_ms = int(left_s * 1000) or 1
         return False
@@ -228,7 +228,7 @@ class DataPlane:
         }
         self.protocols: dict[str, Handler] = {PROBE: self._on_probe}
         self.flows = FlowCredit(settings, limits, loop)
-        self._bulk = BulkIntake(limits, self.handlers, loop.time, self.flows.on_dispatched)
+        self._bulk = ChunkReceiver(limits, self.handlers, loop.time, self.flows.on_dispatched)
         self.links: DataLinks = DataLinks(
             transport=transport,
             greeter=greeter,
@@ -240,7 +240,7 @@ class DataPlane:
             on_relayed_batch=self._on_batch,
             on_sweep=self._bulk.trim,
         )
-        self._governor = Governor(self.links.every, self.links.lanes_of, settings.data, loop, publish)
+        self._congestion = CongestionController(self.links.all_links, self.links.lanes_of, settings.data, loop, publish)
         self.on_peer_redialled: Callable[[str], None] = lambda node: None
         self.on_caller_gone: Callable[[str], None] = lambda caller: None
         self.on_client_session_opened: Callable[[Session], None] = lambda session: None
@@ -248,7 +248,7 @@ class DataPlane:
         self.on_stream_credit: Callable[[Origin, Envelope], None] = lambda origin, envelope: None
         self.map_shared: Callable[[Session, list[Envelope]], list[Envelope]] = lambda session, envelopes: envelopes
         self.handlers[Kind.RELAY] = self._on_relay
-        self._answering = Answering(
+        self._reply_paths = ReplyPaths(
             greeter.identity.node, self.links, loop, lambda session: self._sessions.close(session)
         )
         self._sessions: Sessions = Sessions(
@@ -283,8 +283,8 @@ class DataPlane:
 
     def start(self) -> None:
         """Start the sweep for idle links, and congestion control."""
-        self.links.on_opened = self._governor.start
-        self._governor.start()
+        self.links.on_opened = self._congestion.start
+        self._congestion.start()
         self.links.start()
 
     def on_view(self, view: View) -> None:
@@ -307,7 +307,7 @@ class DataPlane:
             elif was is None and self.links.lead_elsewhere(node, member.endpoints):
                 self._forget(node, f"{member.name} is not at its advertised address")
             if member.via != (() if was is None else was.via):
-                self.links.choose_way(node, member.via)
+                self.links.set_route(node, member.via)
             if member.reachable and was is not None and not was.reachable:
                 self.links.on_reachable(node)
 
@@ -315,26 +315,26 @@ class DataPlane:
         """End the session of a client that cannot be reached."""
         self._sessions.give_up(session, reason)
 
-    def judge_keys(self) -> None:
+    def recheck_keys(self) -> None:
         """End the sessions and links whose key is not authorised any more. Call it when the keys change."""
-        self._sessions.judge_keys()
-        self.links.judge_keys()
+        self._sessions.recheck_keys()
+        self.links.recheck_keys()
 
     def stats(self) -> DataPlaneStats:
         open_links = {
             f"{link.peer} {link.channel}{f' {link.lane}' if link.lane else ''}": (link, link.connection)
-            for link in self.links.every()
+            for link in self.links.all_links()
             if link.connection is not None
         }
         return DataPlaneStats(
             sessions=self._sessions.stats(),
             listeners={channel.value: listener.stats() for channel, listener in self._listeners.items()},
             links={key: connection.stats() for key, (_, connection) in open_links.items()},
-            flows={key: self._governor.flow(link) for key, (link, _) in open_links.items()},
+            flows={key: self._congestion.flow(link) for key, (link, _) in open_links.items()},
             unknown_kinds=self._unknown_kinds + self.links.strays,
             expired=self._expired,
             malformed=self._malformed,
-            unanswerable=self._answering.unanswerable,
+            unanswerable=self._reply_paths.unanswerable,
             handler_faults=self._handler_faults,
             bulk=self._bulk.stats(),
             overdrawn=self._overdrawn,
@@ -344,7 +344,7 @@ class DataPlane:
     async def close(self) -> None:
         """Send a BYE to all clients and peers, and close the transport. Idempotent."""
         self.links.stop()
-        self._governor.close()
+        self._congestion.close()
         self.flows.close()
         for node in list(self._leaving):
             self._end_leaving(node)
@@ -360,7 +360,7 @@ class DataPlane:
         """Count a consumed batch, and grant the sender more credit when enough of the window is consumed."""
         totals = session.grant.on_consumed(messages, size)
         if totals is not None:
-            session.answer(Envelope(Kind.CREDIT, body=msgspec.Raw(_encode((session.hello.epoch, *totals)))))
+            session.reply(Envelope(Kind.CREDIT, body=msgspec.Raw(_encode((session.hello.epoch, *totals)))))
 
     # -- incoming messages
 
@@ -392,7 +392,7 @@ class DataPlane:
                 credit = BatchCredit(session, envelopes, messages, batch.size, self.consumed)
                 ticket = FlowTicket(credit, target)
             else:
-                self._overdrew(session, messages)
+                self._on_overdraft(session, messages)
                 if session.overdraft >= self._overdraft_max:
                     return
                 ticket = _Overdraft(session, batch.size)
@@ -402,9 +402,9 @@ class DataPlane:
             session.transit.on_clock(envelopes[0].id / 1000, self._loop.time())
             del envelopes[0]
         age_s = session.transit.age_s
-        late = _Late(age_s, self._loop, self._missed_at) if age_s > _AGED_S else None
+        deadlines = _DeadlineFilter(age_s, self._loop, self._missed_at) if age_s > _DELAY_MIN_S else None
         for envelope in envelopes:
-            if late is not None and envelope.deadline_ms and late.judge(envelope):
+            if deadlines is not None and envelope.deadline_ms and deadlines.is_expired(envelope):
                 self._expired += 1
                 self.links.report_dropped(envelope, "its deadline has passed in transit")
                 self._missed_at = self._loop.time()
@@ -432,21 +432,21 @@ class DataPlane:
         kind = "cast" if session.channel is Channel.DATA else "event"
         for envelope in envelopes:
             if not envelope.id and envelope.kind in (Kind.CAST, Kind.EVENT, Kind.RUN):
-                count = members(envelope) if envelope.kind == Kind.RUN else 1
+                count = run_length(envelope) if envelope.kind == Kind.RUN else 1
                 self.links.on_dropped(kind, envelope.to, OVERTAKEN, count)
 
-    def _overdrew(self, session: Session, messages: int) -> None:
+    def _on_overdraft(self, session: Session, messages: int) -> None:
         """Report a peer that sends without credit, with at most one fact a second for each connection."""
         self._overdrawn += messages
-        session.listener.blame(session.source, messages)
+        session.listener.count_unexpected(session.source, messages)
         if session not in self._overdrawing:
             self._overdrawing[session] = 0
             self._publish(PeerOverdrew(self._loop.time(), session.peer, session.channel.value, messages))
-            self._loop.call_later(_OVERDREW_S, self._tell_overdrawn, session)
+            self._loop.call_later(_OVERDRAFT_REPORT_S, self._report_overdraft, session)
         else:
             self._overdrawing[session] += messages
 
-    def _tell_overdrawn(self, session: Session) -> None:
+    def _report_overdraft(self, session: Session) -> None:
         messages = self._overdrawing.pop(session)
         if messages and not self.links.closed:
             self._publish(PeerOverdrew(self._loop.time(), session.peer, session.channel.value, messages))
@@ -460,21 +460,21 @@ class DataPlane:
 
     def _on_probe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         assert isinstance(origin, Session)
-        if not self._governor.on_probe(origin, envelope) and not (
-            not origin.is_client and self._governor.on_answer(self.links.to(origin.peer), envelope)
+        if not self._congestion.on_probe(origin, envelope) and not (
+            not origin.is_client and self._congestion.on_reply(self.links.to(origin.peer), envelope)
         ):
             self._malformed += 1
 
     def _on_other_kind(self, session: Session, envelope: Envelope) -> None:
         """Handle a BYE, or count an envelope that has no handler in this batch."""
         if envelope.kind == Kind.BYE:
-            session.has_said_bye = True
+            session.has_sent_bye = True
             with contextlib.suppress(ValueError, RecursionError):
                 session.has_moved = _bye_decoder.decode(envelope.body).code == _MOVED
             self._sessions.close(session)
         elif envelope.kind in self.handlers:  # a kind that needs credit, inside a batch that is exempt from credit
             self._malformed += 1
-            session.listener.blame(session.source, 1)
+            session.listener.count_unexpected(session.source, 1)
         else:
             self._unknown_kinds += 1
 
@@ -505,13 +505,13 @@ class DataPlane:
         self._bulk.on_chunk(origin, envelope)
 
     def _on_bulk_credit(self, origin: Origin, envelope: Envelope) -> None:
-        said = read_bulk_credit(envelope)
-        if said is None:
+        credit = read_bulk_credit(envelope)
+        if credit is None:
             self._malformed += 1
             return
         if origin.is_client:
             return
-        epoch, total = said
+        epoch, total = credit
         for link in self.links.to(origin.peer):
             if link.epoch == epoch and link.connection is not None:
                 if isinstance(total, int):
@@ -529,7 +529,7 @@ class DataPlane:
         )
         if message.kind in (Kind.REPLY, Kind.ITEM) and message.to == "":
             may_have_run(error)
-            origin.answer(Envelope(Kind.ERROR, "", message.id, body=msgspec.Raw(_encode(to_wire(error)))))
+            origin.reply(Envelope(Kind.ERROR, "", message.id, body=msgspec.Raw(_encode(to_wire(error)))))
             on_cancel = self.handlers.get(Kind.CANCEL)
             if message.kind == Kind.ITEM and on_cancel is not None:  # the producer of further items can stop
                 on_cancel(origin, Envelope(Kind.CANCEL, "", message.id), _NO_TICKET)
@@ -540,7 +540,7 @@ class DataPlane:
     # -- sessions
 
     def _on_session_open(self, session: Session) -> None:
-        self._answering.introduce(session)
+        self._reply_paths.attach(session)
         if session.is_client:
             self.on_client_session_opened(session)
         if session.replaces and session.channel is Channel.DATA:
@@ -553,7 +553,7 @@ class DataPlane:
 
     def _on_session_closed(self, session: Session) -> None:
         self._bulk.session_closed(session)
-        self.links.close_aside(session)
+        self.links.close_claimed_link(session)
         if session.is_client:
             self.on_client_session_closed(session)
         elif session.channel is Channel.DATA and session.peer in self._leaving:
@@ -571,7 +571,7 @@ class DataPlane:
         self.on_caller_gone(node)
         self._end_leaving(node)
         if listen and self._sessions.has(Channel.DATA, node) and not self.links.closed:
-            end = self._loop.call_later(_LAST_WORDS_S, self._end_leaving, node)
+            end = self._loop.call_later(_LATE_REPLY_GRACE_S, self._end_leaving, node)
             self._leaving[node] = (end, reason)  # its last replies may be in transit
         else:
             self.links.on_peer_lost(node, reason)

@@ -65,7 +65,7 @@ class DataRoutes:
         self._adopted[node] = self._loop.time()
         return self.set(node, relays)
 
-    def confirmed(self, node: str) -> None:
+    def on_confirmed(self, node: str) -> None:
         """Record that the control plane has chosen the member's route, which ends a provisional one."""
         self._adopted.pop(node, None)
 
@@ -77,7 +77,7 @@ class DataRoutes:
             del self._adopted[node]
         return late
 
-    def attempted(self, node: str, opened: bool) -> None:
+    def on_direct_dial(self, node: str, opened: bool) -> None:
         """Record the outcome of a direct dial to a member."""
         if opened:
             self._failing.discard(node)

@@ -28,12 +28,12 @@ from typing import Final
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import cancel
 from fdn.settings import DataSettings, Settings
 from fdn.transports.limits import Limits
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import members
+from fdn.transports.wire.runs import run_length
 
 __all__ = ("ALLOWANCES", "FLOWS", "BatchCredit", "FlowAccount", "FlowCredit", "FlowTicket")
 
@@ -41,13 +41,14 @@ FLOWS: Final = "flows"  # the feature of nodes that send allowances, and of send
 ALLOWANCES: Final = "fdn.flows"  # the `to` of a CORE with allowances
 
 _TICK_S: Final = 0.05  # a ticket moves to its flow after one to two ticks
-_REPEAT_S: Final = 1.0  # between two notices to the sender of a limited flow, so that a lost notice does no harm
+# between two notices to the sender of a limited flow, so that a lost notice does no harm
+_NOTICE_INTERVAL_S: Final = 1.0
 # A flow's fill is 1 when it holds as much as a connection's window and its sender's queue together.
 _FULL: Final = 1.0
 _STEP: Final = 1 / 8  # a change of the fill that is reported to the sender at once, before the next tick
 # the fill at which allowances stop; it leaves a margin for the messages in flight when a flow becomes full
 _GRANTS_BELOW: Final = 2.5
-_ROOM: Final = 4.0  # the fill beyond which tickets keep their credit, for a sender with the feature `flows`
+_CAPACITY: Final = 4.0  # the fill beyond which tickets keep their credit, for a sender with the feature `flows`
 _ALL_FLOWS_MAX: Final = 64.0  # the same limit for the summed fill of all flows, which bounds small messages
 _ALL_BYTES_MAX: Final = 1024 * 1024 * 1024  # the same limit in bytes, which bounds large messages too
 # a smaller body is copied out of its batch, or it would keep the whole frame in memory
@@ -163,7 +164,7 @@ class _Flow:
     Attributes:
         withheld: The tickets beyond the flow's capacity, which keep their connection's credit.
         taken: The messages that the receiver has consumed since the last notice.
-        told_fill: The fill at the last notice.
+        notified_fill: The fill at the last notice.
         has_priorities: Whether a member's message with a priority has waited in the flow.
     """
 
@@ -175,7 +176,7 @@ class _Flow:
         self.withheld: collections.deque[FlowTicket] = collections.deque()
         self.withheld_fill = 0.0
         self.taken = 0
-        self.told_fill = 0.0
+        self.notified_fill = 0.0
         self.has_priorities = False
 
     @property
@@ -185,18 +186,18 @@ class _Flow:
             return 0
         return math.ceil(self.taken / 2 or max(0.0, _FULL - self.fill) * self.messages / self.fill)
 
-    def _has_room(self, fill: float) -> bool:
-        return fill < self.account.room and self.account.owner.has_room and not self.has_priorities
+    def _has_capacity(self, fill: float) -> bool:
+        return fill < self.account.capacity and self.account.owner.has_capacity and not self.has_priorities
 
     def add(self, ticket: FlowTicket, messages: int, size: int, fill: float) -> None:
         """Account for a ticket in this flow. Its connection's credit returns if the flow has free capacity."""
         account = self.account
-        has_room = not self.withheld and self._has_room(self.fill)
+        has_capacity = not self.withheld and self._has_capacity(self.fill)
         ticket.share = _Share(self, ticket.held, messages, size, fill)
         self.messages += messages
         self.fill += fill
         account.owner.count(size, fill)
-        if ticket.credit is not None and has_room:
+        if ticket.credit is not None and has_capacity:
             ticket.credit.remove(ticket)
         elif ticket.credit is not None:
             ticket.share.is_withheld = True
@@ -212,7 +213,7 @@ class _Flow:
         self.withheld_fill -= fill * was_withheld
         account = self.account
         account.owner.count(-size, -fill)
-        while self.withheld and (self.withheld[0].credit is None or self._has_room(self.fill - self.withheld_fill)):
+        while self.withheld and (self.withheld[0].credit is None or self._has_capacity(self.fill - self.withheld_fill)):
             ticket = self.withheld.popleft()
             assert ticket.share is not None
             ticket.share.is_withheld = False
@@ -226,20 +227,22 @@ class FlowAccount:
     """The flows of one sender on one channel.
 
     Attributes:
-        tell: Sends the allowances, by receiver, to the sender.
-        room: The fill up to which a flow returns the connection's credit.
-        has_news: Whether the sender has earned an allowance since the last notice.
+        notify: Sends the allowances, by receiver, to the sender.
+        capacity: The fill up to which a flow returns the connection's credit.
+        is_notice_due: Whether the sender has earned an allowance since the last notice.
     """
 
-    def __init__(self, owner: "FlowCredit", key: Hashable, tell: Callable[[dict[str, int]], None], room: float) -> None:
+    def __init__(
+        self, owner: "FlowCredit", key: Hashable, notify: Callable[[dict[str, int]], None], capacity: float
+    ) -> None:
         self.owner = owner
         self.key = key
-        self.tell = tell
-        self.room = room
+        self.notify = notify
+        self.capacity = capacity
         self.flows: dict[str, _Flow] = {}
         self.limited: dict[str, _Flow] = {}
-        self.has_news = False
-        self.told_at = 0.0
+        self.is_notice_due = False
+        self.notified_at = 0.0
 
     def flow_to(self, receiver: str) -> _Flow:
         """Return the flow to a receiver. The caller must add a ticket to a new flow at once, or it is never removed."""
@@ -255,10 +258,10 @@ class FlowAccount:
         elif flow.fill <= self.owner.window_fill / 2 or flow.has_priorities:
             del self.limited[flow.receiver]
             self.send_notice()
-        elif abs(flow.fill - flow.told_fill) >= _STEP:
+        elif abs(flow.fill - flow.notified_fill) >= _STEP:
             self.send_notice()
-        elif flow.taken and not self.has_news:
-            self.has_news = True
+        elif flow.taken and not self.is_notice_due:
+            self.is_notice_due = True
             self.owner.tick_within(_TICK_S)
         if not flow.messages and self.flows.get(flow.receiver) is flow:
             del self.flows[flow.receiver]
@@ -271,12 +274,12 @@ class FlowAccount:
         for receiver, flow in self.limited.items():
             allowances[receiver] = flow.allowance
             flow.taken = 0
-            flow.told_fill = flow.fill
-        self.has_news = False
-        self.told_at = self.owner.now()
+            flow.notified_fill = flow.fill
+        self.is_notice_due = False
+        self.notified_at = self.owner.now()
         if self.limited:
-            self.owner.tick_within(_REPEAT_S)
-        self.tell(allowances)
+            self.owner.tick_within(_NOTICE_INTERVAL_S)
+        self.notify(allowances)
 
 
 class FlowCredit:
@@ -309,7 +312,7 @@ class FlowCredit:
         self.receiver_of: Callable[[Session, str], str] = lambda session, target: target
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the totals of all flows are below their limits."""
         return self._size < _ALL_BYTES_MAX and self._fill < _ALL_FLOWS_MAX
 
@@ -337,10 +340,10 @@ class FlowCredit:
             if len(self._recent) == 1:
                 self.tick_within(_TICK_S)
 
-    def add_local(self, ticket: FlowTicket, size: int, tell: Callable[[dict[str, int]], None]) -> None:
+    def add_local(self, ticket: FlowTicket, size: int, notify: Callable[[dict[str, int]], None]) -> None:
         """Count a queued message from this node to itself. Such a message has no credit."""
         fill = max(1 / self._messages_max, size / self._large_bytes_max)
-        self._account(tell, tell, _ROOM).flow_to(ticket.target).add(ticket, 1, size, fill)
+        self._account(notify, notify, _CAPACITY).flow_to(ticket.target).add(ticket, 1, size, fill)
 
     def close(self) -> None:
         """Stop the timer."""
@@ -374,10 +377,10 @@ class FlowCredit:
             self._move(credit, None)
         now = self.now()
         for account in list(self._accounts.values()):
-            if account.limited and (account.has_news or now >= account.told_at + _REPEAT_S - _TICK_S):
+            if account.limited and (account.is_notice_due or now >= account.notified_at + _NOTICE_INTERVAL_S - _TICK_S):
                 account.send_notice()
             elif account.limited:
-                self.tick_within(account.told_at + _REPEAT_S - now)
+                self.tick_within(account.notified_at + _NOTICE_INTERVAL_S - now)
         if self._older:
             self.tick_within(_TICK_S)
 
@@ -393,7 +396,7 @@ class FlowCredit:
                 waiting.setdefault(envelope.to, []).append(envelope)
         is_whole = sum(map(len, waiting.values())) == len(credit.envelopes)
         for target, envelopes in waiting.items():
-            messages = sum(members(it) if it.kind == Kind.RUN else 1 for it in envelopes) or 1
+            messages = sum(run_length(it) if it.kind == Kind.RUN else 1 for it in envelopes) or 1
             size = credit.size if is_whole and len(waiting) == 1 else sum(len(it.body) for it in envelopes)
             for envelope in () if is_whole else envelopes:
                 if type(envelope.body) is msgspec.Raw and len(envelope.body) <= _COPIED_BYTES_MAX:
@@ -406,15 +409,15 @@ class FlowCredit:
             flow.add(credit.tickets[target], messages, size, fill)
 
     def _account_of(self, session: Session) -> FlowAccount:
-        def tell(allowances: dict[str, int]) -> None:
-            if keeps_to_them:
-                session.answer(Envelope(Kind.CORE, ALLOWANCES, body=msgspec.Raw(_encode(allowances))))
+        def notify(allowances: dict[str, int]) -> None:
+            if obeys_allowances:
+                session.reply(Envelope(Kind.CORE, ALLOWANCES, body=msgspec.Raw(_encode(allowances))))
 
-        keeps_to_them = FLOWS in session.hello.features
-        return self._account(_key_of(session), tell, _ROOM if keeps_to_them else _FULL)
+        obeys_allowances = FLOWS in session.hello.features
+        return self._account(_key_of(session), notify, _CAPACITY if obeys_allowances else _FULL)
 
-    def _account(self, key: Hashable, tell: Callable[[dict[str, int]], None], room: float) -> FlowAccount:
-        return self._accounts.get(key) or self._accounts.setdefault(key, FlowAccount(self, key, tell, room))
+    def _account(self, key: Hashable, notify: Callable[[dict[str, int]], None], capacity: float) -> FlowAccount:
+        return self._accounts.get(key) or self._accounts.setdefault(key, FlowAccount(self, key, notify, capacity))
 
 
 def _key_of(session: Session) -> Hashable:

@@ -13,7 +13,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("Lanes",)
 
 _FULL: Final = "the queue to its node was full"
-_NO_ROOM: Final = "the receiver's handlers or the network cannot keep up: slow down, or add nodes that serve it"
+_OVERLOAD_HINT: Final = "the receiver's handlers or the network cannot keep up: slow down, or add nodes that serve it"
 
 
 class Lanes:
@@ -102,7 +102,7 @@ class Lanes:
     def try_reach(self, options: SendOptions, size: int) -> Connection | None:
         """Return the message's connection if it is open and has queue capacity. After None, await `reach`."""
         connection = self.pick(options, size).connection if self.links[0].connection is not None else None
-        return None if connection is None or not connection.has_room(size) else connection
+        return None if connection is None or not connection.has_capacity(size) else connection
 
     async def reach(self, options: SendOptions, size: int, called: str = "") -> tuple[Link, Connection]:
         """Wait until the message's link is open and has queue capacity. Call `send` before the next `await`.
@@ -117,12 +117,14 @@ class Lanes:
             connection = link.connection
             if connection is None:
                 await link.wait_open()
-            elif connection.has_room(size) or self._shed(link, connection, options, size):
+            elif connection.has_capacity(size) or self._shed(link, connection, options, size):
                 return link, connection
             elif options.refuse:
-                raise Overloaded(f"the queue to node {link.peer} is full on the {link.channel} channel", hint=_NO_ROOM)
+                raise Overloaded(
+                    f"the queue to node {link.peer} is full on the {link.channel} channel", hint=_OVERLOAD_HINT
+                )
             else:
-                await connection.wait_room(size)
+                await connection.wait_capacity(size)
                 if link.connection is not connection:
                     raise Unreachable(
                         f"the link to node {link.peer} was lost while messages waited for room",
@@ -151,7 +153,7 @@ class Lanes:
         for envelope in dropped:
             if envelope.kind == Kind.CALL:  # only a call has a waiting caller
                 self._on_shed(
-                    link.peer, envelope, Overloaded(f"dropped for a more urgent message: {_FULL}", hint=_NO_ROOM)
+                    link.peer, envelope, Overloaded(f"dropped for a more urgent message: {_FULL}", hint=_OVERLOAD_HINT)
                 )
         return bool(dropped)
 

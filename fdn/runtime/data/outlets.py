@@ -13,7 +13,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Unreachable
 from fdn.runtime.links.link import Link
-from fdn.runtime.loops.pausing import pause
+from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.parcel import EXT_ARRAY, Parcel
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, Listener
@@ -25,16 +25,19 @@ from fdn.values.dtypes import find_extended, is_extended
 __all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "needs_dtypes", "send_to_client")
 
 _BACKOFF: Final = Backoff(0.002, 0.1)  # between retries to a client whose queue is full
-_PATIENCE_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
+_READ_TIMEOUT_S: Final = 30.0  # a client that reads nothing for this long counts as gone, even if connected
 
 
 class Outlet(Protocol):
     """The ordered sender of one stream's envelopes."""
 
     def try_send(self, envelope: Envelope) -> bool:
-        """Send the envelope if the queue has capacity. After False nothing was sent: await `wait_room`, and retry."""
+        """Send the envelope if the queue has capacity.
 
-    async def wait_room(self) -> None:
+        After False nothing was sent: await `wait_capacity`, and retry.
+        """
+
+    async def wait_capacity(self) -> None:
         """Wait until another `try_send` may succeed.
 
         Raises:
@@ -64,7 +67,7 @@ class LinkOutlet:
         connection = self._link.connection
         if connection is None or connection.full or self._link.losses != self._losses:
             return False
-        if connection.bulk_full and not connection.has_room(len(envelope.body or b"")):
+        if connection.bulk_full and not connection.has_capacity(len(envelope.body or b"")):
             self._size = len(envelope.body)
             return False
         self._size = 0
@@ -74,11 +77,11 @@ class LinkOutlet:
             raise does_not_fit_frame(error, self._link.peer) from error
         return True
 
-    async def wait_room(self) -> None:
-        """See `Outlet.wait_room`."""
+    async def wait_capacity(self) -> None:
+        """See `Outlet.wait_capacity`."""
         if self._link.losses == self._losses:
             connection = await self._link.wait_open()
-            await connection.wait_room(self._size)
+            await connection.wait_capacity(self._size)
         if self._link.losses != self._losses:
             raise Unreachable(
                 f"the link to node {self._link.peer} was lost in the middle of a stream",
@@ -98,7 +101,7 @@ class ClientOutlet:
         on_gone: Called with `source` when the connection has ended.
     """
 
-    __slots__ = ("_features", "_full_since", "_gone", "_listener", "_loop", "_on_gone", "_pause", "_source")
+    __slots__ = ("_backoff_s", "_features", "_full_since", "_gone", "_listener", "_loop", "_on_gone", "_source")
 
     def __init__(
         self,
@@ -113,7 +116,7 @@ class ClientOutlet:
         self._features = features
         self._loop = loop
         self._on_gone = on_gone
-        self._pause = _BACKOFF.first_s
+        self._backoff_s = _BACKOFF.first_s
         self._full_since = 0.0
         self._gone = False
 
@@ -124,23 +127,23 @@ class ClientOutlet:
                 self._gone = True
                 self._on_gone(self._source)
             return False
-        self._pause, self._full_since = _BACKOFF.first_s, 0.0
+        self._backoff_s, self._full_since = _BACKOFF.first_s, 0.0
         return True
 
-    async def wait_room(self) -> None:
-        """See `Outlet.wait_room`."""
+    async def wait_capacity(self) -> None:
+        """See `Outlet.wait_capacity`."""
         if self._gone:
             raise Unreachable("this client is gone", hint="ask again, on a new connection")
         now = self._loop.time()
         self._full_since = self._full_since or now
-        if now - self._full_since >= _PATIENCE_S:
+        if now - self._full_since >= _READ_TIMEOUT_S:
             raise Unreachable(
-                f"this client has read nothing for {_PATIENCE_S:g} s",
+                f"this client has read nothing for {_READ_TIMEOUT_S:g} s",
                 hint="read faster, and ask again",
                 maybe_carried_out=True,
             )
-        await pause(self._loop, self._pause)
-        self._pause = _BACKOFF.after(self._pause)
+        await sleep_on(self._loop, self._backoff_s)
+        self._backoff_s = _BACKOFF.after(self._backoff_s)
 
 
 def does_not_fit_frame(error: OversizedEnvelope, node: str) -> BadRequest:

@@ -8,12 +8,12 @@ import collections
 from collections.abc import Callable
 
 from fdn._dataclass import dataclass
-from fdn.background import cancel, start_task
 from fdn.errors import Unreachable
 from fdn.runtime.links.link import Link
+from fdn.scopes.background import cancel, start_task
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("Hop", "OnUnsent")
+__all__ = ("OnUnsent", "RelayHop")
 
 OnUnsent = Callable[[str], None]
 """Called with the reason when an envelope could not be forwarded."""
@@ -27,7 +27,7 @@ class _Waiting:
     on_unsent: OnUnsent
 
 
-class Hop:
+class RelayHop:
     """Sends relayed envelopes in order, within the link's credit, and queues those that must wait.
 
     Args:
@@ -45,8 +45,8 @@ class Hop:
         self._loop = loop
         self._queue: collections.deque[_Waiting] = collections.deque()
         self._held: dict[str, tuple[int, int]] = {}  # by origin: envelopes and bytes in the queue
-        self._room: list[Callable[[], None]] = []
-        self._pump: asyncio.Task[None] | None = None
+        self._on_drained: list[Callable[[], None]] = []
+        self._drain_task: asyncio.Task[None] | None = None
 
     def send(self, envelope: Envelope, origin: str, on_unsent: OnUnsent) -> None:
         """Send an envelope now, or queue it until the link has capacity. Never waits; a failure calls `on_unsent`."""
@@ -66,24 +66,24 @@ class Hop:
             return
         self._held[origin] = messages + 1, held + size
         self._queue.append(_Waiting(envelope, size, origin, on_unsent))
-        if self._pump is None:
-            self._pump = start_task(self._drain(), self._loop)
+        if self._drain_task is None:
+            self._drain_task = start_task(self._drain(), self._loop)
 
     @property
-    def has_room(self) -> bool:
-        """Whether the queue is empty. If it is not, register a callback with `when_room`."""
+    def is_drained(self) -> bool:
+        """Whether the queue is empty. If it is not, register a callback with `when_drained`."""
         return not self._queue
 
-    def when_room(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, when every queued envelope has been sent or has failed."""
-        self._room.append(callback)
+        self._on_drained.append(callback)
 
     def close(self) -> None:
         """Drop the queued envelopes silently. Idempotent."""
         self._queue.clear()
         self._held.clear()
-        self._room.clear()
-        cancel(self._pump)
+        self._on_drained.clear()
+        cancel(self._drain_task)
 
     async def _drain(self) -> None:
         try:
@@ -91,16 +91,16 @@ class Hop:
                 connection = await self._link().wait_open()
                 self._link()  # raises if the link was rerouted meanwhile
                 if connection.full:
-                    await connection.wait_room()
+                    await connection.wait_capacity()
                     continue  # the connection may have ended meanwhile
                 connection.send(self._next().envelope)
         except Unreachable as error:
             while self._queue:
                 self._next().on_unsent(error.message)
         finally:
-            self._pump = None
-            room, self._room = self._room, []
-            for callback in room:
+            self._drain_task = None
+            callbacks, self._on_drained = self._on_drained, []
+            for callback in callbacks:
                 callback()
 
     def _next(self) -> _Waiting:

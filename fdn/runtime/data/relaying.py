@@ -17,8 +17,7 @@ from typing import Any, Protocol
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.runtime.data.relay_hop import Hop
-from fdn.runtime.data.relayed import (
+from fdn.runtime.data.relay_connection import (
     BACK,
     DIAL,
     LOST,
@@ -29,10 +28,11 @@ from fdn.runtime.data.relayed import (
     relay_envelope,
     whole_body,
 )
+from fdn.runtime.data.relay_hop import RelayHop
 from fdn.runtime.links.link import Link
 from fdn.settings import RelaySettings
+from fdn.transports.batch_intake import Intake
 from fdn.transports.channel import Channel
-from fdn.transports.intake import Intake
 from fdn.transports.limits import Limits
 from fdn.transports.transport import Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -94,8 +94,8 @@ class _Inbound:
     relays: Relays  # in the order from the origin to this node
     channel: Channel
     intake: Intake
-    heard: int = 0
-    said: int = 0
+    received: int = 0
+    sent: int = 0
     is_used: bool = False
 
 
@@ -136,7 +136,7 @@ class Relaying:
         self._inbound_max = inbound_max
         self._on_reached = on_reached
         self._on_undeliverable = on_undeliverable
-        self._hops: dict[tuple[str, Channel], Hop] = {}
+        self._hops: dict[tuple[str, Channel], RelayHop] = {}
         self._connections: dict[int, RelayConnection] = {}
         self._inbound: collections.OrderedDict[bytes, _Inbound] = collections.OrderedDict()
         self._listeners = {channel: RelayedListener(limits, self._send_back) for channel in Channel}
@@ -181,12 +181,12 @@ class Relaying:
 
     # -- for our own connections
 
-    def hop(self, node: str, channel: Channel) -> Hop:
+    def hop(self, node: str, channel: Channel) -> RelayHop:
         """See `RelayCarrier.hop`."""
         hop = self._hops.get((node, channel))
         if hop is None:
             settings = self._settings
-            hop = self._hops[node, channel] = Hop(
+            hop = self._hops[node, channel] = RelayHop(
                 lambda: self._plane.direct_link(node, channel),
                 settings.queue_messages_max,
                 settings.queue_bytes_max,
@@ -194,14 +194,14 @@ class Relaying:
             )
         return hop
 
-    def opened(self, connection: RelayConnection) -> int:
-        """See `RelayCarrier.opened`."""
+    def register(self, connection: RelayConnection) -> int:
+        """See `RelayCarrier.register`."""
         self._next_number = number = (self._next_number + 1) & _ID_MASK
         self._connections[number] = connection
         return number
 
-    def over(self, connection: RelayConnection) -> None:
-        """See `RelayCarrier.over`."""
+    def unregister(self, connection: RelayConnection) -> None:
+        """See `RelayCarrier.unregister`."""
         self._connections.pop(connection.number, None)
 
     async def wait_open(self, node: str, channel: Channel) -> None:
@@ -233,27 +233,27 @@ class Relaying:
         if self.node not in nodes[1:]:
             self._n_malformed += 1
             return
-        place = nodes.index(self.node)
-        if sender.peer != nodes[place - 1] or not all(
+        position = nodes.index(self.node)
+        if sender.peer != nodes[position - 1] or not all(
             self._plane.is_member(node) for node in nodes if node != self.node
         ):
             self._n_unrelayed += 1
             return
-        if place <= len(relays):
-            self._pass_on(sender.channel, envelope, nodes, place, ttl)
+        if position <= len(relays):
+            self._forward(sender.channel, envelope, nodes, position, ttl)
         elif envelope.to == DIAL:
             self._on_dial(sender.channel, envelope, origin, relays, sequence)
         else:
-            self._on_answer(envelope, origin, relays, sender.peer, sequence)
+            self._on_reply(envelope, origin, relays, sender.peer, sequence)
 
-    def _pass_on(self, channel: Channel, envelope: Envelope, nodes: Relays, place: int, ttl: int) -> None:
+    def _forward(self, channel: Channel, envelope: Envelope, nodes: Relays, position: int, ttl: int) -> None:
         """Forward an envelope to the next node of its path. If a dialler's frame fails, send `LOST` to the dialler."""
-        origin, before = nodes[0], nodes[1:place]
+        origin, before = nodes[0], nodes[1:position]
 
         def unsent(reason: str) -> None:
             self._n_unrelayed += 1
             if envelope.to == DIAL:
-                self._tell_lost(channel, envelope.id, origin, before, f"relay {self.node}: {reason}")
+                self._send_lost(channel, envelope.id, origin, before, f"relay {self.node}: {reason}")
 
         if ttl < 1 or not self._settings.enabled:
             unsent("it relays no more of this" if ttl < 1 else "it does not relay (relay.enabled)")
@@ -261,7 +261,7 @@ class Relaying:
         self._n_relayed += 1
         meta = {**(envelope.meta or {}), int(MetaKey.TTL): ttl - 1}
         onward = Envelope(Kind.RELAY, envelope.to, envelope.id, 0, meta, envelope.body)
-        self.hop(nodes[place + 1], channel).send(onward, origin, unsent)
+        self.hop(nodes[position + 1], channel).send(onward, origin, unsent)
 
     def _on_dial(self, channel: Channel, envelope: Envelope, origin: str, relays: Relays, sequence: int) -> None:
         """Deliver a dialler's frame to its incoming connection. A gap in the sequence numbers ends the connection."""
@@ -269,12 +269,12 @@ class Relaying:
         inbound = self._inbound.get(source)
         if inbound is None and sequence == 1 and self._settings.enabled:
             inbound = self._admit(source, channel, envelope.id, origin, relays)
-        if inbound is None or sequence != inbound.heard + 1 or inbound.relays != relays:
+        if inbound is None or sequence != inbound.received + 1 or inbound.relays != relays:
             self._inbound.pop(source, None)
             why = "a frame was lost on the way" if self._settings.enabled else "it takes nothing that is relayed"
-            self._tell_lost(channel, envelope.id, origin, relays, f"node {self.node}: {why}")
+            self._send_lost(channel, envelope.id, origin, relays, f"node {self.node}: {why}")
             return
-        inbound.heard = sequence
+        inbound.received = sequence
         self._inbound.move_to_end(source)
         try:
             frame = frame_of(envelope)
@@ -308,7 +308,7 @@ class Relaying:
             self._inbound.popitem(last=False)
         return inbound
 
-    def _on_answer(self, envelope: Envelope, origin: str, relays: Relays, last: str, sequence: int) -> None:
+    def _on_reply(self, envelope: Envelope, origin: str, relays: Relays, last: str, sequence: int) -> None:
         """Handle `BACK` or `LOST` for a connection that we dialled. A relay may originate only `LOST`."""
         connection = self._connections.get(envelope.id)
         if connection is None:
@@ -333,13 +333,13 @@ class Relaying:
         inbound = self._inbound.get(source)
         if inbound is None:
             return False
-        inbound.said += 1
+        inbound.sent += 1
         back = inbound.relays[::-1]
-        envelope = relay_envelope(BACK, inbound.number, self.node, inbound.origin, back, inbound.said, frame)
+        envelope = relay_envelope(BACK, inbound.number, self.node, inbound.origin, back, inbound.sent, frame)
         self.hop(back[0], inbound.channel).send(envelope, self.node, self._count_unsent)
         return True
 
-    def _tell_lost(self, channel: Channel, number: int, origin: str, before: Relays, reason: str) -> None:
+    def _send_lost(self, channel: Channel, number: int, origin: str, before: Relays, reason: str) -> None:
         back = before[::-1]
         body = msgspec.Raw(msgspec.msgpack.encode(reason))
         envelope = relay_envelope(LOST, number, self.node, origin, back, 0, body)

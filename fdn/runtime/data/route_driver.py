@@ -11,8 +11,8 @@ from fdn.runtime.loops.pump import CorePump
 from fdn.runtime.membership.member_claims import is_live
 from fdn.settings import RelaySettings
 from fdn.topologies import relay, swim
+from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.topologies.identity import NodeId
-from fdn.topologies.sizes import LARGE_MEMBERS
 
 __all__ = ("RELAY", "RELAY_FEATURE", "RouteDriver")
 
@@ -28,7 +28,7 @@ class RouteDriver:
         claims: The control plane's live table of the other members.
         pump: Drives the core.
         send: Sends a protocol's message to a member.
-        changed: Called with each change of a route.
+        on_change: Called with each change of a route.
     """
 
     def __init__(
@@ -36,20 +36,22 @@ class RouteDriver:
         claims: Mapping[NodeId, swim.MemberClaim],
         pump: CorePump,
         send: Callable[[NodeId, str, bytes], None],
-        changed: Callable[[facts.RouteChanged], None],
+        on_change: Callable[[facts.RouteChanged], None],
     ) -> None:
         self._claims = claims
         self._pump = pump
         self._send = send
-        self._changed = changed
+        self._on_change = on_change
         self.core: relay.RelayRoutes | None = None
         self.feed: Callable[[Any], None] = lambda message: None
 
-    def start(self, node: NodeId, settings: RelaySettings, rng: random.Random, is_patient: Callable[[], bool]) -> None:
+    def start(
+        self, node: NodeId, settings: RelaySettings, rng: random.Random, is_cluster_slow: Callable[[], bool]
+    ) -> None:
         """Start the core, if the settings enable relaying."""
         if settings.enabled:
             self.core = relay.RelayRoutes(
-                node, _relay_settings(settings), rng, lambda: len(self._claims) >= LARGE_MEMBERS, is_patient
+                node, _relay_settings(settings), rng, lambda: len(self._claims) >= LARGE_MEMBERS, is_cluster_slow
             )
             self.feed = self._pump.drive(self.core, self._carry_out).feed
 
@@ -69,11 +71,11 @@ class RouteDriver:
 
     def on_in_use(self, targets: Mapping[str, bool]) -> None:
         """Record the members that messages are sent to, and whether a direct connection to each is possible."""
-        self.feed(relay.InUse({NodeId(node): connects for node, connects in targets.items()}))
+        self.feed(relay.TargetsInUse({NodeId(node): connects for node, connects in targets.items()}))
 
     def on_reached(self, node: str, relays: Sequence[str]) -> None:
         """Tell the core that a member has reached us over these relays."""
-        self.feed(relay.Adopt(NodeId(node), tuple(map(NodeId, relays))))
+        self.feed(relay.AdoptRoute(NodeId(node), tuple(map(NodeId, relays))))
 
     def on_undeliverable(self, node: str, relays: Sequence[str]) -> None:
         """Tell the core that these relays fail to forward to a member."""
@@ -105,7 +107,7 @@ class RouteDriver:
             change.why,
             extra={"member": change.target, "via": via},
         )
-        self._changed(facts.RouteChanged(self._pump.loop.time(), change.target, name, via, change.why))
+        self._on_change(facts.RouteChanged(self._pump.loop.time(), change.target, name, via, change.why))
 
     def _names(self) -> Callable[[str], str]:
         claims = self._claims

@@ -32,7 +32,7 @@ KEY_BYTES_MAX: Final = 256
 MATCH: Final = "match"  # the feature of nodes that apply a client's `match`
 PRIORITIES: Final = range(-4, 5)
 _CLUSTERS_MAX: Final = 16
-_PASSED_ON: Final = frozenset(
+_FORWARDED: Final = frozenset(
     {MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.CLUSTERS, MetaKey.REPLY_MS, MetaKey.MATCH, MetaKey.LATEST}
 )
 
@@ -131,7 +131,7 @@ class _OptionsWithId(SendOptions):
 
 def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
     """Return the send options in a forwarded message's `meta`, or None if it has none or they are invalid."""
-    if not meta or _PASSED_ON.isdisjoint(meta):
+    if not meta or _FORWARDED.isdisjoint(meta):
         return None
     try:
         return SendOptions(

@@ -12,13 +12,13 @@ from typing import Final, TypeAlias
 import msgspec
 
 import fdn
-from fdn.metrics.frames import coroutine_of, current_frames
-from fdn.runtime.diagnostics.inspection import FRAMES_MAX, await_chain, outward
+from fdn.metrics.thread_frames import coroutine_of, current_frames
+from fdn.runtime.diagnostics.inspection import FRAMES_MAX, await_chain, walk_callers
 from fdn.runtime.diagnostics.log_ring import clipped
 
-__all__ = ("FoldedStack", "Places", "StackFrame", "folded_stacks", "is_idle", "is_users", "places_of")
+__all__ = ("FoldedStack", "StackFrame", "StackLocations", "folded_stacks", "is_idle", "is_user_file", "locations_of")
 
-Places: TypeAlias = tuple[tuple[str, str, int], ...]  # function, file and line; the innermost last
+StackLocations: TypeAlias = tuple[tuple[str, str, int], ...]  # function, file and line; the innermost last
 
 _PACKAGE: Final = os.path.dirname(fdn.__file__) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
@@ -43,51 +43,51 @@ class FoldedStack(msgspec.Struct):
     nodes: dict[str, int] = {}
 
 
-def places_of(frame: types.FrameType) -> Places:
+def locations_of(frame: types.FrameType) -> StackLocations:
     """Return the stack of a thread that runs `frame`."""
-    return _places(each for each, _ in outward(frame))[::-1]
+    return _places(each for each, _ in walk_callers(frame))[::-1]
 
 
-def is_users(file: str) -> bool:
+def is_user_file(file: str) -> bool:
     """Return whether a file belongs to neither fdn nor the standard library."""
     if file.startswith((_PACKAGE, "<frozen ")):
         return False
     return "-packages" in file or not file.startswith(_STANDARD_LIBRARY)
 
 
-def is_idle(places: Places) -> bool:
+def is_idle(locations: StackLocations) -> bool:
     """Return whether a thread is an event loop without work, or a background thread that waits."""
-    function, file, _ = places[-1]
+    function, file, _ = locations[-1]
     if file.endswith("selectors.py"):
-        return any(function.endswith("._run_once") for function, _, _ in places[-3:])
+        return any(function.endswith("._run_once") for function, _, _ in locations[-3:])
     if file.endswith("asyncio/runners.py"):  # uvloop waits in C
         return True
-    is_background = not any(is_users(file) or function == "Handle._run" for function, file, _ in places)
+    is_background = not any(is_user_file(file) or function == "Handle._run" for function, file, _ in locations)
     return is_background and (function == "_worker" or file.startswith(_PACKAGE) or function.endswith(".wait"))
 
 
-def folded_stacks(loop: asyncio.AbstractEventLoop, tasks_max: int, asking_thread: int = 0) -> list[FoldedStack]:
+def folded_stacks(loop: asyncio.AbstractEventLoop, tasks_max: int, requester_thread: int = 0) -> list[FoldedStack]:
     """Group the equal stacks of the threads and of at most `tasks_max` tasks of `loop`. Busy stacks come first.
 
-    The current thread and the thread `asking_thread` are left out.
+    The current thread and the thread `requester_thread` are left out.
     """
-    counts: collections.Counter[tuple[str, Places]] = collections.Counter()
-    own = threading.get_ident(), asking_thread
-    counts.update(("thread", places_of(frame)) for ident, frame in current_frames().items() if ident not in own)
+    counts: collections.Counter[tuple[str, StackLocations]] = collections.Counter()
+    own = threading.get_ident(), requester_thread
+    counts.update(("thread", locations_of(frame)) for ident, frame in current_frames().items() if ident not in own)
     for task in itertools.islice(asyncio.all_tasks(loop), tasks_max):
         counts["task", _places(frame for frame, _ in await_chain(coroutine_of(task)) if frame)[-FRAMES_MAX:]] += 1
     stacks = [
         FoldedStack(
             kind,
             count,
-            is_idle(places) if kind == "thread" else not any(is_users(file) for _, file, _ in places),
-            [StackFrame(function, clipped(file, 300), line) for function, file, line in places],
+            is_idle(locations) if kind == "thread" else not any(is_user_file(file) for _, file, _ in locations),
+            [StackFrame(function, clipped(file, 300), line) for function, file, line in locations],
         )
-        for (kind, places), count in sorted(counts.items())
-        if places
+        for (kind, locations), count in sorted(counts.items())
+        if locations
     ]
     return sorted(stacks, key=lambda stack: (stack.idle, stack.kind != "thread", -stack.count))
 
 
-def _places(frames: Iterable[types.FrameType]) -> Places:
+def _places(frames: Iterable[types.FrameType]) -> StackLocations:
     return tuple((frame.f_code.co_qualname, frame.f_code.co_filename, frame.f_lineno or 0) for frame in frames)

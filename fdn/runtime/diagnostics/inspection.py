@@ -12,9 +12,9 @@ import types
 from collections.abc import Iterator
 from typing import Any, Final
 
-from fdn.metrics.frames import awaited_by, coroutine_of, current_frames, frame_attribute, suspended_local
+from fdn.metrics.thread_frames import awaited_by, coroutine_of, current_frames, frame_attribute, suspended_local
 
-__all__ = ("FRAMES_MAX", "THREADS_MAX", "await_chain", "loop_state", "outward", "source_lines", "thread_stacks")
+__all__ = ("FRAMES_MAX", "THREADS_MAX", "await_chain", "loop_state", "source_lines", "thread_stacks", "walk_callers")
 
 THREADS_MAX: Final = 256
 FRAMES_MAX: Final = 64  # the innermost frames that are kept of one thread or task
@@ -35,7 +35,7 @@ def thread_stacks() -> list[dict[str, Any]]:
                 "thread": "" if thread is None else thread.name,
                 "ident": ident,
                 "daemon": thread is not None and thread.daemon,
-                "frames": [_described(place) for place in outward(frame)][::-1],
+                "frames": [_described(place) for place in walk_callers(frame)][::-1],
             }
         )
     return stacks
@@ -100,7 +100,7 @@ def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
         yield frame, awaited
 
 
-def outward(frame: types.FrameType | None) -> Iterator[tuple[types.FrameType, int | None]]:
+def walk_callers(frame: types.FrameType | None) -> Iterator[tuple[types.FrameType, int | None]]:
     """Yield a frame and its callers, each with its line."""
     for _ in range(FRAMES_MAX):
         if frame is None:

@@ -102,15 +102,15 @@ class Journal:
             at=self._wall() - age_s,
             hlc=0,
             kind=kind,
-            subject=_fitted(subject),
-            text=_fitted(redacted(text)),
-            cause=_fitted(redacted(cause)),
-            actor=_fitted(actor),
+            subject=_truncated(subject),
+            text=_truncated(redacted(text)),
+            cause=_truncated(redacted(cause)),
+            actor=_truncated(actor),
             level=level,
-            key=_fitted(redacted(key)),
+            key=_truncated(redacted(key)),
             event=event,
-            paths=tuple(map(_fitted, itertools.islice(paths, _PATHS_MAX))),
-            versions={name: _fitted(version) for name, version in (versions or {}).items()},
+            paths=tuple(map(_truncated, itertools.islice(paths, _PATHS_MAX))),
+            versions={name: _truncated(version) for name, version in (versions or {}).items()},
         )
         with self._lock:
             entry = msgspec.structs.replace(entry, hlc=self._clock.tick(int(entry.at * 1000)))
@@ -147,7 +147,7 @@ class Journal:
             self._rings.clear()
             self._last.clear()
             for entry in stored:
-                self._clock.heard(entry.hlc)
+                self._clock.observe(entry.hlc)
                 self._append(entry)
             for entry in recent:
                 self._append(msgspec.structs.replace(entry, hlc=self._clock.tick(0)))
@@ -155,7 +155,7 @@ class Journal:
     def synchronise(self, hlc: int = 0) -> int:
         """Merge another member's hybrid logical time into the journal's clock, and return a later time."""
         with self._lock:
-            self._clock.heard(hlc)
+            self._clock.observe(hlc)
             return self._clock.tick(int(self._wall() * 1000))
 
     def _append(self, entry: JournalEntry) -> None:
@@ -168,6 +168,6 @@ class Journal:
         ring.append(entry)
 
 
-def _fitted(text: str) -> str:
+def _truncated(text: str) -> str:
     """Truncate a text, and replace the lone surrogates that MessagePack cannot encode."""
     return text[:_TEXT_MAX] if text.isascii() else text[:_TEXT_MAX].encode(errors="replace").decode()

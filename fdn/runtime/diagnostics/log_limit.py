@@ -6,9 +6,9 @@ import threading
 import time
 from typing import Final
 
-__all__ = ("LINES_MAX", "ROOMS", "LogLimit")
+__all__ = ("LIBRARY_LOGGERS", "LINES_MAX", "LogLimit")
 
-ROOMS: Final = ("fdn", "transports", "topologies", "consensus")
+LIBRARY_LOGGERS: Final = ("fdn", "transports", "topologies", "consensus")
 LINES_MAX: Final = 2000  # per logging call and minute: a thousand members may join or leave at once
 _MINUTE_S: Final = 60.0
 
@@ -25,15 +25,15 @@ class LogLimit(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether the record is written. Called with the handler's lock held."""
-        if record.name.partition(".")[0] not in ROOMS:
+        if record.name.partition(".")[0] not in LIBRARY_LOGGERS:
             return True
         if time.monotonic() >= self._ends:
             self._ends = time.monotonic() + _MINUTE_S
             self._lines.clear()
-        place = record.pathname, record.lineno
-        count = self._lines[place] = self._lines.get(place, 0) + 1
+        call_site = record.pathname, record.lineno
+        count = self._lines[call_site] = self._lines.get(call_site, 0) + 1
         if count > LINES_MAX:
-            self._unwritten[place] = self._unwritten.get(place, 0) + 1
+            self._unwritten[call_site] = self._unwritten.get(call_site, 0) + 1
             if self._timer is None:
                 self._timer = threading.Timer(self._ends - time.monotonic(), self.flush)
                 self._timer.daemon = True
@@ -41,9 +41,9 @@ class LogLimit(logging.Filter):
                 atexit.register(self.flush)
             return False
         if count == LINES_MAX:
-            _add(record, "no more like this for up to a minute")
-        elif place in self._unwritten:
-            _add(record, f"{self._unwritten.pop(place)} like this were not written")
+            _append_note(record, "no more like this for up to a minute")
+        elif call_site in self._unwritten:
+            _append_note(record, f"{self._unwritten.pop(call_site)} like this were not written")
         return True
 
     def flush(self) -> None:
@@ -56,5 +56,5 @@ class LogLimit(logging.Filter):
             logging.getLogger("fdn.log_limit").warning("%d log lines of %s:%d were not written", count, path, line)
 
 
-def _add(record: logging.LogRecord, what: str) -> None:
+def _append_note(record: logging.LogRecord, what: str) -> None:
     record.msg, record.args = f"{record.getMessage()} ({what})", ()

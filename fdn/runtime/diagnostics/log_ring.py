@@ -53,7 +53,7 @@ class LogRing:
         self.lines: collections.deque[LogLine] = collections.deque(maxlen=0)
         self._numbers = itertools.count(1)
 
-    def hold(self, lines_max: int) -> None:
+    def start(self, lines_max: int) -> None:
         """Start to record the last `lines_max` lines. With several nodes in one process, the largest value applies."""
         held = self.lines.maxlen or 0
         if lines_max <= held:

@@ -45,17 +45,17 @@ class StallWatch:
 
     Attributes:
         stalls: The latest stalls, oldest first.
-        patience: A factor on all three times.
+        timeout_factor: A factor on all three times.
     """
 
     def __init__(self, interval_s: float, warn_s: float, max_s: float) -> None:
         self._interval_s = interval_s
         self._warn_s = warn_s
         self._max_s = max_s
-        self._asked_at: float | None = None  # the send time of the beat in flight; there is at most one
+        self._sent_at: float | None = None  # the send time of the beat in flight; there is at most one
         self._next_at = 0.0
         self.state = NodeState.SERVING
-        self.patience = 1.0
+        self.timeout_factor = 1.0
         self.last_lag_s = 0.0
         self.worst_lag_s = 0.0
         self.stalls: collections.deque[LoopStall] = collections.deque(maxlen=_STALLS_MAX)
@@ -66,47 +66,47 @@ class StallWatch:
 
     def due(self, now: float) -> bool:
         """Return whether a beat is due now, and record it as sent if so."""
-        if self._asked_at is not None or now < self._next_at:
+        if self._sent_at is not None or now < self._next_at:
             return False
-        self._asked_at = now
+        self._sent_at = now
         return True
 
-    def answered(self, now: float) -> bool:
+    def on_reply(self, now: float) -> bool:
         """Record the reply to the beat in flight. Return whether the state has changed."""
-        if self._asked_at is None:
+        if self._sent_at is None:
             return False
-        self.last_lag_s = now - self._asked_at
+        self.last_lag_s = now - self._sent_at
         self.worst_lag_s = max(self.worst_lag_s, self.last_lag_s)
-        if self.stalls and self.stalls[-1].at == self._asked_at:
+        if self.stalls and self.stalls[-1].at == self._sent_at:
             self.stalls[-1] = self.stalls[-1]._replace(lag_s=self.last_lag_s)
-        self._asked_at = None
-        self._next_at = now + self.patience * self._interval_s
+        self._sent_at = None
+        self._next_at = now + self.timeout_factor * self._interval_s
         return self._become(NodeState.SERVING)
 
     def check(self, now: float) -> bool:
         """Update the state from the age of the beat in flight. Return whether the state has changed."""
         lag = self.lag_s(now)
-        if lag < self.patience * self._warn_s:
+        if lag < self.timeout_factor * self._warn_s:
             return False
         self.worst_lag_s = max(self.worst_lag_s, lag)
-        return self._become(NodeState.WEDGED if lag >= self.patience * self._max_s else NodeState.STALLED)
+        return self._become(NodeState.WEDGED if lag >= self.timeout_factor * self._max_s else NodeState.STALLED)
 
     def note_stall(self, where: str, now: float) -> None:
         """Record the current stall, unless it is already recorded."""
-        if self._asked_at is not None and not (self.stalls and self.stalls[-1].at == self._asked_at):
-            self.stalls.append(LoopStall(self._asked_at, self.lag_s(now), where))
+        if self._sent_at is not None and not (self.stalls and self.stalls[-1].at == self._sent_at):
+            self.stalls.append(LoopStall(self._sent_at, self.lag_s(now), where))
 
     def lag_s(self, now: float) -> float:
         """Return the age of the beat in flight in seconds, or 0.0 without one."""
-        return 0.0 if self._asked_at is None else now - self._asked_at
+        return 0.0 if self._sent_at is None else now - self._sent_at
 
     def next_deadline(self) -> float | None:
         """Return when the next tick is due, or None while only a reply can change the state."""
-        if self._asked_at is None:
+        if self._sent_at is None:
             return self._next_at
         if self.state is NodeState.WEDGED:
             return None
-        return self._asked_at + self.patience * (self._warn_s if self.state is NodeState.SERVING else self._max_s)
+        return self._sent_at + self.timeout_factor * (self._warn_s if self.state is NodeState.SERVING else self._max_s)
 
     def _become(self, state: NodeState) -> bool:
         changed = state is not self.state

@@ -2,12 +2,12 @@
 
 Batch size: nothing can overtake a batch that is being sent, so a batch should take about `BATCH_S` at the link's rate.
 64 KiB take 0.1 ms on a fast link, and 60 ms at 1 MB/s. The size is a power of two. It changes only after it was off by
-a factor of two or more for `PATIENCE` consecutive samples, and four times as many to grow.
+a factor of two or more for `HYSTERESIS_SAMPLES` consecutive samples, and four times as many to grow.
 
-Lanes: if the network, and not the receiver, has limited the link for `PATIENCE` samples, one connection may be the
-bottleneck. The tuner then tries one more lane. It keeps the lane if the rate rises by the factor `GAIN` over the next
-`TRIAL` samples. Otherwise it removes the lane, and backs off exponentially, so that the count does not oscillate. A
-lane is also removed after `QUIET` samples without a network limit, at less than half the best rate seen.
+Lanes: if the network, and not the receiver, has limited the link for `HYSTERESIS_SAMPLES` samples, one connection may
+be the bottleneck. The tuner then tries one more lane. It keeps the lane if the rate rises by the factor `GAIN` over the
+next `TRIAL` samples. Otherwise it removes the lane, and backs off exponentially, so that the count does not oscillate.
+A lane is also removed after `QUIET` samples without a network limit, at less than half the best rate seen.
 """
 
 import math
@@ -20,17 +20,17 @@ __all__ = (
     "BATCH_BYTES_MIN",
     "BATCH_S",
     "GAIN",
-    "PATIENCE",
+    "HYSTERESIS_SAMPLES",
     "QUIET",
     "TRIAL",
-    "Tuner",
+    "LinkTuner",
     "TunerSample",
 )
 
 BATCH_S: Final = 0.002
 BATCH_BYTES_MIN: Final = 4 * 1024
 BATCH_BYTES_MAX: Final = 64 * 1024
-PATIENCE: Final = 3
+HYSTERESIS_SAMPLES: Final = 3
 GAIN: Final = 1.1
 TRIAL: Final = 5
 QUIET: Final = 40
@@ -55,7 +55,7 @@ class TunerSample:
     busy: bool
 
 
-class Tuner:
+class LinkTuner:
     """Chooses the batch size and the number of lanes for one peer.
 
     Args:
@@ -84,14 +84,14 @@ class Tuner:
         self._rate_before = 0.0
         self._trial_sum = 0.0
         self._backoff = _BACKOFF_MIN
-        self._rest = 0  # the remaining samples of backoff before the next trial
+        self._backoff_left = 0  # the remaining samples of backoff before the next trial
 
     def on_sample(self, sample: TunerSample) -> bool:
         """Process one sample. Return whether the batch size or the number of lanes has changed."""
         if not sample.bytes and not sample.busy:
             self._off = self._held_up = 0
             self._quiet += 1
-            return self._leave()
+            return self._drop_idle_lane()
         rate = sample.bytes / sample.seconds
         self._rate = rate if not self._rate else self._rate + 0.3 * (rate - self._rate)
         batch, lanes = self.batch_bytes, self.lanes
@@ -108,7 +108,8 @@ class Tuner:
             self._off = 0
             return
         self._off += 1
-        if self._off < (PATIENCE if wanted < self.batch_bytes else 4 * PATIENCE):  # grow more slowly than shrink
+        # grow more slowly than shrink
+        if self._off < (HYSTERESIS_SAMPLES if wanted < self.batch_bytes else 4 * HYSTERESIS_SAMPLES):
             return
         self._off = 0
         self.batch_bytes = 1 << round(math.log2(wanted))
@@ -117,21 +118,21 @@ class Tuner:
 
     def _tune_lanes(self, rate: float, held_up: bool) -> None:
         self._best = max(self._best * 0.999, self._rate)
-        if self._rest:
-            self._rest -= 1
+        if self._backoff_left:
+            self._backoff_left -= 1
         if self._trial:
-            self._try(rate)
+            self._continue_trial(rate)
             return
         self._held_up = self._held_up + 1 if held_up else 0
         self._quiet = 0 if held_up or 2 * self._rate >= self._best else self._quiet + 1
-        if self._held_up >= PATIENCE and not self._rest and self.lanes < self._lanes_max:
+        if self._held_up >= HYSTERESIS_SAMPLES and not self._backoff_left and self.lanes < self._lanes_max:
             self._held_up, self._trial, self._trial_sum, self._rate_before = 0, TRIAL, 0.0, self._rate
             self.lanes += 1
             self.why_lanes = "the network is the bottleneck: trying one more lane"
         else:
-            self._leave()
+            self._drop_idle_lane()
 
-    def _try(self, rate: float) -> None:
+    def _continue_trial(self, rate: float) -> None:
         """Add a sample to the trial of a new lane. At the end of the trial, keep or remove the lane."""
         self._trial -= 1
         self._trial_sum += rate
@@ -143,10 +144,10 @@ class Tuner:
             self.why_lanes = f"the last lane gained {100 * (gained - 1):.0f} %"
         else:
             self.lanes -= 1
-            self._rest, self._backoff = self._backoff, min(_BACKOFF_MAX, 2 * self._backoff)
+            self._backoff_left, self._backoff = self._backoff, min(_BACKOFF_MAX, 2 * self._backoff)
             self.why_lanes = f"one more lane gained {100 * (gained - 1):.0f} %, which is too little"
 
-    def _leave(self) -> bool:
+    def _drop_idle_lane(self) -> bool:
         """Remove one lane after `QUIET` quiet samples. Return whether a lane was removed."""
         if self._quiet < QUIET or self.lanes == 1:
             return False

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterable
 from typing import Final
 
-from fdn.background import cancel
+from fdn.scopes.background import cancel
 from fdn.transports.endpoint import Endpoint
 
 __all__ = ("AddressWatch",)
@@ -28,14 +28,14 @@ class AddressWatch:
         hosts = {endpoint.host for endpoint in parsed if not (endpoint.is_name or endpoint.host.startswith(_PERMANENT))}
         self._present = {host: True for host in hosts if _is_local(host)}
         self._loop = loop
-        self._timer = loop.call_later(_INTERVAL_S, self._look) if self._present else None
+        self._timer = loop.call_later(_INTERVAL_S, self._check) if self._present else None
 
     async def close(self) -> None:
         """Stop watching. Idempotent."""
         cancel(self._timer)
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(_INTERVAL_S, self._look)
+    def _check(self) -> None:
+        self._timer = self._loop.call_later(_INTERVAL_S, self._check)
         for host, was_present in self._present.items():
             self._present[host] = is_present = _is_local(host)
             if was_present and not is_present:

@@ -22,22 +22,22 @@ from typing import Protocol
 
 import msgspec
 
-from fdn.background import cancel, settle
 from fdn.errors import Unreachable
-from fdn.runtime.links.greeting import HANDSHAKE_BYTES_MAX, Greeter
+from fdn.runtime.links.greeter import HANDSHAKE_BYTES_MAX, Greeter
+from fdn.scopes.background import cancel, settle
 from fdn.settings import LinkSettings
 from fdn.transports.channel import Channel
+from fdn.transports.compression import ZLIB
 from fdn.transports.errors import TransportError
-from fdn.transports.packing import ZLIB
-from fdn.transports.patience import Patience
+from fdn.transports.stall_aware_timeout import StallAwareTimeout
 from fdn.transports.transport import Batch, Connection, ConnectionEvent, EventKind, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Refused, RefusedCode, Role, Welcome, common_version
 from fdn.values.backoff import Backoff
 
-__all__ = ("CROWD_PATIENCE", "Link", "LinkOwner", "LinkState")
+__all__ = ("JOIN_STORM_TIMEOUT_FACTOR", "Link", "LinkOwner", "LinkState")
 
-CROWD_PATIENCE = 8  # a factor on `links.handshake_timeout_s`, for a peer that may be busy with a join storm
+JOIN_STORM_TIMEOUT_FACTOR = 8  # a factor on `links.handshake_timeout_s`, for a peer that may be busy with a join storm
 _log = logging.getLogger("fdn.runtime.link")
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 _refused_decoder = msgspec.msgpack.Decoder(Refused)
@@ -94,8 +94,8 @@ class Link:
         first: The link of lane 0 to this peer on this channel. None on lane 0.
         handshake_s: The seconds from the dial to the last WELCOME; 0 before the first.
         credit: The (messages, bytes) that the peer allows in flight; (0, 0) means no limit.
-        retransmitted: The number of messages that were sent again. `Governor` reads and resets it.
-        patience: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
+        retransmitted: The number of messages that were sent again. `CongestionController` reads and resets it.
+        timeout_factor: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
         is_relayed: Returns whether the link leads over relays.
         was_connected: Whether the newest attempt has reached a listener.
     """
@@ -128,7 +128,7 @@ class Link:
         self.handshake_s = 0.0
         self.credit = (0, 0)
         self.retransmitted = 0
-        self.patience: Callable[[], float] = lambda: 1
+        self.timeout_factor: Callable[[], float] = lambda: 1
         self.is_relayed: Callable[[], bool] = bool
         self.was_connected = False
         self._dialled_at = self._timeout_s = 0.0
@@ -148,9 +148,9 @@ class Link:
         self._rng = rng
         self._epoch = rng.getrandbits(32)
         self._attempts = 0  # failed attempts since the link was last open
-        self._insists = False
+        self._retries_until_open = False
         self._is_second_try = False
-        self._timer: asyncio.TimerHandle | Patience | None = None
+        self._timer: asyncio.TimerHandle | StallAwareTimeout | None = None
         self._waiters: list[asyncio.Future[None]] = []
         self._pending: collections.deque[Envelope] = collections.deque()
         self._pending_bytes = 0
@@ -165,16 +165,16 @@ class Link:
         """Dial if the link is idle. After a recent failure, the dial waits for the rest of the backoff."""
         if self.state is not LinkState.IDLE:
             return
-        pause = self._not_before - self._loop.time()
-        if pause > 0:
+        backoff_s = self._not_before - self._loop.time()
+        if backoff_s > 0:
             self.state = LinkState.WAITING
-            self._timer = self._loop.call_later(pause, self._dial)
+            self._timer = self._loop.call_later(backoff_s, self._dial)
         else:
             self._dial()
 
-    def insist(self) -> None:
+    def dial_until_open(self) -> None:
         """Dial, and retry with the usual backoff until the link has opened once."""
-        self._insists = self.connection is None
+        self._retries_until_open = self.connection is None
         self.open()
 
     def redial_now(self) -> None:
@@ -296,10 +296,14 @@ class Link:
         self._dial()
         self._owner.on_link_lost(self, ConnectionEvent(EventKind.CLOSED, self.endpoint, why), True, dropped)
 
-    def judge_key(self) -> None:
+    def recheck_key(self) -> None:
         """End the connection if the peer's key is not authorised any more. Call it when the keys change."""
-        vouch = self._greeter.vouch
-        if vouch is not None and self.connection is not None and (why := vouch(self._key, self.peer, Role.NODE, "")):
+        check_key = self._greeter.check_key
+        if (
+            check_key is not None
+            and self.connection is not None
+            and (why := check_key(self._key, self.peer, Role.NODE, ""))
+        ):
             self._lost(EventKind.CLOSED, why)
 
     def _drain(self, was_empty: bool = False) -> None:
@@ -314,7 +318,7 @@ class Link:
             self._timer = self._loop.call_later(0, self._drain, True)
         else:
             self.state, self.connection = LinkState.DRAINING, None
-            self._greet(connection)
+            self._send_hello(connection)
 
     # -- one attempt
 
@@ -338,15 +342,15 @@ class Link:
             # the link.
             self._timer = self._loop.call_later(0, self._lost, EventKind.FAILED, str(error))
             return
-        self._greet(self._dialled)
+        self._send_hello(self._dialled)
 
-    def _greet(self, connection: Connection) -> None:
+    def _send_hello(self, connection: Connection) -> None:
         """Send HELLO, and start the handshake timeout."""
         epoch = self._epoch
         hello = self._greeter.hello(self.channel, epoch, self.lane)
         connection.send_exempt(Envelope(Kind.HELLO, body=msgspec.Raw(_encode(hello))))
-        self._timeout_s = self._settings.handshake_timeout_s * self.patience()
-        self._timer = Patience(self._loop, self._timeout_s, lambda: self._on_handshake_timeout(epoch))
+        self._timeout_s = self._settings.handshake_timeout_s * self.timeout_factor()
+        self._timer = StallAwareTimeout(self._loop, self._timeout_s, lambda: self._on_handshake_timeout(epoch))
 
     def _on_batch(self, batch: Batch, epoch: int) -> None:
         if epoch != self._epoch or self._dialled is None:
@@ -381,16 +385,16 @@ class Link:
         if self.peer and welcome.identity.node != self.peer:
             # The address belongs to another node now, so the expected node does not listen there.
             return self._lost(EventKind.REFUSED, f"node {welcome.identity.node} answers there now")
-        vouch, them = self._greeter.vouch, welcome.identity
-        if vouch is not None and (why := vouch(key, them.node, Role.NODE, them.name)):
+        check_key, them = self._greeter.check_key, welcome.identity
+        if check_key is not None and (why := check_key(key, them.node, Role.NODE, them.name)):
             return self._refused(Refused(RefusedCode.DENIED, why))
         self._cancel_timer()
         connection, self._key = self._dialled, key
         assert connection is not None
         self.state, self.connection = LinkState.OPEN, connection
-        self._attempts, self._insists, self._is_second_try = 0, False, False
+        self._attempts, self._retries_until_open, self._is_second_try = 0, False, False
         self.opened_count += 1
-        connection.agree(welcome.features)
+        connection.enable_features(welcome.features)
         if self._compresses and ZLIB in welcome.features:
             connection.compress()
         connection.grant_bulk(welcome.bulk)
@@ -434,10 +438,10 @@ class Link:
     def _on_handshake_timeout(self, epoch: int) -> None:
         if epoch == self._epoch and self.state in (LinkState.DIALING, LinkState.DRAINING):
             self._timer = None
-            more_s = self._settings.handshake_timeout_s * self.patience() - self._timeout_s
+            more_s = self._settings.handshake_timeout_s * self.timeout_factor() - self._timeout_s
             if more_s > 0 and self.was_connected:  # a join storm has begun, and a second dial would add to it
                 self._timeout_s += more_s
-                self._timer = Patience(self._loop, more_s, lambda: self._on_handshake_timeout(epoch))
+                self._timer = StallAwareTimeout(self._loop, more_s, lambda: self._on_handshake_timeout(epoch))
                 return
             self._lost(EventKind.UNREACHABLE, f"no WELCOME within {self._timeout_s:g} s")
 
@@ -476,13 +480,13 @@ class Link:
         self._attempts += 1
         self._is_second_try = False
         backoff = Backoff(self._settings.redial_min_s, self._settings.redial_max_s, jitter=0.5)
-        pause = backoff.pause_s(self._attempts, self._rng.random())
-        if self.kept or self._insists:
+        backoff_s = backoff.delay_s(self._attempts, self._rng.random())
+        if self.kept or self._retries_until_open:
             self.state = LinkState.WAITING
-            self._timer = self._loop.call_later(pause, self._dial)
+            self._timer = self._loop.call_later(backoff_s, self._dial)
         else:
             self.state = LinkState.IDLE
-            self._not_before = self._loop.time() + pause
+            self._not_before = self._loop.time() + backoff_s
         self._fail_waiters(failure)
         return dropped
 

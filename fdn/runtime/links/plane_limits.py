@@ -3,7 +3,7 @@
 import dataclasses
 import math
 
-from fdn.runtime.links.link import CROWD_PATIENCE
+from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR
 from fdn.settings import Settings
 from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
 
@@ -37,7 +37,7 @@ def control_limits(limits: Limits, settings: Settings) -> Limits:
 
     A link times its own dial, and waits longer in a join storm. The transport must not time out before the link does.
     """
-    dial_s = CROWD_PATIENCE * settings.links.handshake_timeout_s
+    dial_s = JOIN_STORM_TIMEOUT_FACTOR * settings.links.handshake_timeout_s
     return dataclasses.replace(
         limits,
         unread_bytes_max=limits.unread_bytes_max // 4,

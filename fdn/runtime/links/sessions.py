@@ -23,10 +23,10 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.runtime.data.outlets import Outlet
-from fdn.runtime.data.relayed import RelayedListener
-from fdn.runtime.flow.transit import Transit
-from fdn.runtime.links.descriptor_room import shortage
-from fdn.runtime.links.greeting import HANDSHAKE_BYTES_MAX, Greeter
+from fdn.runtime.data.relay_connection import RelayedListener
+from fdn.runtime.flow.queueing_delay import QueueingDelay
+from fdn.runtime.links.descriptor_reserve import descriptor_shortage
+from fdn.runtime.links.greeter import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.credit import GrantWindow
 from fdn.transports.transport import DRAINS, Batch, Listener
@@ -39,14 +39,14 @@ _log = logging.getLogger("fdn.runtime.sessions")
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _encode = msgspec.msgpack.Encoder().encode
 _PER_PEER_MAX = 4  # sessions of one peer on one lane of one channel
-_OWED_MAX = 1024  # the BYEs that could not be sent, and are remembered for a retry
+_UNSENT_BYES_MAX = 1024  # the BYEs that could not be sent, and are remembered for a retry
 # A repeated or refused HELLO counts as this many messages against the flood limit, because it costs as much.
 _HELLO_WEIGHT = 1000
 
 _HELLO = int(Kind.HELLO)  # an enum's member is slow to look up
 # For the flood limit, this many bytes from a connection without a session count as one message. 1 KiB on the wire may
 # expand to 1 MiB.
-_BYTES_WEIGH = 2048
+_BYTES_PER_MESSAGE = 2048
 
 
 class Session:
@@ -64,23 +64,22 @@ class Session:
         owner: The identity that quotas apply to: the key, which may use any number of ids. Without keys, it is the id.
         is_replaceable: Whether a newer connection of the member may end this session.
         replaces: The older sessions that end with the first message on this one.
-        has_said_bye: Whether the peer has ended the session on purpose.
+        has_sent_bye: Whether the peer has ended the session on purpose.
         has_moved: Whether the peer is a client that has switched to another node.
         transit: The estimated queueing delay of the peer's messages.
         grant: The credit window: how much the peer may send, and how much we have consumed.
         overdraft: The bytes still queued of the messages that the peer has sent without credit.
-        answer: Sends an envelope back to the peer, without waiting. A client gets it on this connection, and a node on
+        reply: Sends an envelope back to the peer, without waiting. A client gets it on this connection, and a node on
             our own link to it.
         outlet: Returns an `Outlet` for the items of one stream to the peer.
         withdraw: Cancels the unsent remainder of a large reply to one of the peer's calls.
     """
 
     __slots__ = (
-        "answer",
         "channel",
         "grant",
         "has_moved",
-        "has_said_bye",
+        "has_sent_bye",
         "hello",
         "is_client",
         "is_replaceable",
@@ -92,6 +91,7 @@ class Session:
         "owner",
         "peer",
         "replaces",
+        "reply",
         "source",
         "transit",
         "withdraw",
@@ -105,23 +105,23 @@ class Session:
         self.peer = hello.identity.node
         self.lane = hello.lane
         self.is_replaceable = True
-        self.has_said_bye = self.has_moved = False
+        self.has_sent_bye = self.has_moved = False
         self.replaces: tuple[Session, ...] = ()
-        self.transit = Transit()
+        self.transit = QueueingDelay()
         self.is_client = hello.role is Role.CLIENT
         self.key = batch.key
         self.owner: bytes | str = self.key or self.peer
         self.grant = grant
         self.overdraft = 0
-        self.answer: Callable[[Envelope], None] = self._answer_here
+        self.reply: Callable[[Envelope], None] = self._reply_on_connection
         self.outlet: Callable[[], Outlet]  # set by the plane, which knows the links
-        self.withdraw: Callable[[int], None] = _no_answer_under_way
+        self.withdraw: Callable[[int], None] = _nothing_to_withdraw
 
-    def _answer_here(self, envelope: Envelope) -> None:
+    def _reply_on_connection(self, envelope: Envelope) -> None:
         self.listener.send(self.source, envelope)  # the listener counts a failed send
 
 
-def _no_answer_under_way(call_id: int) -> None:
+def _nothing_to_withdraw(call_id: int) -> None:
     """Do nothing: a reply to a client is sent whole and at once, so there is no remainder to cancel."""
 
 
@@ -171,22 +171,24 @@ class Sessions:
         self.before_welcome: Callable[[Session, Callable[[], object]], object] = lambda session, welcome: welcome()
         self._by_source: collections.OrderedDict[tuple[Channel, bytes], Session] = collections.OrderedDict()
         self._by_peer: dict[tuple[Channel, str], list[Session]] = {}  # the oldest first
-        self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # sessions, by `Session.owner`
-        self._owed: collections.OrderedDict[tuple[Channel, bytes], None] = collections.OrderedDict()
+        self._count_by_owner: collections.Counter[bytes | str] = collections.Counter()  # sessions, by `Session.owner`
+        self._unsent_byes: collections.OrderedDict[tuple[Channel, bytes], None] = collections.OrderedDict()
         self._admitted = self._refused = self._unintroduced = self._evicted = 0
 
     def of(self, channel: Channel, listener: Listener, batch: Batch) -> Session | None:
         """Return the session of a batch, or None if the batch must be dropped. A leading HELLO opens a session."""
         envelopes = batch.envelopes
         if envelopes[0].kind == _HELLO:
-            return self._introduce(channel, listener, batch)
+            return self._on_hello(channel, listener, batch)
         key = (channel, batch.source)
         session = self._by_source.get(key)
         if session is None or session.key != batch.key:
             self._unintroduced += len(envelopes)
-            listener.blame(batch.source, len(envelopes) + batch.size // _BYTES_WEIGH)
-            if key in self._owed and listener.send(batch.source, _reply(Kind.BYE, Bye("this session was given up"))):
-                del self._owed[key]
+            listener.count_unexpected(batch.source, len(envelopes) + batch.size // _BYTES_PER_MESSAGE)
+            if key in self._unsent_byes and listener.send(
+                batch.source, _reply(Kind.BYE, Bye("this session was given up"))
+            ):
+                del self._unsent_byes[key]
             return None
         self._by_source.move_to_end(key)
         if session.replaces:
@@ -199,9 +201,9 @@ class Sessions:
             return
         session.replaces = ()
         session.listener.expel(session.source)
-        self._of_owner[session.owner] -= 1
-        if not self._of_owner[session.owner]:
-            del self._of_owner[session.owner]
+        self._count_by_owner[session.owner] -= 1
+        if not self._count_by_owner[session.owner]:
+            del self._count_by_owner[session.owner]
         siblings = self._by_peer[session.channel, session.peer]
         siblings.remove(session)
         if not siblings:
@@ -213,14 +215,14 @@ class Sessions:
         for session in [session for session in self._by_source.values() if session.peer == peer]:
             self.give_up(session, "you are held dead, or have left")
 
-    def judge_keys(self) -> None:
+    def recheck_keys(self) -> None:
         """End the sessions whose key is not authorised any more. Call it when the keys change.
 
         libzmq keeps those connections open until the peers close them, but their messages are dropped.
         """
-        vouch = self._greeter.vouch
+        check_key = self._greeter.check_key
         for session in self.open_sessions():
-            if vouch is not None and (why := vouch(session.key, session.peer, session.hello.role, "")):
+            if check_key is not None and (why := check_key(session.key, session.peer, session.hello.role, "")):
                 self.give_up(session, why, RefusedCode.DENIED)
 
     def identity_of(self, peer: str) -> Identity | None:
@@ -250,11 +252,11 @@ class Sessions:
         """End a session, and send its peer a BYE. At a full queue, the BYE follows the peer's next message."""
         # A ROUTER cannot close a single connection. A peer that was only paused would keep sending on it in vain, and
         # never repeat its HELLO. The BYE makes the peer redial.
-        is_told = session.listener.send(session.source, _reply(Kind.BYE, Bye(reason, code)))
-        if not is_told and not session.listener.gone:
-            self._owed[session.channel, session.source] = None  # retried when the peer sends again
-            if len(self._owed) > _OWED_MAX:
-                self._owed.popitem(last=False)
+        is_sent = session.listener.send(session.source, _reply(Kind.BYE, Bye(reason, code)))
+        if not is_sent and not session.listener.gone:
+            self._unsent_byes[session.channel, session.source] = None  # retried when the peer sends again
+            if len(self._unsent_byes) > _UNSENT_BYES_MAX:
+                self._unsent_byes.popitem(last=False)
         self.close(session)
 
     def _replace_older(self, session: Session, batch: Batch) -> None:
@@ -271,17 +273,17 @@ class Sessions:
             for session in self._by_peer.get((channel, peer), ()):
                 session.is_replaceable = False
 
-    def _most_dispensable(self) -> Session:
+    def _eviction_candidate(self) -> Session:
         """Return the least recently used session of the owner with the most, so that no peer can evict the others."""
-        most = max(self._of_owner.values())
-        return next(session for session in self._by_source.values() if self._of_owner[session.owner] == most)
+        most = max(self._count_by_owner.values())
+        return next(session for session in self._by_source.values() if self._count_by_owner[session.owner] == most)
 
-    def _introduce(self, channel: Channel, listener: Listener, batch: Batch) -> Session | None:
+    def _on_hello(self, channel: Channel, listener: Listener, batch: Batch) -> Session | None:
         """Check the HELLO at the head of a batch. Return the new session, or send REFUSED and return None."""
         # A second HELLO on a connection begins a new link epoch. The credit of the former session is void.
         former = self._by_source.get((channel, batch.source))
         if former is not None:
-            listener.blame(batch.source, _HELLO_WEIGHT)
+            listener.count_unexpected(batch.source, _HELLO_WEIGHT)
             self.close(former)
         envelope = batch.envelopes.pop(0)
         try:
@@ -290,20 +292,20 @@ class Sessions:
             hello = _hello_decoder.decode(envelope.body)
         except (ValueError, RecursionError) as error:
             self._refused += 1
-            listener.blame(batch.source, _HELLO_WEIGHT)
+            listener.count_unexpected(batch.source, _HELLO_WEIGHT)
             refused = Refused(RefusedCode.MALFORMED, f"HELLO cannot be read: {error}"[:500])
             listener.send(batch.source, _reply(Kind.REFUSED, refused))
             return None
-        answer = self._greeter.answer(hello, channel, batch.key)
-        if hello.role is Role.CLIENT and isinstance(answer, Welcome) and (why := shortage()):
-            answer = Refused(RefusedCode.OVERLOADED, f"node {self._greeter.identity.name!r} is full: {why}", retry=True)
-        if isinstance(answer, Refused):
+        reply = self._greeter.reply_to(hello, channel, batch.key)
+        if hello.role is Role.CLIENT and isinstance(reply, Welcome) and (why := descriptor_shortage()):
+            reply = Refused(RefusedCode.OVERLOADED, f"node {self._greeter.identity.name!r} is full: {why}", retry=True)
+        if isinstance(reply, Refused):
             self._refused += 1
-            listener.blame(batch.source, _HELLO_WEIGHT)
-            listener.send(batch.source, _reply(Kind.REFUSED, answer))
-            self._on_refused(hello, answer)
+            listener.count_unexpected(batch.source, _HELLO_WEIGHT)
+            listener.send(batch.source, _reply(Kind.REFUSED, reply))
+            self._on_refused(hello, reply)
             return None
-        return self._admit(channel, listener, batch, hello, answer)
+        return self._admit(channel, listener, batch, hello, reply)
 
     def _admit(self, channel: Channel, listener: Listener, batch: Batch, hello: Hello, welcome: Welcome) -> Session:
         """Register a session for an accepted HELLO, evict another one if a limit is reached, and send WELCOME."""
@@ -314,7 +316,7 @@ class Sessions:
         if len(siblings) >= _PER_PEER_MAX:
             self.give_up(siblings[0], "too many sessions of one peer")
         if len(self._by_source) >= self._max:
-            oldest = self._most_dispensable()
+            oldest = self._eviction_candidate()
             self._evicted += 1
             # Log only when the count is a power of two, so that no peer can fill the disk.
             if self._evicted & (self._evicted - 1) == 0:
@@ -327,7 +329,7 @@ class Sessions:
                 )
             self.give_up(oldest, "too many sessions")
         self._by_source[channel, batch.source] = session
-        self._of_owner[session.owner] += 1
+        self._count_by_owner[session.owner] += 1
         self._by_peer.setdefault((channel, session.peer), []).append(session)
         if isinstance(listener, RelayedListener) and DRAINS not in hello.features:
             self._keep_all_of(session.peer)

@@ -121,14 +121,14 @@ def _mark() -> None:
             guard.on_fork()
 
 
-def _hold_sigterm() -> None:
+def _block_sigterm() -> None:
     """Block SIGTERM across a fork. Python would drop one that reached the child before its guards have run."""
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
 
-def _release_sigterm() -> None:
+def _unblock_sigterm() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
 
 
 os.register_at_fork(after_in_child=_mark)
-os.register_at_fork(before=_hold_sigterm, after_in_parent=_release_sigterm, after_in_child=_release_sigterm)
+os.register_at_fork(before=_block_sigterm, after_in_parent=_unblock_sigterm, after_in_child=_unblock_sigterm)

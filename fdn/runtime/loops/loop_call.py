@@ -5,8 +5,8 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from fdn.background import settle, start_task
 from fdn.errors import Unreachable
+from fdn.scopes.background import settle, start_task
 
 __all__ = ("run_on", "run_there")
 

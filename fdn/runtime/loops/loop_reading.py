@@ -9,9 +9,9 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from fdn.background import start_task, stop_task
 from fdn.errors import Error
 from fdn.runtime.loops.loop_call import run_on
+from fdn.scopes.background import start_task, stop_task
 
 __all__ = ("LoopReading",)
 
@@ -35,14 +35,14 @@ class LoopReading:
         """The seconds since the start of the last completed run; infinite before the first."""
         return asyncio.get_running_loop().time() - self._fresh_at
 
-    async def refresh(self, patience_s: float) -> None:
-        """Start a run unless one is in progress, and wait until it has ended or is `patience_s` old."""
+    async def refresh(self, timeout_s: float) -> None:
+        """Start a run unless one is in progress, and wait until it has ended or is `timeout_s` old."""
         now = asyncio.get_running_loop().time()
         if self._running is None or self._running.done():
             self._began_at = now
             self._running = start_task(self._run(), name="fdn-reading")
         running = self._running
-        await asyncio.wait([running], timeout=max(0.0, self._began_at + patience_s - now))
+        await asyncio.wait([running], timeout=max(0.0, self._began_at + timeout_s - now))
         if running.done() and not running.cancelled():
             running.result()
 

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-from fdn.background import cancel_all, done_within
-from fdn.metrics.interpreter import WatchingSelector
+from fdn.metrics.interpreter_pauses import WatchingSelector
+from fdn.scopes.background import cancel_all, done_within
 
 __all__ = ("InlinePlane", "PlaneHost", "PlaneLoop", "PlaneThread")
 

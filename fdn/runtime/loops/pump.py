@@ -19,11 +19,11 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from fdn.topologies.swim import Tick
 
-__all__ = ("CorePump", "Driven", "ProtocolCore")
+__all__ = ("CorePump", "DrivenCore", "ProtocolCore")
 
 _Input = TypeVar("_Input", contravariant=True)
 _Effect = TypeVar("_Effect", covariant=True)
-_LEAST_PAUSE_S = 0.001  # so that a core with an overdue deadline cannot keep the loop from reading its sockets
+_TIMER_DELAY_S_MIN = 0.001  # so that a core with an overdue deadline cannot keep the loop from reading its sockets
 _LATE_S = 0.05
 
 
@@ -35,7 +35,7 @@ class ProtocolCore(Protocol[_Input, _Effect]):
     def next_deadline(self) -> float | None: ...
 
 
-class Driven(Generic[_Input]):
+class DrivenCore(Generic[_Input]):
     """One core that a `CorePump` drives, with the methods that feed it.
 
     Args:
@@ -102,12 +102,12 @@ class CorePump:
         self.on_wake: Callable[[], None] = lambda: None
         self._ends_at = math.inf  # when the timer fires
         self._due_at = math.inf  # the reference for measuring lag: `_ends_at`, until a lag has been reported
-        self._driven: list[Driven[Any]] = []
+        self._driven: list[DrivenCore[Any]] = []
         self._waiting: collections.deque[Callable[[], None]] = collections.deque()
         self._is_pumping = False
         self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
-        self._looks_soon = False  # whether a call of `set_timer` is scheduled
+        self._is_rearm_due = False  # whether a call of `set_timer` is scheduled
 
     def drive(
         self,
@@ -116,15 +116,15 @@ class CorePump:
         after: Callable[[], None] = lambda: None,
         on_late: Callable[[float], float] | None = None,
         slack_s: float = 0.0,
-    ) -> Driven[_Input]:
-        """Register a core, and return the object that feeds it; see `Driven`.
+    ) -> DrivenCore[_Input]:
+        """Register a core, and return the object that feeds it; see `DrivenCore`.
 
         Args:
             on_late: For a core that times its peers. Called first when the loop runs late, with the lag in seconds.
                 Returns how long to defer the core's ticks, so that pending replies are read first.
             slack_s: How long a tick may wait for the timer of another core, which saves a wake-up.
         """
-        driven: Driven[_Input] = Driven(self, core, carry_out, after, on_late)
+        driven: DrivenCore[_Input] = DrivenCore(self, core, carry_out, after, on_late)
         driven.slack_s = slack_s
         self._driven.append(driven)
         return driven
@@ -145,9 +145,9 @@ class CorePump:
                     self._settled()
         finally:
             self._is_pumping = False
-        if not self._looks_soon:  # once per loop iteration is enough, because no timer fires within one
-            self._looks_soon = True
-            self.loop.call_soon(self._look)
+        if not self._is_rearm_due:  # once per loop iteration is enough, because no timer fires within one
+            self._is_rearm_due = True
+            self.loop.call_soon(self._rearm)
 
     def on_other_timer(self, due_at: float) -> None:
         """Tell the cores if another timer of this loop, set for `due_at`, has fired late."""
@@ -163,7 +163,7 @@ class CorePump:
         if not deadlines or self._is_closed:
             return self._cancel_timer()
         first = min(deadlines)
-        at = max(first, self.loop.time() + _LEAST_PAUSE_S)
+        at = max(first, self.loop.time() + _TIMER_DELAY_S_MIN)
         # Keep an earlier timer, or a busy loop would postpone it forever. Replace it only if nothing is due until well
         # after it.
         if self._timer is None or at < self._ends_at or first > self._ends_at + _LATE_S:
@@ -172,7 +172,7 @@ class CorePump:
             self._timer = self.loop.call_at(at, self._on_timer)
         return None
 
-    def _due(self, driven: Driven[Any]) -> float | None:
+    def _due(self, driven: DrivenCore[Any]) -> float | None:
         due = driven.core.next_deadline()
         return None if due is None or driven.waits_until == math.inf else max(due, driven.waits_until)
 
@@ -191,16 +191,16 @@ class CorePump:
         self._due_at = math.inf
         for driven in self._driven:
             if driven.on_late is not None:
-                self._waiting.appendleft(functools.partial(self._tell_late, driven, driven.on_late, lag_s, now))
+                self._waiting.appendleft(functools.partial(self._report_lag, driven, driven.on_late, lag_s, now))
 
-    def _tell_late(self, driven: Driven[Any], on_late: Callable[[float], float], lag_s: float, now: float) -> None:
+    def _report_lag(self, driven: DrivenCore[Any], on_late: Callable[[float], float], lag_s: float, now: float) -> None:
         wait_s, due = on_late(lag_s), driven.core.next_deadline()
         # A deadline is deferred only once, so that a loop that is always late still has ticks.
         if due is not None and due > driven.waits_until:
             driven.waits_until = now + wait_s
 
-    def _look(self) -> None:
-        self._looks_soon = False
+    def _rearm(self) -> None:
+        self._is_rearm_due = False
         self.set_timer()
 
     def close(self) -> None:
@@ -221,5 +221,5 @@ class CorePump:
                 if due is not None and due <= now:
                     driven.feed(Tick())
         finally:  # a bug in one core must not stop the timer of all
-            if not self._looks_soon:
+            if not self._is_rearm_due:
                 self.set_timer()

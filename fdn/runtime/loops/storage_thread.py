@@ -76,7 +76,7 @@ class StorageThread(Generic[_Write, _Opened]):
         # Holds a lock while the loop blocks on it. The thread that pops the lock decides how the write is reported.
         self._blocked: list[threading.Lock] = []
         self._working: asyncio.Future[None] | None = None
-        self._own_services: asyncio.TimerHandle | None = None
+        self._keep_up_timer: asyncio.TimerHandle | None = None
         self._tidying: asyncio.TimerHandle | None = None
         self._closing: asyncio.Future[None] | None = None
         self._failed = False
@@ -90,11 +90,11 @@ class StorageThread(Generic[_Write, _Opened]):
         """Queue a write, in call order. `done` is called once the write is durable, and never after a failure."""
         if self._failed or self._closed:
             return
-        if self._own_services is None:
-            self._own_services = self._loop.call_later(_KEEP_UP_S, self._keep_up)
+        if self._keep_up_timer is None:
+            self._keep_up_timer = self._loop.call_later(_KEEP_UP_S, self._keep_up)
             if self._tidying is not None:
                 self._tidying.cancel()
-        self._give(write, done)
+        self._enqueue(write, done)
 
     def write_within(self, wait_s: float, write: _Write, done: Callable[[], None]) -> bool:
         """Write, and block the loop for up to `wait_s` real seconds if the disk is idle and has been that fast.
@@ -115,7 +115,7 @@ class StorageThread(Generic[_Write, _Opened]):
         self._unreported -= 1
         return True
 
-    def on_files(self, job: Callable[[Any], _T], done: Callable[[_T | StorageError], None]) -> None:
+    def run_snapshot_job(self, job: Callable[[Any], _T], done: Callable[[_T | StorageError], None]) -> None:
         """Run a job on the snapshot thread, concurrently with the log. `done` gets its result or `StorageError`."""
         if self._closed:
             return
@@ -140,13 +140,13 @@ class StorageThread(Generic[_Write, _Opened]):
             await asyncio.wait([self._working])
         self._closed = True
         await self._loop.run_in_executor(self._files, lambda: None)
-        await asyncio.shield(self.let_go())
+        await asyncio.shield(self.close_nowait())
 
-    def let_go(self) -> "asyncio.Future[None]":
+    def close_nowait(self) -> "asyncio.Future[None]":
         """Close the store after its queued writes, which frees its directory. Return at once. Idempotent."""
         if self._closing is None:
             self._closed, self._linger_s = True, 0.0
-            for timer in filter(None, (self._own_services, self._tidying)):
+            for timer in filter(None, (self._keep_up_timer, self._tidying)):
                 timer.cancel()
             self._queue.put(None)
             self._closing = self._loop.run_in_executor(self._log, self._storage.close)
@@ -154,20 +154,20 @@ class StorageThread(Generic[_Write, _Opened]):
             self._log.shutdown(wait=False)
         return self._closing
 
-    def _give(self, write: _Write | None, then: Callable[[], None]) -> None:
+    def _enqueue(self, write: _Write | None, then: Callable[[], None]) -> None:
         """Queue a write with its callback, or a maintenance job if `write` is None. Start the worker if needed."""
         if self._failed:
             return
         self._unreported += 1
         self._queue.put((write, then))
         if self._working is None:
-            self._work()
+            self._start_worker()
 
-    def _work(self) -> None:
-        self._working = self._loop.run_in_executor(self._log, self._work_off)
-        self._working.add_done_callback(self._on_rest)
+    def _start_worker(self) -> None:
+        self._working = self._loop.run_in_executor(self._log, self._drain_queue)
+        self._working.add_done_callback(self._on_worker_done)
 
-    def _work_off(self) -> None:
+    def _drain_queue(self) -> None:
         """On the storage thread, commit the queued writes in groups and run the jobs, until the queue stays empty."""
         writes: list[_Write] = []
         done: list[Callable[[], None]] = []
@@ -205,19 +205,19 @@ class StorageThread(Generic[_Write, _Opened]):
         for each in done:
             each()
 
-    def _on_rest(self, working: "asyncio.Future[None]") -> None:
+    def _on_worker_done(self, working: "asyncio.Future[None]") -> None:
         """Handle the end of the worker: report its failure, or restart it if items are left."""
         self._working = None
         error = None if working.cancelled() else working.exception()
         if error is not None:
             self._fail(error)
         elif self._unreported and not self._queue.empty() and self._closing is None:
-            self._work()  # an item arrived just as the worker ended
+            self._start_worker()  # an item arrived just as the worker ended
 
     def _keep_up(self) -> None:
-        self._own_services = None
-        self._give(None, self._storage.keep_up)
-        self._tidying = self._loop.call_later(_TIDY_AFTER_S, self._give, None, self._storage.tidy)
+        self._keep_up_timer = None
+        self._enqueue(None, self._storage.keep_up)
+        self._tidying = self._loop.call_later(_TIDY_AFTER_S, self._enqueue, None, self._storage.tidy)
 
     def _fail(self, error: BaseException) -> None:
         if not isinstance(error, StorageError):

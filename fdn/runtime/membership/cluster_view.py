@@ -7,7 +7,7 @@ from typing import TypeVar
 import msgspec
 
 from fdn.runtime.membership.view import EMPTY_VIEW, FIRST_VERSION, Member, NodeRecord, NodeState, View
-from fdn.runtime.membership.visitors import is_dutiless_visitor
+from fdn.runtime.membership.visitors import is_nonvoting_visitor
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
@@ -17,7 +17,7 @@ __all__ = ("DecodedRecords", "make_view")
 _T = TypeVar("_T")
 _LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
 _record_decoder = msgspec.msgpack.Decoder(NodeRecord)
-_NOTHING_SAID = NodeRecord(), bytes(NodeRecord().offers)
+_EMPTY_RECORD = NodeRecord(), bytes(NodeRecord().offers)
 
 
 class DecodedRecords:
@@ -38,7 +38,7 @@ class DecodedRecords:
 
     def adapts(self, node: NodeId) -> bool | None:
         """Return whether the member lets the cluster choose its topology, or None without a record."""
-        return None if (said := self.get(node)) is None else said[0].adapts
+        return None if (decoded := self.get(node)) is None else decoded[0].adapts
 
     def forget(self, node: NodeId) -> None:
         """Drop the record of a member that membership has forgotten."""
@@ -83,15 +83,15 @@ def make_view(
     dead_visitors = set(former.dead_visitors)
     # In a partial overlay, a missing link proves nothing about a member. But without any linked neighbour, this node is
     # isolated.
-    in_touch = neighbours is not None and any(map(is_linked, neighbours))
-    if in_touch and changed is not None:
+    has_linked_neighbour = neighbours is not None and any(map(is_linked, neighbours))
+    if has_linked_neighbour and changed is not None:
         members, offers, parts, others = _copied(former.members), _copied(former.offers), dict(former.parts), changed
     for claim in (me, *others):
         node, is_me, is_live = claim.subject, claim is me, claim.status in _LIVE
         kept = records.get(node)
-        said, offered = kept or _NOTHING_SAID
+        record, offered = kept or _EMPTY_RECORD
         rtt = None if is_me else rtt_s(node)
-        is_well = claim.status is swim.Status.ALIVE and said.state is not NodeState.WEDGED
+        is_healthy = claim.status is swim.Status.ALIVE and record.state is not NodeState.WEDGED
         member = Member(
             node=node,
             name=claim.name,
@@ -99,17 +99,17 @@ def make_view(
             incarnation=claim.incarnation,
             endpoints=claim.endpoints,
             tags=claim.tags,
-            state=said.state,
-            lag_ms=said.lag_ms,
-            reachable=is_me or (is_well and (in_touch or is_linked(node))),
+            state=record.state,
+            lag_ms=record.lag_ms,
+            reachable=is_me or (is_healthy and (has_linked_neighbour or is_linked(node))),
             reason=claim.reason,
             rtt_us=None if rtt is None else rtt * 1e6,
             me=is_me,
             neighbour=not is_me and is_live and (neighbours is None or node in neighbours),
             via=routes.get(node, ()),
-            standing=said.standing,
-            pid=said.pid,
-            version=said.version or ("" if kept is None else FIRST_VERSION),
+            standing=record.standing,
+            pid=record.pid,
+            version=record.version or ("" if kept is None else FIRST_VERSION),
         )
         before = former.members.get(node)
         members[node] = before if before is not None and before == member else member
@@ -118,14 +118,14 @@ def make_view(
             dead_visitors.discard(node)
         elif before is not None and before.is_stateless:  # a dead member's record is dropped
             dead_workers.add(node)
-        elif before is not None and is_dutiless_visitor(before, former.members):
+        elif before is not None and is_nonvoting_visitor(before, former.members):
             dead_visitors.add(node)
         if is_live:
             offers[node] = offered
         else:
             offers.pop(node, None)
-        if is_live and said.parts:
-            parts[node] = said.parts
+        if is_live and record.parts:
+            parts[node] = record.parts
         else:
             parts.pop(node, None)
     return View(
@@ -147,7 +147,7 @@ def _copied(mapping: Mapping[str, _T]) -> dict[str, _T]:
 
 def _decoded(payload: bytes) -> tuple[NodeRecord, bytes]:
     try:
-        said = _record_decoder.decode(payload)
+        record = _record_decoder.decode(payload)
     except (ValueError, RecursionError):
-        return _NOTHING_SAID  # a peer of another version; its services are unknown
-    return said, bytes(said.offers)
+        return _EMPTY_RECORD  # a peer of another version; its services are unknown
+    return record, bytes(record.offers)

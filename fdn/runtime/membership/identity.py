@@ -19,7 +19,7 @@ from fdn import __version__
 from fdn._dataclass import dataclass
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Conflict
-from fdn.runtime.membership.view import FIRST_VERSION, rank
+from fdn.runtime.membership.view import FIRST_VERSION, version_key
 from fdn.values.entropy import random_bytes
 
 __all__ = (
@@ -28,21 +28,21 @@ __all__ = (
     "LOG_FOLDER",
     "NodeIdentity",
     "default_name",
-    "establish",
-    "kept_name",
-    "visit",
+    "establish_identity",
+    "open_identity",
+    "stored_name",
 )
 
 LOG_FOLDER = "consensus"  # in the data directory
 COPIES_FILE = "copies.sqlite"  # in the data directory: the leaderless data
-ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.raft_group.rollback`
+ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.raft_group.rollback_guard`
 _FILE = "identity.json"
 _LOCK = "lock"
 
 
 @dataclass(slots=True)
 class NodeIdentity:
-    """A node's identity while it runs. `keep` stores most fields under their names.
+    """A node's identity while it runs. `save` stores most fields under their names.
 
     Attributes:
         node: The node id.
@@ -79,30 +79,30 @@ class NodeIdentity:
 
     def may_write(self, version: str) -> bool:
         """Return whether this node may write formats that `version` has added. It never becomes false again."""
-        return rank(self.confirmed) >= rank(version)
+        return version_key(self.confirmed) >= version_key(version)
 
     @property
     def has_copies(self) -> bool:
         """Whether the data directory holds leaderless data."""
         return self.folder is not None and (self.folder / COPIES_FILE).exists()
 
-    def belong(self, cluster_id: str, has_log: bool) -> None:
+    def set_cluster(self, cluster_id: str, has_log: bool) -> None:
         """Store the id of this node's cluster, and whether the node has that cluster's Raft log.
 
         Raises:
             OSError: The identity cannot be stored.
         """
         if (cluster_id, has_log) != (self.cluster_id, self.has_log):
-            dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).keep()
+            dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).save()
             self.cluster_id, self.has_log = cluster_id, has_log
 
-    def back(self, candidacy: str) -> None:
+    def set_candidacy(self, candidacy: str) -> None:
         """Store the bootstrap candidacy that this node votes for. Call it before the vote is gossiped.
 
         Raises:
             OSError: The identity cannot be stored.
         """
-        dataclasses.replace(self, backs=candidacy).keep()
+        dataclasses.replace(self, backs=candidacy).save()
         self.backs = candidacy
 
     def confirm(self, version: str) -> None:
@@ -111,15 +111,15 @@ class NodeIdentity:
         Raises:
             OSError: It cannot be stored.
         """
-        dataclasses.replace(self, confirmed=version).keep()
+        dataclasses.replace(self, confirmed=version).save()
         self.confirmed = version
 
-    def runs_at(self, endpoint: str) -> None:
+    def set_endpoint(self, endpoint: str) -> None:
         """Store this node's endpoint, so that a copy of its data directory can check there for a running original."""
         if endpoint != self.endpoint:
             self.endpoint = endpoint
             with contextlib.suppress(OSError):  # the members still refuse such a copy
-                self.keep()
+                self.save()
 
     def catch_up(self, generation: int) -> None:
         """Store the higher generation that the members know, if this directory is an old copy.
@@ -129,17 +129,17 @@ class NodeIdentity:
         if generation > self.generation:
             self.generation = generation
             with contextlib.suppress(OSError):  # the next boot asks the members again
-                self.keep()
+                self.save()
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Write the identity to the data directory, if there is one.
 
         Raises:
             OSError: The file cannot be written.
         """
         if self.folder is not None:
-            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
-            content = json.dumps({key: getattr(self, key) for key in (*kept, "restored_at")}).encode()
+            stored = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
+            content = json.dumps({key: getattr(self, key) for key in (*stored, "restored_at")}).encode()
             replace_file(self.folder / _FILE, with_checksum(content))
 
     def release(self) -> None:
@@ -157,16 +157,16 @@ def default_name() -> str:
     return f"{host[:40] or 'node'}-{random_bytes(4).hex()}"
 
 
-def kept_name(data_dir: str) -> str:
+def stored_name(data_dir: str) -> str:
     """Return the name of the node that owns a data directory, or "" if none can be read."""
     try:
-        kept = _read(Path(data_dir) / _FILE) if data_dir else None
-    except OSError:  # `establish` reports the error later
+        stored = _read(Path(data_dir) / _FILE) if data_dir else None
+    except OSError:  # `establish_identity` reports the error later
         return ""
-    return "" if kept is None else str(kept["name"])
+    return "" if stored is None else str(stored["name"])
 
 
-def establish(name: str, data_dir: str) -> NodeIdentity:
+def establish_identity(name: str, data_dir: str) -> NodeIdentity:
     """Lock `data_dir`, load or create its identity, and count this boot.
 
     Args:
@@ -219,7 +219,7 @@ def _lock(directory: Path) -> int:
     return descriptor
 
 
-def visit(data_dir: str) -> NodeIdentity:
+def open_identity(data_dir: str) -> NodeIdentity:
     """Lock a data directory and read its identity, without counting a boot. Unlock it with `release`.
 
     Raises:
@@ -227,61 +227,61 @@ def visit(data_dir: str) -> NodeIdentity:
         Conflict: Another process uses the directory.
     """
     directory = Path(data_dir)
-    kept = _read(directory / _FILE)
-    if kept is None:
+    stored = _read(directory / _FILE)
+    if stored is None:
         raise ConfigError(
             f"{data_dir!r} is not the data directory of a node", hint=f"a data directory has a file {_FILE}"
         )
-    return _identity(directory, kept, _lock(directory))
+    return _identity(directory, stored, _lock(directory))
 
 
 def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
     """Load the identity and raise its generation, or create a new identity. Then store it."""
-    kept = _read(directory / _FILE)
-    if kept is None:
+    stored = _read(directory / _FILE)
+    if stored is None:
         name = name or default_name()
         identity = NodeIdentity(f"{name}-{random_bytes(8).hex()}", name, 1, lock_fd, folder=directory)
     else:
-        if name and name != kept["name"]:
+        if name and name != stored["name"]:
             raise ConfigError(
-                f"data_dir {str(directory)!r} belongs to node {kept['name']!r}, not to {name!r}",
+                f"data_dir {str(directory)!r} belongs to node {stored['name']!r}, not to {name!r}",
                 hint="start the node under that name, or name another data_dir",
             )
-        identity = _identity(directory, kept, lock_fd)
+        identity = _identity(directory, stored, lock_fd)
         identity.generation += 1
         if identity.has_log and not (directory / LOG_FOLDER).exists():
             # The node has lost its Raft log, and with it the record of its votes. It may vote again only under a new
             # id.
             identity.node, identity.generation = f"{identity.name}-{random_bytes(8).hex()}", 1
             identity.has_log = False
-    identity.keep()
+    identity.save()
     return identity
 
 
-def _identity(directory: Path, kept: dict[str, Any], lock_fd: int) -> NodeIdentity:
+def _identity(directory: Path, stored: dict[str, Any], lock_fd: int) -> NodeIdentity:
     return NodeIdentity(
-        kept["node"],
-        kept["name"],
-        kept["generation"],
+        stored["node"],
+        stored["name"],
+        stored["generation"],
         lock_fd,
-        cluster_id=str(kept.get("cluster_id", "")),
-        has_log=bool(kept.get("has_log", False)),
-        aside=bool(kept.get("aside", False)),
+        cluster_id=str(stored.get("cluster_id", "")),
+        has_log=bool(stored.get("has_log", False)),
+        aside=bool(stored.get("aside", False)),
         folder=directory,
-        endpoint=str(kept.get("endpoint", "")),
-        backs=str(kept.get("backs", "")),
-        restored_at=int(kept.get("restored_at", 0)),
-        confirmed=str(kept.get("confirmed", FIRST_VERSION if kept["generation"] else "")),
+        endpoint=str(stored.get("endpoint", "")),
+        backs=str(stored.get("backs", "")),
+        restored_at=int(stored.get("restored_at", 0)),
+        confirmed=str(stored.get("confirmed", FIRST_VERSION if stored["generation"] else "")),
     )
 
 
 def _read(file: Path) -> dict[str, Any] | None:
     try:
-        kept = json.loads(verified(file.read_bytes()))
+        stored = json.loads(verified(file.read_bytes()))
         if (
-            not isinstance(kept["node"], str)
-            or not isinstance(kept["name"], str)
-            or not isinstance(kept["generation"], int)
+            not isinstance(stored["node"], str)
+            or not isinstance(stored["name"], str)
+            or not isinstance(stored["generation"], int)
         ):
             raise TypeError("node and name must be strings, generation an integer")
     except FileNotFoundError:
@@ -292,4 +292,4 @@ def _read(file: Path) -> dict[str, Any] | None:
             hint="move the directory aside to start as a new node, and keep it until `fdn problems` shows none; "
             "restore a backup only if no other voter is left",
         ) from error
-    return dict(kept)
+    return dict(stored)

@@ -1,7 +1,7 @@
 """Joining a cluster: dials seeds and lost members, and tracks the join attempts in progress.
 
-The pure `Healer` core decides when to dial an address: a seed until a live member is known there, and a dead member in
-case a network partition has healed. A join is complete once a seed's member list has arrived.
+The pure `PartitionHealer` core decides when to dial an address: a seed until a live member is known there, and a dead
+member in case a network partition has healed. A join is complete once a seed's member list has arrived.
 """
 
 import asyncio
@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from fdn.runtime.loops.pump import CorePump
-from fdn.runtime.membership.joining import VACANT, Joining, coordination_endpoint
+from fdn.runtime.membership.join_attempt import VACANT, JoinAttempt, coordination_endpoint
 from fdn.runtime.membership.member_claims import is_live
 from fdn.settings import Settings
 from fdn.topologies import swim
-from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
 from fdn.topologies.identity import NodeId
+from fdn.topologies.partition_healer import HealerSettings, PartitionHealer, SeedReplied, SeedsAdded, SeedsFound
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.handshake import Identity, Refused
@@ -64,10 +64,10 @@ class Joiner:
         self._settled: asyncio.Future[None] | None = None
         self._feed: Callable[[Any], None] = lambda message: None
         self._backoff_s = 0.0
-        self._joinings: list[Joining] = []
-        self._told: set[NodeId] = set()  # live members that have sent their member list
-        self._found: tuple[str, ...] | None = None if settings.discovery.looks else ()
-        self._answered: dict[str, str] = {}  # the node id that last replied at each seed, or `VACANT`
+        self._attempts: list[JoinAttempt] = []
+        self._list_senders: set[NodeId] = set()  # live members that have sent their member list
+        self._discovered: tuple[str, ...] | None = None if settings.discovery.looks else ()
+        self._node_at_seed: dict[str, str] = {}  # the node id that last replied at each seed, or `VACANT`
 
     def seeds(self) -> dict[str, str] | None:
         """Return the node id that last replied at each configured or discovered seed address.
@@ -75,14 +75,14 @@ class Joiner:
         The value is `VACANT` if nothing listens there, and empty if the outcome is unknown. The result is None until
         discovery has reported for the first time.
         """
-        if self._found is None:
+        if self._discovered is None:
             return None
-        listed = (*map(coordination_endpoint, self._settings.join), *self._found)
-        return {endpoint: self._answered.get(endpoint, "") for endpoint in listed}
+        listed = (*map(coordination_endpoint, self._settings.join), *self._discovered)
+        return {endpoint: self._node_at_seed.get(endpoint, "") for endpoint in listed}
 
     def start(self, rng: random.Random) -> None:
         """Start the healer."""
-        healer = Healer(self._node, (), Channel.COORDINATION.value, HealerSettings(), rng)
+        healer = PartitionHealer(self._node, (), Channel.COORDINATION.value, HealerSettings(), rng)
         self.driven = self._pump.drive(healer, lambda dial: self._on_dial(dial.endpoint, rng))
         self._feed = self.driven.feed
 
@@ -96,15 +96,15 @@ class Joiner:
 
     def close(self) -> None:
         """Fail the join attempts in progress."""
-        for joining in self._joinings:
-            joining.give_up()
+        for attempt in self._attempts:
+            attempt.give_up()
 
     @property
     def is_newcomer(self) -> bool:
         """Whether this node is joining, and no live member has sent its member list yet."""
-        return bool(self._joinings) and not self._told
+        return bool(self._attempts) and not self._list_senders
 
-    async def join(self, seeds: Sequence[str], *, found: bool = False) -> None:
+    async def join(self, seeds: Sequence[str], *, is_discovered: bool = False) -> None:
         """Find the cluster through any of `seeds`, and get its member list.
 
         The join succeeds at once if a seed is already a known member. It also succeeds if `seeds` names this node, and
@@ -113,7 +113,7 @@ class Joiner:
 
         Args:
             seeds: Base addresses.
-            found: Whether the seeds come from discovery, so that its next result replaces them.
+            is_discovered: Whether the seeds come from discovery, so that its next result replaces them.
 
         Raises:
             Unreachable: No seed replied within `join_timeout_s`. The message gives the outcome for each seed.
@@ -123,105 +123,110 @@ class Joiner:
         """
         seeds = tuple(coordination_endpoint(seed) for seed in seeds)
         known = {
-            endpoint for claim in self._claims.values() if self._knows(claim) for endpoint in claim.endpoints.values()
+            endpoint
+            for claim in self._claims.values()
+            if self._is_joined_with(claim)
+            for endpoint in claim.endpoints.values()
         }
-        if found:
-            self._note_found(seeds)
+        if is_discovered:
+            self._note_discovered(seeds)
         if known.intersection(seeds):
             # Keep dialling the seeds: one that leaves and returns has no seeds of its own. Bootstrapping also needs to
             # know which node is at each address.
-            self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
+            self._feed(SeedsFound(seeds) if is_discovered else SeedsAdded(seeds))
             return
-        joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
-        self._joinings.append(joining)
-        self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
+        attempt = JoinAttempt(
+            seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file)
+        )
+        self._attempts.append(attempt)
+        self._feed(SeedsFound(seeds) if is_discovered else SeedsAdded(seeds))
         try:
-            await self._wait(joining)
+            await self._wait(attempt)
         except TimeoutError:
-            if not joining.names_us or joining.is_duplicate:
-                raise joining.failure(self._settings.join_timeout_s) from None
-            _log.warning("alone for now: %s", joining.heard_so_far)
+            if not attempt.names_us or attempt.is_duplicate:
+                raise attempt.failure(self._settings.join_timeout_s) from None
+            _log.warning("alone for now: %s", attempt.summary)
         finally:
-            self._joinings.remove(joining)
+            self._attempts.remove(attempt)
 
-    async def _wait(self, joining: Joining) -> None:
+    async def _wait(self, attempt: JoinAttempt) -> None:
         """Wait `join_timeout_s`, and longer for a seed that has completed the handshake but is slow."""
         began, timeout_s = self._loop.time(), self._settings.join_timeout_s
         try:
-            await asyncio.wait([joining.done], timeout=timeout_s)
-            while not joining.done.done() and joining.answered and self._is_seed_slow():
+            await asyncio.wait([attempt.done], timeout=timeout_s)
+            while not attempt.done.done() and attempt.reached and self._is_seed_slow():
                 if self._loop.time() - began >= _SLOW_SEED_S_MAX:
                     break
-                await asyncio.wait([joining.done], timeout=1.0)
-            if not joining.done.done():
+                await asyncio.wait([attempt.done], timeout=1.0)
+            if not attempt.done.done():
                 raise TimeoutError
-            joining.done.result()
+            attempt.done.result()
         finally:
-            joining.done.cancel()
+            attempt.done.cancel()
 
-    def found(self, seeds: Sequence[str]) -> None:
+    def set_discovered(self, seeds: Sequence[str]) -> None:
         """Replace the discovered seeds with these base addresses.
 
         Each address is dialled until a live member is known there.
         """
         endpoints = tuple(coordination_endpoint(seed) for seed in seeds)
-        self._note_found(endpoints)
+        self._note_discovered(endpoints)
         self._feed(SeedsFound(endpoints))
 
-    def _note_found(self, endpoints: tuple[str, ...]) -> None:
-        self._found = endpoints
-        self._answered = {endpoint: node for endpoint, node in (self.seeds() or {}).items() if node}
+    def _note_discovered(self, endpoints: tuple[str, ...]) -> None:
+        self._discovered = endpoints
+        self._node_at_seed = {endpoint: node for endpoint, node in (self.seeds() or {}).items() if node}
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
         """Pass the outcome of a dial to the healer and to the join attempts."""
         if isinstance(outcome, Identity):
-            self._feed(SeedAnswered(endpoint, NodeId(outcome.node)))
+            self._feed(SeedReplied(endpoint, NodeId(outcome.node)))
         if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
             if isinstance(outcome, Identity):
-                self._answered[endpoint] = outcome.node
+                self._node_at_seed[endpoint] = outcome.node
             elif isinstance(outcome, ConnectionEvent) and outcome.kind is EventKind.REFUSED:
-                self._answered[endpoint] = VACANT
-            elif self._answered.get(endpoint) == VACANT:
-                del self._answered[endpoint]
-        for joining in self._joinings:
-            joining.heard(endpoint, outcome, self._node, self._loop.time())
-            if isinstance(outcome, Identity) and self._knows(self._claims.get(NodeId(outcome.node))):
-                joining.learned(outcome.node)
+                self._node_at_seed[endpoint] = VACANT
+            elif self._node_at_seed.get(endpoint) == VACANT:
+                del self._node_at_seed[endpoint]
+        for attempt in self._attempts:
+            attempt.on_dial_outcome(endpoint, outcome, self._node, self._loop.time())
+            if isinstance(outcome, Identity) and self._is_joined_with(self._claims.get(NodeId(outcome.node))):
+                attempt.on_member_list(outcome.node)
 
     def on_member_changed(self, change: swim.MemberChanged) -> None:
         """Tell the healer about a member's change, so that it keeps dialling a member that died."""
         self._feed(change)
         if not is_live(change.after):
-            self._told.discard(change.subject)
-        self._look_for_seed(change.after)
+            self._list_senders.discard(change.subject)
+        self._complete_if_seed(change.after)
 
     def on_member_list(self, by: NodeId, members: Sequence[NodeId]) -> None:
         """Handle a member list from `by`. A list that names a seed completes a join, like that seed's own list."""
         claim = self._claims.get(by)
         if claim is not None and is_live(claim):
-            self._told.add(by)
-            for joining in self._joinings:
-                joining.learned(by, claim.endpoints.values())
-                for seed in sorted(joining.answered.intersection(members)):  # the seed's own list may be lost
-                    joining.learned(seed)
-            for member in members if self._joinings else ():
-                self._look_for_seed(self._claims.get(member))
+            self._list_senders.add(by)
+            for attempt in self._attempts:
+                attempt.on_member_list(by, claim.endpoints.values())
+                for seed in sorted(attempt.reached.intersection(members)):  # the seed's own list may be lost
+                    attempt.on_member_list(seed)
+            for member in members if self._attempts else ():
+                self._complete_if_seed(self._claims.get(member))
 
-    def _look_for_seed(self, claim: swim.MemberClaim | None) -> None:
+    def _complete_if_seed(self, claim: swim.MemberClaim | None) -> None:
         """Complete a join whose seed is already a live member, because the healer dials no live member."""
-        if claim is None or claim.status is not swim.Status.ALIVE or not self._knows(claim):
+        if claim is None or claim.status is not swim.Status.ALIVE or not self._is_joined_with(claim):
             return
-        for joining in self._joinings:
+        for attempt in self._attempts:
             # otherwise the seed's own list follows, and may name another cluster
-            if claim.subject not in joining.answered:
-                joining.learned(claim.subject, claim.endpoints.values())
+            if claim.subject not in attempt.reached:
+                attempt.on_member_list(claim.subject, claim.endpoints.values())
 
-    def _knows(self, claim: swim.MemberClaim | None) -> bool:
+    def _is_joined_with(self, claim: swim.MemberClaim | None) -> bool:
         """Whether the member is live, and this node has received a member list.
 
         A handshake alone is not enough, because the peer may know members that this node does not.
         """
-        return is_live(claim) and bool(self._told)
+        return is_live(claim) and bool(self._list_senders)
 
     async def wait_settled(self, timeout_s: float) -> None:
         """Wait until the records of all live members have arrived, or the timeout has passed."""

@@ -11,7 +11,7 @@ from fdn.topologies.identity import NodeId
 from fdn.transports.channel import Channel
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
 
-__all__ = ("claim_of", "is_live", "is_ours_to_tell", "is_restarted", "log_refutation", "name_objection")
+__all__ = ("claim_of", "is_live", "is_restarted", "log_refutation", "name_refusal", "should_broadcast")
 
 _log = logging.getLogger("fdn.runtime.control_plane")
 
@@ -34,7 +34,7 @@ def is_live(claim: swim.MemberClaim | None) -> bool:
     return claim is not None and claim.status in (swim.Status.ALIVE, swim.Status.SUSPECT)
 
 
-def is_ours_to_tell(change: swim.MemberChanged, me: NodeId) -> bool:
+def should_broadcast(change: swim.MemberChanged, me: NodeId) -> bool:
     """Whether this node originated the new claim, and so has to broadcast it."""
     before, after = change.before, change.after
     if after is None or after.by != me:
@@ -49,7 +49,7 @@ def is_restarted(change: swim.MemberChanged) -> bool:
     return before is not None and after is not None and before.incarnation[0] != after.incarnation[0]
 
 
-def name_objection(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused | None:
+def name_refusal(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused | None:
     """Return the refusal for a node that dials under the name of another live member, or None."""
     them = hello.identity
     if hello.role is not Role.NODE or hello.channel != Channel.COORDINATION.value:
@@ -65,14 +65,14 @@ def name_objection(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused 
     return None
 
 
-def log_refutation(heard: swim.MemberClaim, sender: str, me: str, name_of: Callable[[str], str]) -> None:
+def log_refutation(accusation: swim.MemberClaim, sender: str, me: str, name_of: Callable[[str], str]) -> None:
     """Log that this node has refuted a claim about itself."""
     _log.warning(
         "refuted: %s reported this node as %s in incarnation %s; accused by %s: %s",
         "our own clock" if sender == me else name_of(sender) or "a broadcast",
-        heard.status,
-        heard.incarnation,
-        name_of(heard.by),
-        heard.reason,
+        accusation.status,
+        accusation.incarnation,
+        name_of(accusation.by),
+        accusation.reason,
         extra={"peer": sender},
     )

@@ -29,31 +29,31 @@ class MemberReports:
     def __init__(self, claims: Mapping[NodeId, MemberClaim], is_swamped: Callable[[], bool] = bool) -> None:
         self._claims = claims
         self._is_swamped = is_swamped
-        self._named: dict[str, tuple[NodeId, ...]] = {}
+        self._ids_by_name: dict[str, tuple[NodeId, ...]] = {}
         self._unlogged: dict[Status, list[MemberClaim]] = {}
 
     def facts_of(self, change: MemberChanged, me: MemberClaim) -> list[facts.Fact]:
         """Return the facts for a change that `claims` already shows. Its log line may wait for `flush`."""
         before, after = change.before, change.after
         if before is not None and (after is None or after.name != before.name):
-            others = tuple(it for it in self._named.pop(before.name) if it != before.subject)
+            others = tuple(it for it in self._ids_by_name.pop(before.name) if it != before.subject)
             if others:
-                self._named[before.name] = others
+                self._ids_by_name[before.name] = others
         if after is None:
             return []
         if before is None or after.name != before.name:
-            self._named[after.name] = (*self._named.get(after.name, ()), after.subject)
+            self._ids_by_name[after.name] = (*self._ids_by_name.get(after.name, ()), after.subject)
         if before is not None and before.status is after.status:
             return []
-        is_hearsay = after.status in (Status.SUSPECT, Status.DEAD) and after.by != me.subject
-        if (before is None and after.status is Status.ALIVE) or (is_hearsay and self._is_swamped()):
+        is_second_hand = after.status in (Status.SUSPECT, Status.DEAD) and after.by != me.subject
+        if (before is None and after.status is Status.ALIVE) or (is_second_hand and self._is_swamped()):
             self._unlogged.setdefault(after.status, []).append(after)
         else:
             if not self._is_swamped():
                 self.flush()
             _log_change(after)
         fact = _fact_of(before, after, change.at)
-        is_contested = len(self._named[after.name]) > 1 or after.name == me.name
+        is_contested = len(self._ids_by_name[after.name]) > 1 or after.name == me.name
         return [*self._clashes(after, me, change.at), fact] if is_contested and after.status is Status.ALIVE else [fact]
 
     def flush(self) -> None:
@@ -71,7 +71,7 @@ class MemberReports:
 
     def _clashes(self, claim: MemberClaim, me: MemberClaim, at: float) -> Iterator[facts.Fact]:
         """Log and yield a `NameClash` for each other live node that has the claim's name."""
-        for other in (me, *map(self._claims.__getitem__, self._named[claim.name])):
+        for other in (me, *map(self._claims.__getitem__, self._ids_by_name[claim.name])):
             if other.name == claim.name and other.subject != claim.subject and other.status is Status.ALIVE:
                 _log.error("two living nodes are named %s: %s and %s", claim.name, claim.subject, other.subject)
                 yield facts.NameClash(at, claim.name, (claim.subject, other.subject))

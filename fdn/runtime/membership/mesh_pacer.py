@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from fdn.background import cancel
+from fdn.scopes.background import cancel
 
 __all__ = ("MeshPacer",)
 

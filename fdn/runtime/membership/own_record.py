@@ -15,11 +15,11 @@ from collections.abc import Callable
 import msgspec
 
 from fdn import __version__
-from fdn.background import cancel
 from fdn.runtime.control.control_interface import DataPlaneSide
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import StallAction, StallWatch
 from fdn.runtime.membership.view import NodeRecord, NodeState, Standing
+from fdn.scopes.background import cancel
 from fdn.settings import DataSettings
 from fdn.topologies.records import RecordsSettings
 from fdn.topologies.swim import Tick
@@ -27,12 +27,12 @@ from fdn.topologies.swim import Tick
 __all__ = ("OwnRecord",)
 
 _log = logging.getLogger("fdn.runtime.own_record")
-_PAUSE_MIN_S = 0.001
+_TIMER_DELAY_S_MIN = 0.001
 _IDLE_AFTER = 8  # consecutive beats that found the user's loop asleep, after which the loop counts as idle
 _IDLE_INTERVALS = 4  # the next beat to an idle loop may wait this many beat intervals for another timer
 # A factor on the stall limits, in a join storm on a starved machine. There, each report of a stall costs every member a
 # new view.
-_PATIENCE = 10.0
+_STORM_STALL_FACTOR = 10.0
 _TICK = Tick()
 
 
@@ -61,7 +61,7 @@ class OwnRecord:
         adapts: bool = False,
     ) -> None:
         self._adapts = adapts
-        self._rest_s = _IDLE_INTERVALS * settings.beat_interval_s
+        self._idle_delay_s = _IDLE_INTERVALS * settings.beat_interval_s
         self.watch = StallWatch(settings.beat_interval_s, settings.stall_warn_s, settings.stall_max_s)
         self.on_stall: list[Callable[[], None]] = []
         self._loop = loop
@@ -69,33 +69,33 @@ class OwnRecord:
         self._publish = publish
         self._offers: msgspec.Raw = msgspec.Raw(b"\xc0")
         self._draining = False
-        self._standing: Standing | None = None
+        self._raft_status: Standing | None = None
         self._parts: dict[str, bytes] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._is_watching = False
         self._asleep_count = 0
         self._is_starved: Callable[[], bool] = bool
-        self._is_crowded: Callable[[], bool] = bool
+        self._is_join_storm: Callable[[], bool] = bool
 
     def start(
         self,
         on_timer: Callable[[float], None],
-        may_rest: Callable[[], bool] = bool,
+        may_defer_beats: Callable[[], bool] = bool,
         is_starved: Callable[[], bool] = bool,
-        is_crowded: Callable[[], bool] = bool,
+        is_join_storm: Callable[[], bool] = bool,
     ) -> None:
         """Begin to watch the user's loop.
 
         Args:
             on_timer: Called with the due time whenever the beat timer fires, which reveals the control plane's own lag.
-            may_rest: Returns whether the beats to an idle loop may wait for `on_wake`.
+            may_defer_beats: Returns whether the beats to an idle loop may wait for `on_wake`.
             is_starved: Returns whether the machine lacks processors. All its loops then stall, so the state `STALLED`
                 is not gossiped.
-            is_crowded: Returns whether a join storm is in progress.
+            is_join_storm: Returns whether a join storm is in progress.
         """
-        self._is_crowded = is_crowded
+        self._is_join_storm = is_join_storm
         self._is_starved = is_starved
-        self._may_rest = may_rest
+        self._may_defer_beats = may_defer_beats
         self._report_timer = on_timer
         self._is_watching = True
         self._set_timer()
@@ -106,7 +106,7 @@ class OwnRecord:
         self._set_timer()
 
     @property
-    def is_well(self) -> bool:
+    def is_responsive(self) -> bool:
         """Whether the user's loop is not wedged, which means blocked for `data.stall_max_s`."""
         return self.watch.state is not NodeState.WEDGED
 
@@ -121,9 +121,9 @@ class OwnRecord:
         self._draining = draining
         self.publish()
 
-    def stand(self, standing: Standing) -> None:
+    def set_raft_status(self, standing: Standing) -> None:
         """Publish this node's Raft status."""
-        self._standing = standing
+        self._raft_status = standing
         self.publish()
 
     def set_part(self, name: str, data: bytes) -> None:
@@ -139,14 +139,14 @@ class OwnRecord:
             state = NodeState.SERVING
         lag_ms = int(self.watch.lag_s(self._loop.time()) * 1000) if state is not NodeState.SERVING else 0
         record = NodeRecord(
-            state, lag_ms, self._offers, self._standing, self._parts, os.getpid(), __version__, self._adapts
+            state, lag_ms, self._offers, self._raft_status, self._parts, os.getpid(), __version__, self._adapts
         )
-        if self._standing is not None and self._standing.problems:
+        if self._raft_status is not None and self._raft_status.problems:
             # Offers may fill the record. To fit, drop first the texts of the problems, and then the problems
             # themselves.
-            for problems in (dict.fromkeys(self._standing.problems, "see its log"), {}):
+            for problems in (dict.fromkeys(self._raft_status.problems, "see its log"), {}):
                 if len(msgspec.msgpack.encode(record)) > RecordsSettings().record_bytes_max:
-                    standing = msgspec.structs.replace(self._standing, problems=problems)
+                    standing = msgspec.structs.replace(self._raft_status, problems=problems)
                     record = msgspec.structs.replace(record, standing=standing)
         self._publish(record)
 
@@ -158,7 +158,7 @@ class OwnRecord:
     def on_beat(self) -> None:
         """Record the reply of the user's loop to a beat, and publish a recovery from a stall."""
         now = self._loop.time()
-        if self.watch.answered(now):
+        if self.watch.on_reply(now):
             self._data_side.fact(facts.DataPlaneRecovered(now, self.watch.last_lag_s))
             self.publish()
         self._set_timer()
@@ -167,13 +167,13 @@ class OwnRecord:
         """Send a beat, or report a stall in the log, as a fact and in the record."""
         if effect is StallAction.BEAT:
             if self._data_side.beat():
-                self.watch.answered(self._loop.time())
-                self._asleep_count += self._may_rest()
+                self.watch.on_reply(self._loop.time())
+                self._asleep_count += self._may_defer_beats()
             else:
                 self._asleep_count = 0
             return
         now = self._loop.time()
-        lag, where = self.watch.lag_s(now), self._data_side.where()
+        lag, where = self.watch.lag_s(now), self._data_side.blocking_code()
         self.watch.note_stall(where, now)
         _log.warning(
             "the event loop has been blocked for %.1f s: %s",
@@ -190,9 +190,9 @@ class OwnRecord:
         cancel(self._timer)
         self._timer = None
         if self._is_watching and (due := self.watch.next_deadline()) is not None:
-            due = max(due, self._loop.time() + _PAUSE_MIN_S)
+            due = max(due, self._loop.time() + _TIMER_DELAY_S_MIN)
             if self._asleep_count >= _IDLE_AFTER:
-                due += self._rest_s
+                due += self._idle_delay_s
             self._timer = self._loop.call_at(due, self._on_timer, due)
 
     def _on_timer(self, due: float) -> None:
@@ -205,7 +205,7 @@ class OwnRecord:
     def _tick(self) -> None:
         try:
             if self.watch.state is NodeState.SERVING:
-                self.watch.patience = _PATIENCE if self._is_crowded() and self._is_starved() else 1.0
+                self.watch.timeout_factor = _STORM_STALL_FACTOR if self._is_join_storm() and self._is_starved() else 1.0
             for effect in self.watch.handle(_TICK, self._loop.time()):
                 self.carry_out(effect)
         finally:

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-__all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View", "rank")
+__all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View", "version_key")
 
 FIRST_VERSION: Final = "0.1.0"  # this version's records have no version field
 _LIVING: Final = ("alive", "suspect")
@@ -198,7 +198,7 @@ class View(msgspec.Struct, frozen=True):
     dead_visitors: frozenset[str] = frozenset()
 
     @property
-    def is_founded(self) -> bool:
+    def is_bootstrapped(self) -> bool:
         """Whether a live member, this node included, belongs to a cluster that has bootstrapped consensus."""
         return any(it.standing.cluster_id and it.status in _LIVING for it in self.members.values() if it.standing)
 
@@ -226,7 +226,7 @@ class View(msgspec.Struct, frozen=True):
             changed |= dict.fromkeys(sorted(former.members.keys() - self.members.keys()))
         return list(changed)
 
-    def standings(self) -> list[Standing]:
+    def raft_statuses(self) -> list[Standing]:
         """Return the Raft status of each member that is alive or suspect, and has published one."""
         return [it.standing for it in self.members.values() if it.standing and it.status in _LIVING]
 
@@ -247,6 +247,6 @@ def _replaced(new: Mapping[str, object], old: Mapping[str, object]) -> Iterator[
 
 
 @functools.lru_cache(maxsize=64)  # each stored task checks whether the upgrade is confirmed
-def rank(version: str) -> tuple[int, ...]:
+def version_key(version: str) -> tuple[int, ...]:
     """Return a key that sorts versions. An empty version sorts first."""
     return tuple(int(number) for number in version.split(".") if number.isdecimal() and len(number) < 9)

@@ -10,14 +10,14 @@ matching view. The exceptions are an overflow of `_HELD_MAX` facts, and the node
 import asyncio
 from collections.abc import Callable
 
-from fdn.background import settle
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.loops.pump import CorePump
+from fdn.scopes.background import settle
 
 __all__ = ("ViewPacer",)
 
 _MANY = 16  # from this many members on, the cooldown is timed, and not just one loop iteration
-_VIEW_PAUSE_S = 0.0001  # the cooldown per member; building a view costs about a tenth of that
+_COOLDOWN_S = 0.0001  # the cooldown per member; building a view costs about a tenth of that
 _STARVED_FACTOR = 100  # on a machine that lacks processors: one view a second among 100 members
 _STARVED_S_MAX = 10.0
 _VIEW_LAG_FACTOR = 3.0  # a late loop extends the next cooldown by this multiple of its lag
@@ -32,7 +32,7 @@ class ViewPacer:
 
     Args:
         publish: Builds and publishes a view.
-        tell: Passes a fact to the user's loop.
+        publish_fact: Passes a fact to the user's loop.
         is_starved: Returns whether the machine lacks processors, which lengthens the cooldown.
 
     Attributes:
@@ -40,9 +40,13 @@ class ViewPacer:
     """
 
     def __init__(
-        self, pump: CorePump, publish: Callable[[], None], tell: Callable[[Fact], None], is_starved: Callable[[], bool]
+        self,
+        pump: CorePump,
+        publish: Callable[[], None],
+        deliver_fact: Callable[[Fact], None],
+        is_starved: Callable[[], bool],
     ) -> None:
-        self._tell = tell
+        self._deliver_fact = deliver_fact
         self._held: list[Fact] = []
         self._is_gathering = self._is_closed = False
         self._is_starved = is_starved
@@ -50,9 +54,9 @@ class ViewPacer:
         self._loop = pump.loop
         self._publish = publish
         self.is_stale = False
-        self._is_pausing = False  # whether the cooldown after the last view still lasts
+        self._is_cooling_down = False  # whether the cooldown after the last view still lasts
         # the cooldown of a starved machine; it ends early once the starvation ends
-        self._long_pause: asyncio.TimerHandle | None = None
+        self._long_cooldown: asyncio.TimerHandle | None = None
         self._lag_s = 0.0  # extends the cooldown, because a late loop has more urgent work
         self._waiters: set[asyncio.Future[None]] = set()
 
@@ -63,7 +67,7 @@ class ViewPacer:
         waiter.add_done_callback(self._waiters.discard)
         return waiter
 
-    def tell(self, fact: Fact) -> None:
+    def publish_fact(self, fact: Fact) -> None:
         """Pass a fact to the user's loop, after any requested view and at the end of the cooldown."""
         self._held.append(fact)
         if self._is_closed or not (self.is_stale or self._is_gathering) or len(self._held) >= _HELD_MAX:
@@ -81,19 +85,19 @@ class ViewPacer:
 
     def publish_if_due(self, members: int) -> None:
         """Publish a requested view, unless the cooldown after the previous one still lasts."""
-        if self.is_stale and self._long_pause is not None and not self._is_starved():
-            self._long_pause.cancel()
-            self._long_pause, self._is_pausing, self._lag_s = None, False, 0.0
-        if self.is_stale and not self._is_pausing:
+        if self.is_stale and self._long_cooldown is not None and not self._is_starved():
+            self._long_cooldown.cancel()
+            self._long_cooldown, self._is_cooling_down, self._lag_s = None, False, 0.0
+        if self.is_stale and not self._is_cooling_down:
             self.is_stale = False
-            self._is_pausing = True  # further changes share one view after the cooldown
+            self._is_cooling_down = True  # further changes share one view after the cooldown
             if members < _MANY:
                 self._loop.call_soon(self._on_next_pass)
             else:
-                starved_s = min(_STARVED_FACTOR * _VIEW_PAUSE_S * members, _STARVED_S_MAX) * self._is_starved()
-                pause_s = max(_VIEW_PAUSE_S * members, starved_s) + self._lag_s
-                timer = self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
-                self._long_pause = timer if starved_s else None
+                starved_s = min(_STARVED_FACTOR * _COOLDOWN_S * members, _STARVED_S_MAX) * self._is_starved()
+                cooldown_s = max(_COOLDOWN_S * members, starved_s) + self._lag_s
+                timer = self._loop.call_later(cooldown_s, self._on_cooldown_end, self._loop.time() + cooldown_s)
+                self._long_cooldown = timer if starved_s else None
             self._is_gathering = members >= _MANY
             self._publish()
             self._release_facts()
@@ -103,15 +107,15 @@ class ViewPacer:
     def _release_facts(self) -> None:
         held, self._held = self._held, []
         for fact in held:
-            self._tell(fact)
+            self._deliver_fact(fact)
 
-    def _on_view_pause(self, due: float) -> None:
-        self._long_pause, self._is_gathering = None, False
+    def _on_cooldown_end(self, due: float) -> None:
+        self._long_cooldown, self._is_gathering = None, False
         self._lag_s = min(_VIEW_LAG_S_MAX, _VIEW_LAG_FACTOR * (self._loop.time() - due))
         self._on_next_pass()
 
     def _on_next_pass(self) -> None:
-        self._is_pausing = False
+        self._is_cooling_down = False
         if self.is_stale:
             self._pump.run(lambda: None)
         else:

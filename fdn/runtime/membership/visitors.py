@@ -12,12 +12,12 @@ from collections.abc import Mapping
 
 from fdn.runtime.membership.view import Member, NodeState
 
-__all__ = ("is_dutiless_visitor", "is_visit", "visitors")
+__all__ = ("is_nonvoting_visitor", "is_visitor", "visitors")
 
 _LIVING = ("alive", "suspect")
 
 
-def is_visit(members: Mapping[str, Member], expect: int) -> bool | None:
+def is_visitor(members: Mapping[str, Member], expect: int) -> bool | None:
     """Return whether a joining node without an app and `data_dir` is a visitor, or None while it cannot know."""
     others = [it for it in members.values() if not it.me and it.status != "left"]
     living = [it.standing for it in others if it.status in _LIVING]
@@ -38,7 +38,7 @@ def visitors(members: Mapping[str, Member]) -> frozenset[str]:
     return found if found and any(map(_is_server, members.values())) else frozenset()
 
 
-def is_dutiless_visitor(member: Member, members: Mapping[str, Member]) -> bool:
+def is_nonvoting_visitor(member: Member, members: Mapping[str, Member]) -> bool:
     """Return whether a member is a server's visitor without a vote, so that its death costs the cluster nothing."""
     standing = member.standing
     return standing is not None and standing.visits and not standing.role and any(map(_is_server, members.values()))

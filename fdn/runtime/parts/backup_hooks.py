@@ -16,7 +16,7 @@ from fdn.errors import Corrupt, NotFound
 from fdn.parts import resolve
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = (
     "KEYS",
@@ -38,7 +38,7 @@ VOID: Final = "void"  # the kind of a record that withdraws the earlier records 
 SHARED: Final = "outbox"  # the item that a restore selects together with any other item of its part
 PAGE_BYTES: Final = 256 * 1024
 _ROW_BYTES: Final = 64
-_ASK_S: Final = 10.0
+_REQUEST_TIMEOUT_S: Final = 10.0
 
 BackupRow: TypeAlias = tuple[str, bytes | None]
 
@@ -203,20 +203,26 @@ class PartBackup:
 
     # -- between members
 
-    async def ask(self, node: str, verb: str, payload: Any = None, timeout_s: float = _ASK_S) -> Any:
-        """Call `answer` on a member, which may be this node, and return its result.
+    async def send_request(
+        self, node: str, verb: str, payload: Any = None, timeout_s: float = _REQUEST_TIMEOUT_S
+    ) -> Any:
+        """Call `handle_request` on a member, which may be this node, and return its result.
 
         The payload and the result must each stay below 2 MiB.
         """
         fields = {"id": self.run.id, "part": self.part, "verb": verb, "payload": payload}
-        return await self.kernel.host.run(self.kernel.control.ask(node, "fdn.backup.member", fields, timeout_s))
+        return await self.kernel.host.run(
+            self.kernel.control.send_request(node, "fdn.backup.member", fields, timeout_s)
+        )
 
     async def ask_all(self, verb: str, payload: Any = None) -> list[Any]:
-        """Call `answer` on every member, and return the results of those that reply."""
+        """Call `handle_request` on every member, and return the results of those that reply."""
         fields = {"id": self.run.id, "part": self.part, "verb": verb, "payload": payload}
-        asked = await (await self.kernel.load("backup")).ask_all("fdn.backup.member", fields, timeout_s=_ASK_S)
-        return list(asked.answers.values())
+        result = await (await self.kernel.load("backup")).ask_all(
+            "fdn.backup.member", fields, timeout_s=_REQUEST_TIMEOUT_S
+        )
+        return list(result.answers.values())
 
-    async def answer(self, verb: str, payload: Any) -> Any:
+    async def handle_request(self, verb: str, payload: Any) -> Any:
         """Handle a request of the member that leads the run. This object is kept while its requests continue."""
         raise NotFound(f"part {self.part} has no backup request {verb[:100]!r}", hint="upgrade fdn")

@@ -7,7 +7,7 @@ import msgspec
 from fdn.runtime.membership.view import Member, NodeState
 from fdn.runtime.membership.visitors import visitors
 
-__all__ = ("PendingMove", "RetireReport", "StopSafety", "heirs", "is_retiring", "no_heir")
+__all__ = ("PendingMove", "RetireReport", "StopSafety", "eligible_successors", "is_retiring", "no_successor_reason")
 
 
 class PendingMove(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ def is_retiring(member: Member) -> bool:
     return member.standing is not None and member.standing.retiring
 
 
-def heirs(members: Mapping[str, Member]) -> list[Member]:
+def eligible_successors(members: Mapping[str, Member]) -> list[Member]:
     """Return the members that may inherit this node's data, those with a `data_dir` first.
 
     Stored data passes only to members with a `data_dir`.
@@ -73,7 +73,7 @@ def heirs(members: Mapping[str, Member]) -> list[Member]:
     return [member for *_, member in sorted(able)]
 
 
-def no_heir(members: Mapping[str, Member]) -> str:
+def no_successor_reason(members: Mapping[str, Member]) -> str:
     """Return the obstacle of a move for which no member qualifies."""
     is_stored = any(it.me and it.standing is not None and it.standing.storage == "disk" for it in members.values())
     return f"no other member{' with a data_dir' * is_stored} can take it"

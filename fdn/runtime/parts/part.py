@@ -8,19 +8,19 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import NotFound, Overloaded
-from fdn.runtime.membership.view import rank
+from fdn.runtime.membership.view import version_key
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety
 
 if TYPE_CHECKING:
     import msgspec
 
-    from fdn.declarations import Declared
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
+    from fdn.declarations import DeclaredService
     from fdn.parts import PartOf
-    from fdn.port import Request
-    from fdn.problems import Problem
     from fdn.runtime.control.ask_all import ClusterAnswers
     from fdn.runtime.membership.view import View
+    from fdn.system_requests.typed import Request
+    from fdn.warnings.problems import Problem
 
 __all__ = ("Part",)
 
@@ -42,7 +42,7 @@ class Part:
     async def start(self) -> None:
         """Acquire resources. A part that is `needed` starts before the node joins a cluster."""
 
-    async def declare(self, declarations: Sequence[Any]) -> Iterable["Declared"]:
+    async def declare(self, declarations: Sequence[Any]) -> Iterable["DeclaredService"]:
         """Accept new values of `PartOf.declared`, before the node is ready. Return the services that implement them."""
         return ()
 
@@ -87,7 +87,7 @@ class Part:
 
         `timeout_s` is how long the node's own handle waits, and None for any other requester.
         """
-        from fdn.runtime.control.responding import dispatch
+        from fdn.runtime.control.request_dispatch import dispatch
 
         return await dispatch(request, self)
 
@@ -100,7 +100,7 @@ class Part:
 
     # -- called on the control plane's loop, so also while user code blocks the user's loop
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         """Handle one of the declared untyped requests. The caller's permission has been checked."""
         raise NotFound(f"part {self.declared.name} does not implement the request {name}")
 
@@ -112,7 +112,7 @@ class Part:
 
     # -- called on the user's loop
 
-    async def answer_http(self, route: str, request: Any) -> Any:
+    async def handle_http(self, route: str, request: Any) -> Any:
         """Handle an aiohttp request to a declared route. Return an aiohttp response, or a value to send as JSON."""
         raise NotFound(f"part {self.declared.name} does not implement the route {route}")
 
@@ -139,16 +139,16 @@ class Part:
         if self.kernel.identity.confirmed:
             return self.kernel.identity.may_write(version)
         members = self.kernel.view().members.values()
-        return all(it.me or rank(it.version) >= rank(version) for it in members if it.version)
+        return all(it.me or version_key(it.version) >= version_key(version) for it in members if it.version)
 
-    def signed(self, claimed: str, *, is_forwarded: bool = False) -> str:
+    def requester_name(self, claimed: str, *, is_forwarded: bool = False) -> str:
         """In a request handler, return the requester's name for attribution, as `KEY NAME (CLAIMED NAME)`.
 
         `claimed` is returned unchanged without a key, and for a request that a member has attributed and forwarded.
         """
-        from fdn.runtime.control.control_requests import asking
+        from fdn.runtime.control.control_requests import requester_var
 
-        if isinstance(requester := asking.get(), str) or self.kernel.access is None:
+        if isinstance(requester := requester_var.get(), str) or self.kernel.access is None:
             return claimed
         key = self.kernel.access.keyring.authorized.owner(requester)
         if is_forwarded and key is not None and key.role == "node":

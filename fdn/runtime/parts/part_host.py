@@ -13,24 +13,24 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.background import start_task, stop_task
 from fdn.errors import Error, Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
-from fdn.runtime.control.control_requests import Answer
-from fdn.runtime.links.descriptor_room import problems_of_shortage
+from fdn.runtime.control.control_requests import SystemRequestHandler
+from fdn.runtime.links.descriptor_reserve import problems_of_shortage
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove
 from fdn.runtime.parts.part import Part
-from fdn.settings.paths import PathCheck, path_checks
+from fdn.scopes.background import start_task, stop_task
+from fdn.settings.path_checks import PathCheck, path_checks
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
-    from fdn.port import Request
-    from fdn.problems import Problem
+    from fdn.assembly.kernel import Kernel
     from fdn.runtime.parts.path_watch import PathWatch
+    from fdn.system_requests.typed import Request
+    from fdn.warnings.problems import Problem
 
 __all__ = ("PartHost",)
 
@@ -62,23 +62,23 @@ class PartHost:
         self._importing = asyncio.Lock()
         self._paths: PathWatch | None = None
         # the parts whose `on_ready` was called; None until the node is ready. Belongs to the user's loop.
-        self._told_ready: set[str] | None = None
+        self._notified_ready: set[str] | None = None
         self._problems_since: dict[str, dict[str, float]] = {"data": {}, "control": {}}
 
     def attach(self, kernel: "Kernel") -> None:
         """Set the kernel. Call it before any part is used."""
         self._kernel = kernel
 
-    def answers(self) -> dict[str, Answer]:
+    def request_handlers(self) -> dict[str, SystemRequestHandler]:
         """Return a handler for each untyped request."""
         return {
-            request: functools.partial(self._answer, name, request)
+            request: functools.partial(self._handle_untyped, name, request)
             for name, each in self.declared.items()
             if not isinstance(each.requests, Requests)
             for request in each.requests
         }
 
-    def find_answer(self, request: str, is_client: bool) -> Answer | None:
+    def find_handler(self, request: str, is_client: bool) -> SystemRequestHandler | None:
         """Return the handler of a typed request, or None if no part declares the request."""
         if (found := typed_request(request)) is None:
             return None
@@ -164,15 +164,15 @@ class PartHost:
 
     def on_ready(self) -> None:
         """Tell the parts that the node is ready. A part that starts later is told after its start."""
-        self._told_ready = set()
+        self._notified_ready = set()
         for check in path_checks(self._kernel.settings):
             self.watch_paths(check)
         for part in self._started.values():
-            self._tell_ready(part)
+            self._notify_ready(part)
 
     def on_data_view(self, view: View) -> None:
         """Pass a view to the parts on the user's loop."""
-        self._tell_view("data", view)
+        self._notify_view("data", view)
 
     async def drain(self, name: str) -> None:
         """Drain a part, if it has started."""
@@ -192,19 +192,19 @@ class PartHost:
         """Return what the cluster loses if this node stops now and never returns. `plane` selects the parts."""
         risks: list[str] = []
 
-        async def ask(part: Part) -> None:
+        async def collect(part: Part) -> None:
             risks.extend(part.is_safe_to_stop().risks)
 
         for part in self._started.values():
             if part.declared.stores and plane in ("", part.declared.plane):
-                await self._finish(part, ask(part))
+                await self._run_guarded(part, collect(part))
         return risks
 
     async def leave(self) -> None:
         """Let each part hand its responsibilities over, in reverse order. Log what the cluster loses by the stop."""
         for name in reversed(self.declared):
             if (part := self._started.get(name)) is not None:
-                await self._finish(part, part.leave())
+                await self._run_guarded(part, part.leave())
         if risks := await self.risks_of_stop():
             name, others = self._kernel.identity.name, [it for it in self._kernel.view().members.values() if not it.me]
             is_missed = any(it.status in ("alive", "suspect") and it.state is not NodeState.DRAINING for it in others)
@@ -228,18 +228,18 @@ class PartHost:
     async def _close(self, name: str) -> None:
         self._closed.add(name)
         if (part := await self._run("control", self._stop_loading(name))) is not None:
-            await self._finish(part, part.close())
+            await self._run_guarded(part, part.close())
 
     def _catch_up(self, part: Part) -> None:
         """On the user's loop, give a part that has just started the current view, and `on_ready` if that is due."""
         if part.declared.plane == "data":
             self._notify(part, part.on_view, self._kernel.view())
-        self._tell_ready(part)
+        self._notify_ready(part)
 
-    def _tell_ready(self, part: Part) -> None:
-        if self._told_ready is None or part.declared.name in self._told_ready:
+    def _notify_ready(self, part: Part) -> None:
+        if self._notified_ready is None or part.declared.name in self._notified_ready:
             return
-        self._told_ready.add(part.declared.name)
+        self._notified_ready.add(part.declared.name)
         if part.declared.plane == "data":
             self._notify(part, part.on_ready)
         else:
@@ -272,7 +272,7 @@ class PartHost:
 
     def on_view(self, view: View) -> None:
         """Pass a view to the parts on the control plane."""
-        self._tell_view("control", view)
+        self._notify_view("control", view)
         for name, each in self.declared.items():
             if each.follows_members and name not in self._loading and any(name in it for it in view.parts.values()):
                 self.begin_loading(name)
@@ -283,9 +283,9 @@ class PartHost:
             loop = self._kernel.loop if part.declared.plane == "data" else self._kernel.host.loop
             loop.call_soon_threadsafe(self._notify, part, part.skip, 0.0)
 
-    async def _answer(self, name: str, request: str, payload: Any) -> Any:
+    async def _handle_untyped(self, name: str, request: str, payload: Any) -> Any:
         part = self._started.get(name) or await self._load_for_request(name)
-        return await part.answer(request, payload)
+        return await part.handle_request(request, payload)
 
     async def _read_and_respond(self, name: str, read: "Callable[[Any], Request[_T]]", payload: Any) -> _T:
         request = read(payload)
@@ -301,7 +301,7 @@ class PartHost:
         try:
             return await self.load(name)
         except Error as error:
-            if self._told_ready is None and self.declared[name].needed(self._kernel):
+            if self._notified_ready is None and self.declared[name].needed(self._kernel):
                 text = f"node {self._kernel.identity.name} does not start: {error.message}"
                 raise Unreachable(text, hint="use another node") from error
             raise
@@ -353,7 +353,7 @@ class PartHost:
 
     # -- calling a part
 
-    def _tell_view(self, plane: str, view: View) -> None:
+    def _notify_view(self, plane: str, view: View) -> None:
         for part in self._started.values():
             if part.declared.plane == plane:
                 self._notify(part, part.on_view, view)
@@ -369,7 +369,7 @@ class PartHost:
         except Exception as error:
             _report(part, error)
 
-    async def _finish(self, part: Part, step: Coroutine[Any, Any, None]) -> None:
+    async def _run_guarded(self, part: Part, step: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine on the part's loop. An exception is reported, and does not reach the caller."""
         try:
             await self._run(part.declared.plane, step)

@@ -5,10 +5,10 @@ import contextvars
 import logging
 from typing import Final
 
-from fdn.background import cancel, start_task
-from fdn.problems import Problem
-from fdn.settings.paths import PathCheck
+from fdn.scopes.background import cancel, start_task
+from fdn.settings.path_checks import PathCheck
 from fdn.transports.offload import offload
+from fdn.warnings.problems import Problem
 
 __all__ = ("PathWatch",)
 

@@ -7,27 +7,29 @@ node stores and gossips the newest confirmed version that it knows. That value n
 from collections.abc import Iterable
 
 from fdn import __version__
-from fdn.runtime.membership.view import FIRST_VERSION, Member, rank
+from fdn.runtime.membership.view import FIRST_VERSION, Member, version_key
 
-__all__ = ("adopted", "founding_version", "obstacle_to_confirming", "rank")
+__all__ = ("adopted_version", "bootstrap_version", "obstacle_to_confirming", "version_key")
 
 
-def adopted(confirmed: str, members: Iterable[Member]) -> str:
+def adopted_version(confirmed: str, members: Iterable[Member]) -> str:
     """Return this node's new confirmed version: the highest among it and trusted `members`, up to its own version."""
-    heard = {FIRST_VERSION if it.is_outdated else it.standing.confirmed for it in members if it.standing is not None}
-    return min(max((confirmed, *heard), key=rank), __version__, key=rank)
+    reported = {FIRST_VERSION if it.is_outdated else it.standing.confirmed for it in members if it.standing is not None}
+    return min(max((confirmed, *reported), key=version_key), __version__, key=version_key)
 
 
-def founding_version(members: Iterable[Member]) -> str:
+def bootstrap_version(members: Iterable[Member]) -> str:
     """Return the version that a new cluster confirms: the oldest that one of its reachable members runs."""
-    return min((__version__, *(it.version for it in members if it.version and it.reachable)), key=rank)
+    return min((__version__, *(it.version for it in members if it.version and it.reachable)), key=version_key)
 
 
 def obstacle_to_confirming(members: Iterable[Member], *, force: bool) -> str:
     """Return why this version cannot be confirmed, or "". `force` ignores members whose version is unknown."""
     members = list(members)
     living = {it.name: it.version for it in members if it.status in ("alive", "suspect")}
-    if older := sorted(f"{name} runs {it}" for name, it in living.items() if it and rank(it) < rank(__version__)):
+    if older := sorted(
+        f"{name} runs {it}" for name, it in living.items() if it and version_key(it) < version_key(__version__)
+    ):
         return ", ".join(older)
     unknown = sorted({it.name for it in members if not living.get(it.name) and it.status != "left"})
     return f"the version of {', '.join(unknown)} is unknown" if unknown and not force else ""

@@ -19,14 +19,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import start_task
 from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
-from fdn.exits import contained
-from fdn.runner.admission import WAITED_SHARE, CallAdmission, refusal
+from fdn.runner.call_admission import WAITED_SHARE, CallAdmission, admission_refusal
+from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, scope_var
+from fdn.scopes.process_exits import contain_exits
+from fdn.services.actors.actor_instance import ActorInstance, IsolatedInstance, TurnInput
+from fdn.services.actors.call_deduplication import KeptReplies
 from fdn.services.actors.context import TurnEffects
-from fdn.services.actors.eager import start_eagerly
-from fdn.services.actors.instance import ActorInstance, IsolatedInstance, TurnInput
+from fdn.services.actors.eager_tasks import start_eagerly
 from fdn.services.actors.messages import (
     ActorAlarm,
     ActorCall,
@@ -38,27 +39,26 @@ from fdn.services.actors.messages import (
     from_actor,
     pack,
 )
-from fdn.services.actors.replies import KeptReplies
 from fdn.values.backoff import Backoff
 from fdn.warnings.work import ALARM_REPLACED, LATE_CHANGE_DROPPED, LATE_CHANGE_IN_DOUBT
 
 if TYPE_CHECKING:
-    from fdn.services.actors.host import ActorHost
+    from fdn.services.actors.actor_host import ActorHost
 
 __all__ = ("Activation", "ActorTurn")
 
 _log = logging.getLogger(__name__)
-_NAMING_S: Final = 0.1  # a call fails this long before its deadline, so that the caller learns the cause
+_FAIL_EARLY_S: Final = 0.1  # a call fails this long before its deadline, so that the caller learns the cause
 _CALL_COST_S: Final = 50e-6  # the overhead of a call outside its method
 _ALARM_BACKOFF: Final = Backoff(1.0, 300.0)
 _SLICE_S: Final = 0.005  # how long methods that never wait may run before yielding to the event loop
 _QUICK_S: Final = 0.002
 _BRIEF_S: Final = 0.02  # a caller's `CallWindow` holds enough calls this brief to keep any node busy
-_ORDER_S: Final = 60.0  # how long the id of an operator's request is kept, to detect retries
+_REQUEST_ID_KEEP_S: Final = 60.0  # how long the id of an operator's request is kept, to detect retries
 _REVIEW_S: Final = 10.0  # between two checks of the replies that are kept while their tasks live
 _NO_ALARM: Final = "\0"
-_UNLOADED: Final = CallAdmission()  # the admission state of every method whose calls have never queued
-_Answer = CallOutcome | ActorRedirect
+_NEVER_QUEUED: Final = CallAdmission()  # the admission state of every method whose calls have never queued
+_Reply = CallOutcome | ActorRedirect
 
 
 class ActorTurn(msgspec.Struct, eq=False):
@@ -78,7 +78,7 @@ class ActorTurn(msgspec.Struct, eq=False):
     call: ActorCall
     context: Context
     variables: contextvars.Context
-    answer: "asyncio.Future[_Answer]"
+    answer: "asyncio.Future[_Reply]"
     alarm: str = ""
     number: int = 0
     began_at: float = 0.0
@@ -112,22 +112,22 @@ class Activation:
         self._replies = KeptReplies(self.actor, host.settings)
         self._reviewing: asyncio.Task[None] | None = None
         self._admissions: dict[str, CallAdmission] = {}  # by method, created once one of its calls has queued
-        self._next = CommitActor(self.actor, (0, 0), 1, host.declared.version)
-        self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # finished turns, for the next commit
+        self._next_commit = CommitActor(self.actor, (0, 0), 1, host.declared.version)
+        self._uncommitted: list[tuple[ActorTurn, bytes | BaseException]] = []  # finished turns, for the next commit
         self._committing: asyncio.Future[bool] | None = None  # stays set after a failure, which bars further commits
         self._in_commit: list[tuple[ActorTurn, bytes | BaseException]] = []
         self._has_work = asyncio.Event()
         self._instance: ActorInstance | IsolatedInstance | None = None
-        self._is_resting = False
+        self._is_idle = False
         self._is_quick = False  # whether the last turn was so short that admission control is not worth its cost
-        self._taking: asyncio.Task[None] | None = None  # the running turn's task, once its method has suspended
+        self._turn_task: asyncio.Task[None] | None = None  # the running turn's task, once its method has suspended
         self._leaving: tuple[str, bool] | None = None  # the successor's node id, and whether to pin the actor there
         self._deletes = self.is_released = False
-        self._order = ""
-        self._end: ActorRedirect | Error = ActorRedirect()
+        self._request_id = ""
+        self._end_reply: ActorRedirect | Error = ActorRedirect()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._has_started = self._loop.create_future()
-        self.task = self._spawn(self._live())
+        self.task = self._spawn(self._run_lifecycle())
         self.task.add_done_callback(self._on_ended)
 
     @property
@@ -140,7 +140,7 @@ class Activation:
         """Whether the activation is being released, and starts no further turn."""
         return self._leaving is not None
 
-    async def call(self, method: str, arguments: dict[str, bytes], call: ActorCall, context: Context) -> _Answer:
+    async def call(self, method: str, arguments: dict[str, bytes], call: ActorCall, context: Context) -> _Reply:
         """Run a call in its turn, and return after its commit.
 
         Raises:
@@ -153,7 +153,7 @@ class Activation:
             hint = "an actor runs one call at a time: call its own methods on self, or let an alarm make the call"
             raise Conflict(f"call cycle: {' -> '.join(cycle)} -> {self.actor}.{method}", hint=hint)
         if len(self._open) >= (limit := self._host.declared.mailbox_max or self._host.settings.mailbox_max):
-            self._host.note("mailbox_full", self.actor, f"mailbox_max={limit}; {self._activity()}")
+            self._host.record_incident("mailbox_full", self.actor, f"mailbox_max={limit}; {self._activity()}")
             hint = "call less often, spread the calls over more keys, or raise mailbox_max"
             raise Overloaded(f"the mailbox of actor {self.actor} holds {limit} calls; {self._activity()}", hint=hint)
         turn = ActorTurn(method, arguments, call, context, contextvars.copy_context(), self._loop.create_future())
@@ -163,10 +163,10 @@ class Activation:
         turn.budget_s = context.deadline_at - ((scope and scope.arrived_at) or now)
         if has_run := not self._mailbox and self._is_free():  # hot path: run now, without a loop iteration
             turn.is_alone = context.deadline_at - now >= (1 - WAITED_SHARE) * turn.budget_s
-            self._begin(turn, not self._is_quick and self._is_judged(turn, now))
+            self._begin(turn, not self._is_quick and self._needs_admission(turn, now))
             if turn.answer.done():
                 return turn.answer.result()
-        early_s = min(_NAMING_S, (context.deadline_at - now) / 20)
+        early_s = min(_FAIL_EARLY_S, (context.deadline_at - now) / 20)
         timer = self._loop.call_at(context.deadline_at - early_s, self._give_up, turn)
         try:
             return await self._enqueue(turn, has_run)
@@ -178,18 +178,18 @@ class Activation:
         await asyncio.wait([self._has_started, self.task], return_when=asyncio.FIRST_COMPLETED)
         if not self.task.done():
             return None
-        if isinstance(self._end, Error):
-            raise self._end
-        return self._end
+        if isinstance(self._end_reply, Error):
+            raise self._end_reply
+        return self._end_reply
 
-    async def ring(self) -> ActorRedirect | None:
+    async def run_alarms(self) -> ActorRedirect | None:
         """Run the due alarms, the earliest first. Return a redirect if this node has lost the actor."""
         assert self.record is not None
         alarms, now = self.record.alarms, self._host.peers.wall()
         due = sorted((name for name in alarms if alarms[name].at <= now), key=lambda name: alarms[name].at)
         for name in due:
-            if isinstance(answer := await self._enqueue(self._own_turn(name)), ActorRedirect):
-                return answer
+            if isinstance(reply := await self._enqueue(self._internal_turn(name)), ActorRedirect):
+                return reply
         return None if due else await self.confirm()
 
     async def confirm(self) -> ActorRedirect | None:
@@ -197,29 +197,30 @@ class Activation:
 
         The leader does not notify a former holder, so only a commit reveals that the actor has moved.
         """
-        answer = await self._enqueue(self._own_turn(_NO_ALARM))
-        return answer if isinstance(answer, ActorRedirect) else None
+        reply = await self._enqueue(self._internal_turn(_NO_ALARM))
+        return reply if isinstance(reply, ActorRedirect) else None
 
-    def leave(self, successor: str = "", *, pins: bool = False, deletes: bool = False, order: str = "") -> None:
+    def leave(self, successor: str = "", *, pins: bool = False, deletes: bool = False, request_id: str = "") -> None:
         """Begin the release: finish the running turn, commit, redirect the waiting calls, and end `task`.
 
         Args:
             successor: The id of the node for which the actor is reserved, or empty.
             pins: Whether rebalancing must leave the actor on the successor.
             deletes: Whether to delete the state and the alarms.
-            order: The id of the operator's request. It is stored among the kept replies, so that a retry acts once.
+            request_id: The id of the operator's request. It is stored among the kept replies, so that a retry acts
+                once.
         """
         if self._leaving is None:
-            self._order = order
+            self._request_id = request_id
             self._leaving, self._deletes = (successor, pins), deletes
             self._has_work.set()
 
-    def has_obeyed(self, order: str) -> bool:
+    def has_applied(self, request_id: str) -> bool:
         """Return whether an earlier release has already applied the operator's request with this id."""
-        return self._replies.knows(self._as_call(order))
+        return self._replies.knows(self._as_call(request_id))
 
-    def _as_call(self, order: str) -> ActorCall:
-        return ActorCall(self.key, id=order, number=1)
+    def _as_call(self, request_id: str) -> ActorCall:
+        return ActorCall(self.key, id=request_id, number=1)
 
     def check_idle(self) -> None:
         """Release the actor if it has been idle for long enough. Otherwise schedule the next check."""
@@ -235,26 +236,26 @@ class Activation:
 
     # -- life cycle
 
-    async def _live(self) -> None:
+    async def _run_lifecycle(self) -> None:
         """Claim the actor, serve its mailbox, and release it. This is the body of `task`."""
         try:
             if isinstance(granted := await self._host.claim(self), ActorRedirect):
-                self._end = granted
+                self._end_reply = granted
                 return
-            self._adopt(granted)
+            self._load_grant(granted)
             del granted  # free it, or its replies would stay in memory past their expiry
             self._instance = self._host.instance_of(self.key)
             await self._serve()
             assert self._leaving is not None
-            await self._release(*self._leaving)
+            await self._commit_release(*self._leaving)
             if isinstance(self._instance, ActorInstance) and (loss := self._instance.last_loss()):
-                self._host.note("state_inexact", self.actor, loss)
+                self._host.record_incident("state_inexact", self.actor, loss)
         except Error as error:
-            self._end = error
+            self._end_reply = error
         finally:
-            if self._taking is not None:
-                self._taking.cancel()
-                await asyncio.wait([self._taking])
+            if self._turn_task is not None:
+                self._turn_task.cancel()
+                await asyncio.wait([self._turn_task])
             for helper in (self._committing, self._reviewing):
                 if helper is not None:
                     helper.cancel()
@@ -265,52 +266,58 @@ class Activation:
     async def _serve(self) -> None:
         """Run the turns of the mailbox, until the actor leaves."""
         slice_ends_at = self._loop.time() + _SLICE_S
-        while self._taking is not None or self._leaving is None:
-            if self._taking is not None:
-                await self._await_turn(self._taking)
-            elif self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
+        while self._turn_task is not None or self._leaving is None:
+            if self._turn_task is not None:
+                await self._await_turn(self._turn_task)
+            elif (
+                self._next_commit.outbox
+                and self._committing
+                and _outbox_bytes(self._next_commit) > self._bytes_max // 2
+            ):
                 await asyncio.wait([self._committing])
             elif not self._mailbox or self.used_at > slice_ends_at:
                 self._has_work.clear()
-                self._is_resting = True
+                self._is_idle = True
                 await (asyncio.sleep(0) if self._mailbox else self._has_work.wait())
-                self._is_resting = False
+                self._is_idle = False
                 slice_ends_at = self._loop.time() + _SLICE_S
             else:
                 self._begin_next()
 
-    async def _await_turn(self, taking: "asyncio.Task[None]") -> None:
+    async def _await_turn(self, turn_task: "asyncio.Task[None]") -> None:
         """Wait for a turn whose method has suspended, and cancel the method at its deadline."""
         if self.running is not None:
-            timer = self._loop.call_at(self.running.context.deadline_at, taking.cancel)
+            timer = self._loop.call_at(self.running.context.deadline_at, turn_task.cancel)
             try:
                 with contextlib.suppress(asyncio.CancelledError):  # the method may have cancelled its own task
-                    await taking
+                    await turn_task
             finally:
                 timer.cancel()
-        self._taking = None
+        self._turn_task = None
         if self.task.cancelling():
             raise asyncio.CancelledError
 
-    def _adopt(self, granted: ActorGrant) -> None:
-        self.record, self.state, self._next.token = granted.record, granted.state, granted.record.token
+    def _load_grant(self, granted: ActorGrant) -> None:
+        self.record, self.state, self._next_commit.token = granted.record, granted.state, granted.record.token
         self._notes = granted.notes
-        self._replies.adopt(granted.replies, self._host.peers.wall())
+        self._replies.load(granted.replies, self._host.peers.wall())
         self._start_reviews()
         self._has_started.set_result(None)
         self.check_idle()
-        self._weigh()
+        self._report_size()
 
-    async def _release(self, successor: str, pins: bool) -> None:
+    async def _commit_release(self, successor: str, pins: bool) -> None:
         """Send the final commit, which gives up the grant, and wait until all commits are stored."""
-        self._end = ActorRedirect(successor)
+        self._end_reply = ActorRedirect(successor)
         if self._host.declared.is_saved:
             if self._deletes:
-                self._next.state, self._next.notes, self._next.alarms = b"", b"", {}
-            if self._order:
+                self._next_commit.state, self._next_commit.notes, self._next_commit.alarms = b"", b"", {}
+            if self._request_id:
                 now = self._host.peers.wall()
-                self._replies.keep_for_copies(self._as_call(self._order), 0, b"", now, _ORDER_S, self._next.replies)
-            self._next.successor, self._next.pins = successor, pins
+                self._replies.keep_for_duplicates(
+                    self._as_call(self._request_id), 0, b"", now, _REQUEST_ID_KEEP_S, self._next_commit.replies
+                )
+            self._next_commit.successor, self._next_commit.pins = successor, pins
             self._commit()
             while self._committing is not None:
                 await asyncio.wait([self._committing])
@@ -326,7 +333,7 @@ class Activation:
             self._fail(task.exception())
         self._host.forget(self)
         for turn in self._open:
-            _settle(turn, self._end)
+            _resolve(turn, self._end_reply)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         return start_task(work, self._loop, name=f"fdn-actor-{self.actor}", context=contextvars.Context())
@@ -335,7 +342,9 @@ class Activation:
 
     def _is_free(self) -> bool:
         """Whether a turn may start inside the calling task, because `_serve` is idle and nothing else is due."""
-        return self._is_resting and not (self._taking or self._leaving or self._next.outbox or self.task.cancelling())
+        return self._is_idle and not (
+            self._turn_task or self._leaving or self._next_commit.outbox or self.task.cancelling()
+        )
 
     def _catch_up(self) -> None:
         """Run up to two queued turns for one new call.
@@ -348,14 +357,14 @@ class Activation:
 
     def _begin_next(self) -> None:
         if not (turn := self._mailbox.popleft()).answer.done():
-            self._begin(turn, bool(self._mailbox) and self._is_judged(turn, self._loop.time()))
+            self._begin(turn, bool(self._mailbox) and self._needs_admission(turn, self._loop.time()))
 
-    def _begin(self, turn: ActorTurn, is_judged: bool) -> None:
+    def _begin(self, turn: ActorTurn, needs_admission: bool) -> None:
         """Run a turn in its caller's context, until it ends or suspends. Only a method that may wait gets a task."""
-        declared, work = self._host.declared, self._take_waited(turn) if is_judged else self._take(turn)
+        declared, work = self._host.declared, self._admit_and_run(turn) if needs_admission else self._run_turn(turn)
         if turn.alarm or declared.isolated or declared.methods[turn.method].waits:
-            self._taking = start_eagerly(work, self._loop, turn.variables)
-            if self._taking is not None:
+            self._turn_task = start_eagerly(work, self._loop, turn.variables)
+            if self._turn_task is not None:
                 self._has_work.set()
             return
         try:
@@ -364,7 +373,7 @@ class Activation:
             return
         raise AssertionError("a plain method has waited")
 
-    async def _enqueue(self, turn: ActorTurn, has_run: bool = False) -> _Answer:
+    async def _enqueue(self, turn: ActorTurn, has_run: bool = False) -> _Reply:
         """Wait for a turn's reply. Add the turn to the mailbox first, unless it has already started."""
         if self.task.done():
             return ActorRedirect()
@@ -379,25 +388,25 @@ class Activation:
         finally:
             del self._open[turn]
 
-    def _is_judged(self, turn: ActorTurn, now: float) -> bool:
+    def _needs_admission(self, turn: ActorTurn, now: float) -> bool:
         """Whether a turn is subject to admission control: it has queued for a while, or its method is overloaded."""
-        admission = self._admissions.get(turn.method, _UNLOADED)
-        return not turn.alarm and admission.judges(turn.context.deadline_at - now, turn.budget_s, now)
+        admission = self._admissions.get(turn.method, _NEVER_QUEUED)
+        return not turn.alarm and admission.should_check(turn.context.deadline_at - now, turn.budget_s, now)
 
-    async def _take_waited(self, turn: ActorTurn) -> None:
+    async def _admit_and_run(self, turn: ActorTurn) -> None:
         """Run a call that has queued, or refuse it if it cannot finish in time."""
         admission, now, deadline_at = self._admission(turn), self._loop.time(), turn.context.deadline_at
         may_refuse = not turn.is_alone and not self._replies.knows(turn.call)
-        if may_refuse and admission.refuses(deadline_at - now, turn.budget_s, now):
-            _settle(turn, refusal(f"{self.actor}.{turn.method}"))
+        if may_refuse and admission.should_refuse(deadline_at - now, turn.budget_s, now):
+            _resolve(turn, admission_refusal(f"{self.actor}.{turn.method}"))
         else:
-            await self._take(turn)
+            await self._run_turn(turn)
             admission.on_ended(now, deadline_at, turn.budget_s, self.used_at)
 
     def _admission(self, turn: ActorTurn) -> CallAdmission:
         return self._admissions.get(turn.method) or self._admissions.setdefault(turn.method, CallAdmission())
 
-    async def _take(self, turn: ActorTurn) -> None:
+    async def _run_turn(self, turn: ActorTurn) -> None:
         """Run one turn, measure its load, and queue its outcome for the next commit.
 
         An actor without saved state replies at once.
@@ -405,7 +414,7 @@ class Activation:
         self.running, turn.began_at, turn.number = turn, self._loop.time(), self._host.peers.rng.getrandbits(48)
         outcome: bytes | BaseException
         try:
-            outcome = await (self._take_alarm(turn) if turn.alarm else self._take_call(turn))
+            outcome = await (self._run_alarm(turn) if turn.alarm else self._run_call(turn))
         except Exception as error:
             outcome = from_actor(error)
         finally:
@@ -418,33 +427,33 @@ class Activation:
         turn.is_brief = self.used_at - turn.began_at < _BRIEF_S
         self.busy_s += self.used_at - turn.began_at + _CALL_COST_S
         if self._host.declared.is_saved:
-            self._waiting.append((turn, outcome))
+            self._uncommitted.append((turn, outcome))
             self._commit()
         else:
-            self._next.replies.clear()
-            self._answer(turn, outcome)
+            self._next_commit.replies.clear()
+            self._reply(turn, outcome)
 
-    async def _take_call(self, turn: ActorTurn) -> bytes:
+    async def _run_call(self, turn: ActorTurn) -> bytes:
         """Run a call and keep its outcome, or return the kept outcome if the call is a duplicate."""
         call, replies, wall = turn.call, self._replies, self._host.peers.wall
         digest = replies.digest_of(call, turn.method, turn.arguments)
         left_s = turn.context.deadline_at - turn.began_at
         if call.is_repeated:
-            replies.prolong(call, wall(), self._next.replies)
+            replies.prolong(call, wall(), self._next_commit.replies)
         if (result := replies.find(call, digest, wall())) is not None:
             if call.is_repeated and call.handle is not None:
-                replies.keep_for_copies(call, digest, result, wall(), left_s, self._next.replies)
+                replies.keep_for_duplicates(call, digest, result, wall(), left_s, self._next_commit.replies)
             return result
         try:
-            effects = await self._run(turn)
+            effects = await self._run_method(turn)
         except Exception as error:
-            replies.keep_error(call, digest, error, wall(), left_s, self._next.replies)
+            replies.keep_error(call, digest, error, wall(), left_s, self._next_commit.replies)
             raise
         is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
-        replies.keep(call, digest, effects.result, is_read, wall(), left_s, self._next.replies)
+        replies.keep(call, digest, effects.result, is_read, wall(), left_s, self._next_commit.replies)
         return effects.result
 
-    async def _run(self, turn: ActorTurn) -> TurnEffects:
+    async def _run_method(self, turn: ActorTurn) -> TurnEffects:
         """Run the method, and add its effects to the next commit."""
         assert self.record is not None
         assert self._instance is not None
@@ -456,19 +465,19 @@ class Activation:
             given.is_alarm = True
             given.is_constrained = self.record.alarms[turn.alarm].is_constrained
         try:
-            effects = await contained(self._instance(given))
+            effects = await contain_exits(self._instance(given))
         except asyncio.CancelledError:
             raise Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline") from None
         except (Corrupt, VersionMismatch) as error:
             if error.facts.get("actor") == self.actor:
-                self._host.note("state_unreadable", self.actor, error.message)
+                self._host.record_incident("state_unreadable", self.actor, error.message)
             raise
         finally:
             if self.task.cancelling():
                 raise asyncio.CancelledError
         self._apply(effects, turn.alarm)
         for kind, detail in effects.warnings:
-            self._host.note(kind, self.actor, detail)
+            self._host.record_incident(kind, self.actor, detail)
         if effects.has_late_change:
             detail = "a task or a thread has changed the state after a failed call, and that change is not saved"
             self._host.peers.warnings.warn(LATE_CHANGE_DROPPED, f"actor {self._host.declared.name}", detail)
@@ -494,14 +503,14 @@ class Activation:
         self._check_size("state", len(effects.state or b""))
         if effects.outbox:
             self._check_size("submitted tasks", sum(len(entry[2]) for entry in effects.outbox))
-            self._next.outbox += effects.outbox
+            self._next_commit.outbox += effects.outbox
         if alarms is not self.record.alarms:
-            self._next.alarms = self.record.alarms = alarms
+            self._next_commit.alarms = self.record.alarms = alarms
         if effects.state is not None:
-            self._next.state = self.state = effects.state
+            self._next_commit.state = self.state = effects.state
             self.record.version = self._host.declared.version
             if effects.notes != self._notes:
-                self._next.notes = self._notes = effects.notes
+                self._next_commit.notes = self._notes = effects.notes
 
     def _warn_of_replacement(self, effects: TurnEffects, stored: dict[str, ActorAlarm], fired: str) -> None:
         """Warn if a turn's alarm without `name=` overwrites a pending alarm with other arguments.
@@ -515,7 +524,7 @@ class Activation:
             detail = "an alarm without name= replaces a pending alarm with other arguments"
             (warnings.warn if fired else warnings.warn_or_refuse)(ALARM_REPLACED, place, detail)
 
-    async def _take_alarm(self, turn: ActorTurn) -> bytes:
+    async def _run_alarm(self, turn: ActorTurn) -> bytes:
         """Run an alarm if it is still due. If its method raises, reschedule it with backoff."""
         assert self.record is not None
         alarm, host = self.record.alarms.get(turn.alarm), self._host
@@ -530,20 +539,22 @@ class Activation:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
             turn.arguments = method.name_arguments(alarm.args, {})
-            await self._run(turn)
+            await self._run_method(turn)
         except Exception as error:
-            pause_s = _ALARM_BACKOFF.pause_s(alarm.failures + 1)
-            _log.error("alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, pause_s, exc_info=error)
+            backoff_s = _ALARM_BACKOFF.delay_s(alarm.failures + 1)
+            _log.error(
+                "alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, backoff_s, exc_info=error
+            )
             text = f"{type(error).__name__}: {error}"[:200].encode(errors="replace").decode()
             later = msgspec.structs.replace(
-                alarm, at=host.peers.wall() + pause_s, failures=alarm.failures + 1, error=text
+                alarm, at=host.peers.wall() + backoff_s, failures=alarm.failures + 1, error=text
             )
-            self._next.alarms = self.record.alarms = {**self.record.alarms, turn.alarm: later}
+            self._next_commit.alarms = self.record.alarms = {**self.record.alarms, turn.alarm: later}
         return b""
 
-    def _own_turn(self, alarm: str) -> ActorTurn:
+    def _internal_turn(self, alarm: str) -> ActorTurn:
         """Return a turn without a caller, for an alarm or for `confirm`."""
-        context = Context("", "", "", "", "", 0.0)  # `_take_alarm` fills the turn in
+        context = Context("", "", "", "", "", 0.0)  # `_run_alarm` fills the turn in
         return ActorTurn("", {}, ActorCall(self.key), context, contextvars.Context(), self._loop.create_future(), alarm)
 
     def _give_up(self, turn: ActorTurn) -> None:
@@ -551,7 +562,7 @@ class Activation:
         self._admission(turn).on_missed(self._loop.time())
         message = f"{self.actor}.{turn.method} got no answer in time: {self._activity()}"
         hint = "allow more time; two actors that call each other at once wait for each other"
-        _settle(turn, DeadlineExceeded(message, hint=hint))
+        _resolve(turn, DeadlineExceeded(message, hint=hint))
 
     def _activity(self) -> str:
         if isinstance(self._instance, IsolatedInstance) and (reason := self._instance.start_failure):
@@ -569,31 +580,31 @@ class Activation:
     def _check_size(self, what: str, size: int) -> None:
         if size > self._bytes_max:
             message = f"the {what} of actor {self.actor} would take {size} bytes"
-            self._host.note("state_full", self.actor, message)
+            self._host.record_incident("state_full", self.actor, message)
             hint = "spread the data over more keys; the call has changed nothing"
             raise BadRequest(f"{message}; actors.state_bytes_max is {self._bytes_max}", hint=hint)
 
     def _start_reviews(self) -> None:
-        if self._replies.has_lasting and (self._reviewing is None or self._reviewing.done()):
+        if self._replies.has_long_term and (self._reviewing is None or self._reviewing.done()):
             self._reviewing = self._spawn(self._review())
 
     async def _review(self) -> None:
         """Periodically drop the long-term replies whose tasks have ended."""
         peers = self._host.peers
-        while self._replies.has_lasting:
+        while self._replies.has_long_term:
             await asyncio.sleep(_REVIEW_S)
             due = self._replies.due(peers.wall())
-            living = await peers.living({it.task for it in due.values() if it.task})
-            self._replies.review(due, living, peers.wall(), self._next.replies)
+            living = await peers.live_tasks({it.task for it in due.values() if it.task})
+            self._replies.review(due, living, peers.wall(), self._next_commit.replies)
 
     # -- commits
 
     def _commit(self) -> None:
         """Send the next commit, unless one is in flight."""
-        if self._committing is None and (self._waiting or self._next.successor is not None):
-            commit = self._next
-            self._next = CommitActor(self.actor, commit.token, commit.number + 1, commit.version)
-            self._in_commit, self._waiting = self._waiting, []
+        if self._committing is None and (self._uncommitted or self._next_commit.successor is not None):
+            commit = self._next_commit
+            self._next_commit = CommitActor(self.actor, commit.token, commit.number + 1, commit.version)
+            self._in_commit, self._uncommitted = self._uncommitted, []
             try:
                 self._committing = self._host.commits.commit(self.actor, pack(commit))
             except BadRequest as unstorable:
@@ -612,39 +623,39 @@ class Activation:
             return
         self._committing = None
         for turn, outcome in self._in_commit:
-            self._answer(turn, outcome)
+            self._reply(turn, outcome)
         self._in_commit.clear()
         self._commit()
-        self._weigh()
+        self._report_size()
 
-    def _weigh(self) -> None:
+    def _report_size(self) -> None:
         """Report the actor's size in memory to the node's limits, if the actor can be evicted."""
         declared = self._host.declared
         if declared.is_saved and declared.idle_s is not None and self._leaving is None:
-            self._host.peers.room.on_resized(self, len(self.state) + self._replies.size)
+            self._host.peers.limits.on_resized(self, len(self.state) + self._replies.size)
 
     def _fail(self, error: BaseException | None) -> None:
         """End the activation. Its open calls get `error`, or a redirect if `error` is None."""
         if isinstance(error, Error):
-            self._end = error
+            self._end_reply = error
         elif error is not None:
             _log.error("actor %s has failed", self.actor, exc_info=error)
-            self._end = Error(f"actor {self.actor} has failed: {error!r}")
+            self._end_reply = Error(f"actor {self.actor} has failed: {error!r}")
         self.task.cancel()
 
-    def _answer(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:
+    def _reply(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:
         node = self._host.peers.node
-        _settle(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(node, outcome, turn.is_brief))
+        _resolve(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(node, outcome, turn.is_brief))
 
 
-def _settle(turn: ActorTurn, answer: _Answer | BaseException) -> None:
+def _resolve(turn: ActorTurn, reply: _Reply | BaseException) -> None:
     if not turn.answer.done():
-        if isinstance(answer, BaseException):
-            turn.answer.set_exception(answer)
+        if isinstance(reply, BaseException):
+            turn.answer.set_exception(reply)
         else:
-            turn.answer.set_result(answer)
+            turn.answer.set_result(reply)
 
 
-def _size(commit: CommitActor) -> int:
+def _outbox_bytes(commit: CommitActor) -> int:
     """Return the bytes of a commit's outbox entries."""
     return sum(len(entry[2]) for entry in commit.outbox)

@@ -12,23 +12,23 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 import msgspec
 
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreachable, may_have_run
-from fdn.handle import Handle
-from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
-from fdn.messages.samples import PayloadSamples
-from fdn.port import Port
-from fdn.repetition import repeat
-from fdn.runner.admission import refusal
+from fdn.messages.payload_samples import PayloadSamples
+from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
+from fdn.runner.call_admission import admission_refusal
 from fdn.services.actors.context import chain_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
-from fdn.services.tasks.worker.running import task_of
+from fdn.services.tasks.worker.context_registry import task_of
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.retry import with_retries
+from fdn.system_requests.typed import Port
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
+    from fdn.services.actors.call_window import CallWindow
     from fdn.services.actors.declaration import ActorClass
-    from fdn.services.actors.window import CallWindow
 
 __all__ = ("ActorProxy", "Actors", "CallIds", "actor")
 
@@ -114,19 +114,19 @@ class _ActorCaller:
             if port.is_closed():
                 raise Error("this client was closed meanwhile", hint="close the client after its calls have finished")
             if not number or (now := port.steady()) >= deadline_at:
-                raise refusal(f"{name}.{method}")
+                raise admission_refusal(f"{name}.{method}")
             timeout_s = deadline_at - now
         try:
             outcome = await self._send(name, method, call, timeout_s, has_waited=has_waited)
         except Error as error:
             if not isinstance(error, TimeoutError):
-                window.on_answer(number, now, is_brief=False)
+                window.on_reply(number, now, is_brief=False)
             raise
-        window.on_answer(number, now, outcome.is_brief)
+        window.on_reply(number, now, outcome.is_brief)
         return outcome.result
 
     def _new_window(self, name: str) -> "CallWindow":
-        from fdn.services.actors.window import CallWindow  # imported late: a blocking script needs no asyncio
+        from fdn.services.actors.call_window import CallWindow  # imported late: a blocking script needs no asyncio
 
         if len(self._windows) >= _WINDOWS_MAX:
             self._windows.clear()
@@ -144,7 +144,7 @@ class _ActorCaller:
         async def attempt() -> CallOutcome:
             nonlocal misses
             if not (holder := self._holders.get(actor)):
-                port.declare_repeated(name)
+                port.declare_retried(name)
             target = f"{name}.{method}@{holder}" if holder else f"{name}.{method}"
             left_s = timeout_s if misses is None else max(_BACKOFF.first_s, gives_up_at - port.steady())
             try:
@@ -163,7 +163,7 @@ class _ActorCaller:
                     raise
                 # Tells a routing failure from a `NotFound` that an interceptor has raised.
                 is_routing = "unoffered" in error.facts or "unserved" in error.facts
-                if holder or (is_routing and await self._is_away(name, method, gives_up_at)):
+                if holder or (is_routing and await self._may_exist(name, method, gives_up_at)):
                     hint = "its nodes may be restarting; allow more time, or see `fdn members`"
                     raise Unreachable(f"no running node has the actor class {name!r}", hint=hint) from error
                 misses = former_misses + 1
@@ -176,20 +176,20 @@ class _ActorCaller:
             return outcome
 
         def may_succeed(error: Error) -> bool:
-            # Retry once after a miss: the class may have come back between the call and `_is_away`.
+            # Retry once after a miss: the class may have come back between the call and `_may_exist`.
             return is_lost(error) and misses != 2
 
         self.ids.assign(call)
         try:
-            return await repeat(attempt, _BACKOFF, when=may_succeed, limit_s=limit_s, clock=port)
+            return await with_retries(attempt, _BACKOFF, when=may_succeed, limit_s=limit_s, clock=port)
         finally:
             self.ids.release(call)
 
-    async def _is_away(self, name: str, method: str, gives_up_at: float) -> bool:
+    async def _may_exist(self, name: str, method: str, gives_up_at: float) -> bool:
         """Return whether a class may exist although no node offers it, as during a restart of the cluster."""
         try:
             timeout_s = max(0.01, min(_FIND_S, gives_up_at - self._port.steady()))
-            found = await self._port.ask(FindActorClass(name, method, name in self._classes), timeout_s)
+            found = await self._port.send_request(FindActorClass(name, method, name in self._classes), timeout_s)
         except Error as error:
             return not isinstance(error, BadRequest | Denied | NotFound)  # only a refusal of the request is final
         if found:
@@ -201,7 +201,7 @@ class ActorProxy(Handle):
     """The handle of one actor. Each public method of the actor's class is a coroutine function here."""
 
     def __init__(self, port: Port, kind: type | str, key: str, timeout_s: float | None, call_id: str) -> None:
-        self._caller = port.kept(_ActorCaller, _ActorCaller)
+        self._caller = port.cached_handle(_ActorCaller, _ActorCaller)
         self._name, self._key, self._timeout_s, self._id = _name_of(kind), key, timeout_s, call_id
         self._declared: ActorClass | None = getattr(kind, "_fdn_actor", None)
 
@@ -229,15 +229,15 @@ class ActorProxy(Handle):
         if (args or kwargs) and (target := f"{self._name}.{method}") not in caller.samples.settled:
             if self._declared is None:
                 caller.samples.inspect(target, (args, kwargs), caller.warn)
-            elif caller.samples.takes(target, (args, kwargs)):
+            elif caller.samples.should_inspect(target, (args, kwargs)):
                 self._declared.methods[method].report_changes(caller.warn, args, kwargs)
         if self._id:
             call.task = task_of(self._id)
         result = await caller.send(self._name, method, call, self._timeout_s)
         try:
             return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
-        except MISFITS as error:
-            raise does_not_fit(error) from error
+        except DECODE_ERRORS as error:
+            raise validation_error(error) from error
 
 
 class _MethodProxy(ActorProxy):
@@ -308,7 +308,7 @@ class Actors(Handle):
             active: Only actors in the memory of any node.
             limit: The maximum number of actors, up to 1000.
         """
-        return (await self._port.ask(ListActors(_name_of(kind), prefix, node, active, limit))).actors
+        return (await self._port.send_request(ListActors(_name_of(kind), prefix, node, active, limit))).actors
 
     async def show(self, kind: type | str, key: str | int | uuid.UUID) -> ActorInfo:
         """Return an actor's place, alarms and saved state, without starting the actor.
@@ -316,7 +316,7 @@ class Actors(Handle):
         Raises:
             NotFound: The actor is neither stored nor in memory.
         """
-        return await self._port.ask(ShowActor(_name_of(kind), valid_key(key)))
+        return await self._port.send_request(ShowActor(_name_of(kind), valid_key(key)))
 
     async def move(self, kind: type | str, key: str | int | uuid.UUID, to: str = "") -> str:
         """Move an actor after its running call, and return the name of its new node. Waiting calls follow the actor.
@@ -330,11 +330,11 @@ class Actors(Handle):
             BadRequest: The node `to` cannot hold the actor.
             NotFound: No other ready node has the actor's class.
         """
-        return await self._port.ask(MoveActor(_name_of(kind), valid_key(key), to))
+        return await self._port.send_request(MoveActor(_name_of(kind), valid_key(key), to))
 
     async def stop(self, kind: type | str, key: str | int | uuid.UUID, *, delete: bool = False) -> None:
         """Remove an actor from memory after its running call. With `delete`, also delete its state and alarms."""
-        await self._port.ask(StopActor(_name_of(kind), valid_key(key), delete))
+        await self._port.send_request(StopActor(_name_of(kind), valid_key(key), delete))
 
 
 def _name_of(kind: object) -> str:

@@ -12,7 +12,7 @@ __all__ = ("ActorsBackup",)
 
 
 class ActorsBackup(TenantBackup):
-    """Maps the actors' rows to backup items. `fdn.services.actors.ledger` lists the keys of the rows."""
+    """Maps the actors' rows to backup items. `fdn.services.actors.actor_store` lists the keys of the rows."""
 
     def name_of(self, key: str) -> str:
         return f"actors/{key.split('/', 3)[2 if key.startswith('d/') else 1]}"
@@ -30,7 +30,7 @@ class ActorsBackup(TenantBackup):
     async def on_restored(self, names: Collection[str]) -> None:
         await self.ask_all("leave", list(names))
 
-    async def answer(self, verb: str, payload: Any) -> None:
+    async def handle_request(self, verb: str, payload: Any) -> None:
         """Release this node's activations of the restored classes, because their state is stale."""
         for name, host in part.hosts.items() if (part := self.kernel.started(self.part)) else ():
             for activation in host.active.values() if f"actors/{name}" in payload else ():

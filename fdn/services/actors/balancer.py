@@ -9,16 +9,16 @@ from collections.abc import Mapping
 from typing import Final
 
 from fdn.errors import Error
-from fdn.services.actors.host import ActorHost, ActorPeers
-from fdn.services.actors.placement import BUSY_MIN, is_above_share, plan_moves
+from fdn.services.actors.actor_host import ActorHost, ActorPeers
+from fdn.services.actors.actor_placement import BUSY_MIN, is_above_share, plan_moves
 from fdn.services.actors.problems import HotActor
 from fdn.services.actors.requests import HeldActors, HostSummary, ProbeActors
 from fdn.services.actors.settings import ActorSettings
 
 __all__ = ("ActorBalancer",)
 
-_ASKED_MAX: Final = 16  # peers in one comparison
-_NEW_SHARE: Final = 0.5  # the weight of a new measurement in an actor's smoothed load
+_PEERS_MAX: Final = 16  # peers in one comparison
+_SMOOTHING: Final = 0.5  # the weight of a new measurement in an actor's smoothed load
 _HOT_LOAD: Final = 0.7  # the busy fraction of its time from which an actor is hot
 _HOT_CALLS_MIN: Final = 3  # unanswered calls that a hot actor must have
 _COLD_LOAD: Final = 1e-6
@@ -39,7 +39,7 @@ class ActorBalancer:
         self._hosts, self._settings, self._peers = hosts, settings, peers
         self._probed: dict[str, set[str]] = {}  # by class: the ids of the nodes already probed for duplicates
         # By class: the nodes and the number of actors when every actor was last found on its preferred node.
-        self._homed: dict[str, object] = {}
+        self._last_in_place: dict[str, object] = {}
         self.busy: dict[str, float] = {}
         self.moves = 0
         self.hot: list[HotActor] = []
@@ -58,7 +58,7 @@ class ActorBalancer:
             hot = []
             for host in self._hosts.values():
                 for each in list(host.warm):
-                    each.load += _NEW_SHARE * (each.busy_s / span_s - each.load)
+                    each.load += _SMOOTHING * (each.busy_s / span_s - each.load)
                     each.busy_s = 0.0
                     if each.load < _COLD_LOAD and not each.open_calls:
                         each.load = 0.0
@@ -77,11 +77,11 @@ class ActorBalancer:
         others = sorted({it.node for host in hosts for it in host.eligible()} - {own})
         summaries = {own: self.summary()}
 
-        async def ask(node: str) -> None:
+        async def fetch_load(node: str) -> None:
             with contextlib.suppress(Error):
-                summaries[node] = await self._peers.ask_node(node, HeldActors())
+                summaries[node] = await self._peers.request_node(node, HeldActors())
 
-        await asyncio.gather(*map(ask, self._peers.rng.sample(others, min(len(others), _ASKED_MAX))))
+        await asyncio.gather(*map(fetch_load, self._peers.rng.sample(others, min(len(others), _PEERS_MAX))))
         self.busy.clear()
         self.busy.update({node: it.busy for node, it in summaries.items()})
         by_count = max(self.busy.values()) < BUSY_MIN
@@ -114,12 +114,12 @@ class ActorBalancer:
                 return {}
             costs = {key: 1.0 if by_count else it.load for key, it in movable}
             return plan_moves(own, nodes, loads, costs, limit)
-        if not host.warm and self._homed.get(host.declared.name) == (nodes, len(host.active)):
+        if not host.warm and self._last_in_place.get(host.declared.name) == (nodes, len(host.active)):
             return {}
         homes = ((key, host.place(key, version)) for key, _ in movable)
-        strays = [(key, home) for key, home in homes if home != own]
-        self._homed[host.declared.name] = None if strays else (nodes, len(host.active))
-        return dict(strays[:limit])
+        misplaced = [(key, home) for key, home in homes if home != own]
+        self._last_in_place[host.declared.name] = None if misplaced else (nodes, len(host.active))
+        return dict(misplaced[:limit])
 
     async def _end_duplicates(self, host: ActorHost) -> None:
         """End the local actors without saved state that a node with a lower id also runs.

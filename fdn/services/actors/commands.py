@@ -6,10 +6,10 @@ from typing import Any, Final
 import click
 import msgspec
 
+from fdn.cli.cluster_queries import format_clock
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.services.actors.requests import ListActors, MoveActor, ShowActor, StopActor
@@ -30,7 +30,9 @@ _COLUMNS: Final = (
     Column("version", wide=True),
     Column("pinned", wide=True),
     Column("running", wide=True, show=lambda method: method or "-"),
-    Column("alarms", show=lambda alarms: ", ".join(f"{name} at {clock(at)}" for name, at in alarms.items()) or "-"),
+    Column(
+        "alarms", show=lambda alarms: ", ".join(f"{name} at {format_clock(at)}" for name, at in alarms.items()) or "-"
+    ),
 )
 _ACTOR: Final = click.argument("actor", nargs=-1, required=True, metavar="CLASS/KEY")
 
@@ -60,7 +62,7 @@ def ls(invocation: Invocation, /, selection: str, node: str, active: bool, limit
     """
     name, _, prefix = selection.partition("/")
     with connected(invocation) as client:
-        found = ask(client, ListActors(name, prefix, node, active, limit))
+        found = send_request(client, ListActors(name, prefix, node, active, limit))
     for member, reason in found.missing.items():
         note(printable(f"note: the actors in the memory of {member} are unknown ({reason})"))
     if found.truncated:
@@ -78,7 +80,7 @@ def show(invocation: Invocation, /, actor: tuple[str, ...]) -> None:
     """Show one actor with its saved state, without starting it."""
     request = ShowActor(*_split(actor))
     with connected(invocation) as client:
-        info = ask(client, request)
+        info = send_request(client, request)
     shown = ("state", "undeclared") if info.undeclared else ("state",)
     invocation.emit(_row(info), *_COLUMNS, *(Column(it, show=_as_json) for it in shown))
 
@@ -99,7 +101,7 @@ def move(invocation: Invocation, /, actor: tuple[str, ...], to: str) -> None:
         actor, to = actor[:-1], actor[-1]
     name, key = _split(actor)
     with connected(invocation) as client:
-        node = ask(client, MoveActor(name, key, to))
+        node = send_request(client, MoveActor(name, key, to))
     invocation.report(f"{name}/{key} runs on {node}", name=name, key=key, node=node)
 
 
@@ -120,7 +122,7 @@ def stop(invocation: Invocation, /, actor: tuple[str, ...], delete: bool, yes: b
     if delete:
         confirm(f"Delete the state and the alarms of {name}/{key}?", yes)
     with connected(invocation) as client:
-        ask(client, StopActor(name, key, delete))
+        send_request(client, StopActor(name, key, delete))
     invocation.report(f"{name}/{key} is {'deleted' if delete else 'put away'}", name=name, key=key, deleted=delete)
 
 

@@ -106,7 +106,7 @@ class ActorContext:
         Raises:
             BadRequest: The method, an argument or the time is invalid.
         """
-        effects, called = self._of_call("alarm"), _name_of(method)
+        effects, called = self._current_effects("alarm"), _name_of(method)
         if (declared := self._declared.methods.get(called)) is None:
             known = ", ".join(self._declared.methods)
             raise BadRequest(
@@ -132,7 +132,7 @@ class ActorContext:
 
     def cancel_alarm(self, name: Callable[..., Any] | str) -> None:
         """Cancel the alarm with this name, or the alarm that is named after this method. An unknown name is ignored."""
-        self._of_call("cancel_alarm").alarms[_name_of(name)] = None
+        self._current_effects("cancel_alarm").alarms[_name_of(name)] = None
 
     def submit(
         self,
@@ -156,9 +156,12 @@ class ActorContext:
             BadRequest: An option is invalid or also a parameter of the task, or the arguments do not fit
                 or exceed 256 KiB.
         """
-        from fdn.services.tasks.outbox import refuse_ambiguous, task_entry  # imported late: few actors submit tasks
+        from fdn.services.tasks.actor_tasks import (  # imported late: few actors submit tasks
+            refuse_ambiguous,
+            task_entry,
+        )
 
-        effects, named = self._of_call("submit"), {**(kwargs or {}), **keywords}
+        effects, named = self._current_effects("submit"), {**(kwargs or {}), **keywords}
         options = {"id": id or None, "after": after, "at": at, "priority": priority}
         refuse_ambiguous(task, args, named, [key for key, it in options.items() if it is not None])
         id = id or random_bytes(12).hex()
@@ -178,16 +181,16 @@ class ActorContext:
 
     def delete(self) -> None:
         """Delete the actor's state and alarms when the call ends. The next call finds a fresh actor."""
-        self._of_call("delete").state = b""
+        self._current_effects("delete").state = b""
 
-    def _of_call(self, verb: str) -> TurnEffects:
-        """Return the running call's effects, or raise if the method `verb` cannot be used here."""
+    def _current_effects(self, method: str) -> TurnEffects:
+        """Return the running call's effects, or raise if the method `method` cannot be used here."""
         if not self._declared.is_saved:
             hint = "annotate `state` in the class"
-            raise ConfigError(f"{verb}() needs saved state, and actor {self.name} has none", hint=hint)
+            raise ConfigError(f"{method}() needs saved state, and actor {self.name} has none", hint=hint)
         if self._effects is None or chain_var.get() is not self._chain:
             hint = "call it in a method of the actor, not in its constructor or in a background task"
-            raise BadRequest(f"{verb}() of actor {self.name}/{self.key} is used outside a call", hint=hint)
+            raise BadRequest(f"{method}() of actor {self.name}/{self.key} is used outside a call", hint=hint)
         return self._effects
 
 

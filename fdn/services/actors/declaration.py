@@ -10,16 +10,16 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
-from fdn.messages.changes import report_changes
-from fdn.messages.completion import judging
-from fdn.messages.descriptions import describe
-from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
-from fdn.registry.matching import match_of
-from fdn.runner.surroundings import node_classes, wraps_async
+from fdn.messages.lossy_values import report_changes
+from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
+from fdn.messages.post_decode import with_validators
+from fdn.messages.type_descriptions import describe
+from fdn.registry.matching import parse_match
+from fdn.runner.run_hooks import node_classes, wraps_async
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.actors.context import ActorContext
-from fdn.services.actors.state import StateCodec
+from fdn.services.actors.state_codec import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.kinds import Warn
@@ -53,7 +53,7 @@ class ActorMethod:
         self.required = {it.name for it in taken if it.default is it.empty}
         self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
         decoders = {name: decoder_for(kind, checks=True) for name, kind in self._types.items()}
-        self._judged = {name for name, it in decoders.items() if getattr(it, "is_judged", False)}
+        self._validated = {name for name, it in decoders.items() if getattr(it, "is_judged", False)}
         self.waits = wraps_async(function)
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
@@ -90,15 +90,15 @@ class ActorMethod:
         for name, encoded in arguments.items():
             try:
                 decoder = decoder_for(self._types[name], checks=checks)
-                if name in self._judged:
-                    decoder = judging(decoder, warn, f"parameter {name} of actor {self.target}")
+                if name in self._validated:
+                    decoder = with_validators(decoder, warn, f"parameter {name} of actor {self.target}")
                 values[name] = decoder.decode(encoded)
-            except MISFITS as error:
+            except DECODE_ERRORS as error:
                 hint = "compare it with the method's annotations"
                 raise BadRequest(
                     f"the argument {name} of {self.target} does not fit: {error}",
                     hint=hint,
-                    **does_not_fit(error).facts,
+                    **validation_error(error).facts,
                 ) from None
         return values
 
@@ -113,7 +113,7 @@ class ActorClass:
     """The checked declaration of an actor class. `fdn.App.actor` describes the options.
 
     Attributes:
-        state_type: The annotation of `state`, or None for actors that save nothing.
+        state_type: The annotation of `state_codec`, or None for actors that save nothing.
         codec: Reads and writes the state.
         injected: The types of the attributes that fdn supplies, by name.
         constructor: The types of the constructor's parameters that fdn supplies, by name.
@@ -150,7 +150,7 @@ class ActorClass:
         self._require(mailbox_max is None or mailbox_max >= 1, f"mailbox_max={mailbox_max!r}", "at least 1")
         self._require(together is None or callable(together), f"together={together!r}", "a function of the key")
         try:
-            self.match = match_of(match) if match else None
+            self.match = parse_match(match) if match else None
         except BadRequest as error:
             raise ConfigError(f"actor {name!r}: {error.message}", hint=error.hint) from None
         with annotations.unless_undefined():
@@ -196,7 +196,7 @@ class ActorClass:
 
     @functools.cached_property
     def is_saved(self) -> bool:
-        """Whether the class declares `state`."""
+        """Whether the class declares `state_codec`."""
         return self.state_type is not None
 
     def read_state(self, actor: str, stored: bytes, version: int) -> tuple[Any, dict[Any, Any]]:

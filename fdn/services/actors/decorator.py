@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from fdn.declarations import AppContents, is_rerun, missing_name
+from fdn.declarations import AppContents, is_redefinition, missing_name_error
 from fdn.errors import ConfigError
 from fdn.services.actors import declaration
 from fdn.values.durations import Duration
@@ -27,7 +27,7 @@ def actor(
 ) -> Callable[[type[T]], type[T]]:
     """Declare an actor class. Each key has one object in the cluster, which runs one call at a time.
 
-    `node.actor(CLASS, key)` calls the public methods. The attribute `state`, if the class annotates it, is saved
+    `node.actor(CLASS, key)` calls the public methods. The attribute `state_codec`, if the class annotates it, is saved
     before each reply. An attribute or parameter of the type `fdn.ActorContext` or `fdn.Node` is supplied.
 
     Args:
@@ -44,12 +44,12 @@ def actor(
         ConfigError: The class or an option is invalid, or the name is taken.
     """
     if not isinstance(name, str):
-        raise missing_name("actor", "cart", name)
+        raise missing_name_error("actor", "cart", name)
     options = {"idle": idle, "version": version, "migrations": migrations, "match": match, "together": together}
 
     def declare(target: type[T]) -> type[T]:
         self._check_unused(f"the actor {name!r}")
-        kept = [it for it in self.actors if it.name != name or not is_rerun(it.target, target)]
+        kept = [it for it in self.actors if it.name != name or not is_redefinition(it.target, target)]
         if any(it.name == name for it in (*kept, *self.services)):
             hint = "give each actor and service its own name"
             raise ConfigError(f"the app {self.name!r} declares {name!r} twice", hint=hint)

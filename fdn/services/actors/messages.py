@@ -13,13 +13,13 @@ __all__ = (
     "ActorGrant",
     "ActorRecord",
     "ActorRedirect",
+    "ActorStoreRequest",
     "CallOutcome",
     "ClaimActor",
     "CommitActor",
     "CommitActors",
     "InspectActor",
     "KeptReply",
-    "LedgerRequest",
     "ScanActors",
     "ScanStates",
     "TaskKey",
@@ -228,7 +228,7 @@ class InspectActor(msgspec.Struct, tag="inspect"):
     actor: str
 
 
-LedgerRequest = ClaimActor | CommitActor | CommitActors | ScanActors | ScanStates | InspectActor
+ActorStoreRequest = ClaimActor | CommitActor | CommitActors | ScanActors | ScanStates | InspectActor
 
 
 def pack(value: Any, what: str = "the value") -> bytes:

@@ -8,7 +8,7 @@ import msgspec
 
 from fdn.errors import NotFound
 from fdn.services.actors.requests import ActorInfo, ListActors, ShowActor
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, request_typed
 
 __all__ = ("ACTIONS", "FEEDS")
 
@@ -17,10 +17,10 @@ _CLASSES_MAX: Final = 20  # in which a search looks for a bare key
 _STATE_CHARACTERS_MAX: Final = 100_000
 
 
-async def actors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def actors(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The load of each node, and the first actors whose `CLASS/KEY` begins with `prefix`."""
     name, _, prefix = parameters.get("prefix", "").strip().partition("/")
-    found = await ask_typed(ask, ListActors(name, prefix, active=parameters.get("only") == "active", limit=200))
+    found = await request_typed(ask, ListActors(name, prefix, active=parameters.get("only") == "active", limit=200))
     return {
         "actors": {
             f"{it.name}/{it.key}": _row(it, "name") | {"alarms": len(it.alarms), "load": round(it.load, 4)}
@@ -32,10 +32,10 @@ async def actors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
 
 
-async def actor(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def actor(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The actor whose `CLASS/KEY` is `name`, with its saved state as text. The request does not start the actor."""
     name, _, key = parameters["name"].partition("/")
-    info = await ask_typed(ask, ShowActor(name, key))
+    info = await request_typed(ask, ShowActor(name, key))
     state = "" if info.state is None else _text(info.state)
     return _row(info, "name") | {
         "state": state[:_STATE_CHARACTERS_MAX],
@@ -44,7 +44,7 @@ async def actor(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
 
 
-async def actor_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def actor_search(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The first actors whose `CLASS/KEY` begins with `text`, or whose key does, in any running class."""
     text = parameters["text"]
     classes = sorted({it["service"] for it in await ask("fdn.node.services") if "actor" in it["capabilities"]})
@@ -55,7 +55,7 @@ async def actor_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]
 
     async def listed(name: str, prefix: str) -> list[ActorInfo]:
         try:
-            return (await ask_typed(ask, ListActors(name, prefix, limit=_FOUND_MAX))).actors
+            return (await request_typed(ask, ListActors(name, prefix, limit=_FOUND_MAX))).actors
         except NotFound:
             return []
 

@@ -15,24 +15,24 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import start_task, stop_task
-from fdn.declarations import Declared
+from fdn.declarations import DeclaredService
 from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
 from fdn.messages.payloads import decoder_of
 from fdn.parts import PartOf
-from fdn.port import A, Request
-from fdn.problems import Problem
-from fdn.registry.description import Description
-from fdn.runtime.control.responding import answers
+from fdn.registry.description import ServiceDescription
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.data.send_options import ForwardOptions
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import start_task, stop_task
 from fdn.scopes.context import Context
 from fdn.services.actors.activation import Activation
+from fdn.services.actors.actor_host import ActorHost
+from fdn.services.actors.actor_placement import ActorNode
+from fdn.services.actors.actor_store import ActorStore
 from fdn.services.actors.balancer import ActorBalancer
 from fdn.services.actors.declaration import ActorClass
-from fdn.services.actors.host import ActorHost
-from fdn.services.actors.ledger import ActorLedger
+from fdn.services.actors.eviction import ActorLimits
 from fdn.services.actors.messages import (
     ActorCall,
     ActorGrant,
@@ -46,32 +46,32 @@ from fdn.services.actors.messages import (
     pack,
     valid_key,
 )
-from fdn.services.actors.placement import ActorNode
 from fdn.services.actors.problems import actor_problems, hot_keys
 from fdn.services.actors.requests import (
     ActorInfo,
     ActorList,
-    DirectActor,
+    ControlActor,
     FindActorClass,
     HeldActors,
     HostSummary,
     ListActors,
     MoveActor,
-    PassActorRequest,
     ProbeActors,
     ReadActorStates,
+    RelayActorRequest,
     SavedStates,
     ShowActor,
     StopActor,
 )
-from fdn.services.actors.room import ActorRoom
 from fdn.services.actors.settings import ActorSettings
-from fdn.services.actors.state import read_notes
+from fdn.services.actors.state_codec import read_notes
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
+from fdn.system_requests.typed import A, Request
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("ActorStats", "ActorsPart")
 
@@ -80,7 +80,7 @@ _CAPABILITY: Final = "actor"  # marks a service as an actor class
 _FORWARD: Final = ForwardOptions()
 _RELEASE_S: Final = 1.0
 _LOOKUPS_MAX: Final = 32  # concurrent lookups of tasks
-_ANSWER: Final = decoder_of(CallOutcome | ActorRedirect)
+_REPLY: Final = decoder_of(CallOutcome | ActorRedirect)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class ActorsPart(Part):
         self.runner = kernel.runner
         self.hosts: dict[str, ActorHost] = {}
         self._settings: ActorSettings = kernel.settings.section("actors")
-        self.room = ActorRoom(self.hosts, self._settings.active_max, self._settings.active_bytes_max)
+        self.limits = ActorLimits(self.hosts, self._settings.active_max, self._settings.active_bytes_max)
         self._balancer = ActorBalancer(self.hosts, self._settings, self)
         self._balancing: asyncio.Task[None] | None = None
         self._nodes: dict[str, tuple[int, dict[str, ActorNode]]] = {}  # by class, with the registry's revision
@@ -116,29 +116,29 @@ class ActorsPart(Part):
         self._lookups = asyncio.Semaphore(_LOOKUPS_MAX)
         self.busy: Mapping[str, float] = self._balancer.busy
 
-    async def declare(self, declarations: Sequence[ActorClass]) -> Iterable[Declared]:
+    async def declare(self, declarations: Sequence[ActorClass]) -> Iterable[DeclaredService]:
         return map(self._serve, declarations)
 
-    def _serve(self, declared: ActorClass) -> Declared:
+    def _serve(self, declared: ActorClass) -> DeclaredService:
         """Add an app's actor class, and return the service through which callers reach it."""
         host = self.hosts[declared.name] = ActorHost(declared, self._settings, self)
 
         def entry(method: str) -> Callable[..., Any]:
             async def run(_: object, call: ActorCall, context: Context) -> Any:
                 try:
-                    answer = await host.call(method, call, context)
+                    reply = await host.call(method, call, context)
                 except BaseException as error:
                     if call.key not in host.active and _is_from_holder(error):
-                        self.kernel.dispatcher.pass_on(context.caller)
+                        self.kernel.dispatcher.mark_forwarded(context.caller)
                     raise
-                if answer.holder != self.node:
-                    self.kernel.dispatcher.pass_on(context.caller)
-                return answer if call.hop or isinstance(answer, ActorRedirect) else msgspec.Raw(answer.result)
+                if reply.holder != self.node:
+                    self.kernel.dispatcher.mark_forwarded(context.caller)
+                return reply if call.hop or isinstance(reply, ActorRedirect) else msgspec.Raw(reply.result)
 
             run.__doc__ = getattr(declared.target, method).__doc__
             return run
 
-        return Declared(
+        return DeclaredService(
             name=declared.name,
             target=type(declared.target.__name__, (), {method: entry(method) for method in declared.methods})(),
             version=str(declared.version),
@@ -146,12 +146,12 @@ class ActorsPart(Part):
             concurrency=self._settings.calls_max,
             mailbox_max=None,
             threads=0,
-            description=Description(declared.name, weight=self._settings.weight),
+            description=ServiceDescription(declared.name, weight=self._settings.weight),
             checks=(),
             retries=0,
         )
 
-    def lead(self, table: Table) -> ActorLedger:
+    def lead(self, table: Table) -> ActorStore:
         """Return the tenant of a partition that this node has begun to lead."""
 
         def serves(node: str, name: str) -> bool:
@@ -160,15 +160,15 @@ class ActorsPart(Part):
 
         async def wake(actor: str) -> None:
             name, _, key = actor.partition("/")
-            await self._direct(DirectActor(name, key, "ring"))
+            await self._direct(ControlActor(name, key, "ring"))
 
-        return ActorLedger(table, self.kernel.wall, serves, wake, self.living, self._check)
+        return ActorStore(table, self.kernel.wall, serves, wake, self.live_tasks, self._check)
 
     # -- life cycle
 
     def on_view(self, view: View) -> None:
         partitions: PartitionsPart | None = self.kernel.started("partitions")
-        if partitions is not None and (stuck := partitions.stuck(view)) != self._stuck:
+        if partitions is not None and (stuck := partitions.stuck_nodes(view)) != self._stuck:
             self._stuck = stuck
             self._nodes.clear()
         for wait, (node, via) in self._waits.items():
@@ -177,11 +177,11 @@ class ActorsPart(Part):
                 wait.reschedule(0)
 
     def idle_s(self) -> float:
-        return min((ledger.idle_s() for ledger in self._ledgers()), default=math.inf)
+        return min((store.idle_s() for store in self._stores()), default=math.inf)
 
     def skip(self, seconds: float) -> None:
-        for ledger in self._ledgers():
-            ledger.look_at(0.0)
+        for store in self._stores():
+            store.poll_at(0.0)
         for each in self._activations():
             each.used_at -= seconds
             each.check_idle()
@@ -210,14 +210,14 @@ class ActorsPart(Part):
         return ActorStats(summary.active, mailbox, summary.busy, self._balancer.moves)
 
     def problems(self) -> Iterable[Problem]:
-        return (*actor_problems(self.name, self.hosts.values(), self._ledgers()), *hot_keys(self._balancer.hot))
+        return (*actor_problems(self.name, self.hosts.values(), self._stores()), *hot_keys(self._balancer.hot))
 
     def _activations(self) -> list[Activation]:
         return [each for host in self.hosts.values() for each in host.active.values()]
 
-    def _ledgers(self) -> list[ActorLedger]:
+    def _stores(self) -> list[ActorStore]:
         partitions: PartitionsPart | None = self.kernel.started("partitions")
-        return cast("list[ActorLedger]", [*partitions.led(_TENANT).values()] if partitions else [])
+        return cast("list[ActorStore]", [*partitions.local_tenants(_TENANT).values()] if partitions else [])
 
     # -- `ActorPeers`
 
@@ -262,32 +262,32 @@ class ActorsPart(Part):
         partitions: PartitionsPart | None = self.kernel.started("partitions")
         return partitions.leaders if partitions and partitions.is_created else ()
 
-    async def ask_leader(self, actor: str, request: bytes) -> bytes:
+    async def request_leader(self, actor: str, request: bytes) -> bytes:
         """Send a request to the leader of an actor's partition, and return the reply."""
-        return await (await self.kernel.load(PartitionsPart)).ask(partition_of(actor), _TENANT, request)
+        return await (await self.kernel.load(PartitionsPart)).request_tenant(partition_of(actor), _TENANT, request)
 
-    async def living(self, tasks: Collection[TaskKey]) -> set[TaskKey]:
+    async def live_tasks(self, tasks: Collection[TaskKey]) -> set[TaskKey]:
         """Return the tasks that may run again, and those that cannot be looked up."""
-        from fdn.services.tasks.outbox import may_run_again  # imported late: few actors deal with tasks
+        from fdn.services.tasks.actor_tasks import may_run_again  # imported late: few actors deal with tasks
 
         async def lives(task: TaskKey) -> bool:
             async with self._lookups:
-                return await may_run_again((await self.kernel.load(PartitionsPart)).ask, *task)
+                return await may_run_again((await self.kernel.load(PartitionsPart)).request_tenant, *task)
 
         return set(itertools.compress(tasks, await asyncio.gather(*map(lives, tasks))))
 
     async def forward(self, node: str, target: str, call: ActorCall) -> CallOutcome | ActorRedirect:
         """Call a node within the deadline of the running call."""
-        send = functools.partial(self.kernel.caller.call, f"{target}@{node}", call, 86_400.0, _ANSWER, None, _FORWARD)
+        send = functools.partial(self.kernel.caller.call, f"{target}@{node}", call, 86_400.0, _REPLY, None, _FORWARD)
         return cast("CallOutcome | ActorRedirect", await self._while_alive(node, send))
 
-    async def ask_node(self, node: str, request: Request[A]) -> A:
+    async def request_node(self, node: str, request: Request[A]) -> A:
         """Send a request to a member, over the relays that its calls take."""
         via = member.via if (member := self.kernel.view().members.get(node)) else ()
-        passed = PassActorRequest(
+        passed = RelayActorRequest(
             [*via, node], cast("Any", request.NAME), request.to_payload(), self._timeout_s(request)
         )
-        return request.read_answer(await self._while_alive(node, lambda: self._pass(passed), via))
+        return request.read_reply(await self._while_alive(node, lambda: self._relay(passed), via))
 
     async def _while_alive(self, node: str, send: Callable[[], Any], via: Sequence[str] | None = None) -> Any:
         """Run `send`, and raise `Unreachable` as soon as the node becomes suspect or its relays differ from `via`."""
@@ -304,8 +304,8 @@ class ActorsPart(Part):
             self._waits.pop(wait, None)
 
     def _timeout_s(self, request: Request[Any]) -> float:
-        rings = isinstance(request, DirectActor) and request.act == "ring"
-        return self.kernel.settings.calls.timeout_s + rings * self._settings.alarm_timeout_s
+        is_alarm = isinstance(request, ControlActor) and request.act == "ring"
+        return self.kernel.settings.calls.timeout_s + is_alarm * self._settings.alarm_timeout_s
 
     def _check(self, node: str, act: str, subject: str) -> None:
         if self.kernel.allows is not None and not self.kernel.allows(node, act, subject):
@@ -313,29 +313,29 @@ class ActorsPart(Part):
 
     # -- requests from members
 
-    @answers(DirectActor)
-    async def _direct(self, request: DirectActor) -> CallOutcome | ActorRedirect:
+    @responds_to(ControlActor)
+    async def _direct(self, request: ControlActor) -> CallOutcome | ActorRedirect:
         if (host := self.hosts.get(request.name)) is not None:
             return await host.direct(request, self._timeout_s(request))
         nodes = [it for it in self.kernel.directory.index.instances(request.name) if _CAPABILITY in it.capabilities]
         nodes = [it for it in nodes if it.node != self.node and it.beyond is None]
         if request.is_forwarded or not nodes:
             raise self._unknown(request.name)
-        return await self.ask_node(self.rng.choice([it for it in nodes if it.is_well] or nodes).node, request)
+        return await self.request_node(self.rng.choice([it for it in nodes if it.is_well] or nodes).node, request)
 
-    @answers(PassActorRequest)
-    async def _pass(self, request: PassActorRequest) -> Any:
+    @responds_to(RelayActorRequest)
+    async def _relay(self, request: RelayActorRequest) -> Any:
         first, *rest = request.path
         name, payload = request.passed, request.payload
         passed = (request.NAME, msgspec.structs.replace(request, path=rest).to_payload()) if rest else (name, payload)
         requests = self.kernel.control.requests
-        return await self.kernel.host.run(requests.request_repeatable(first, *passed, request.timeout_s))
+        return await self.kernel.host.run(requests.request_retryable(first, *passed, request.timeout_s))
 
-    @answers(ProbeActors)
+    @responds_to(ProbeActors)
     async def _probe(self, request: ProbeActors) -> list[str]:
-        return self.hosts[request.name].answer_probe(request) if request.name in self.hosts else []
+        return self.hosts[request.name].on_probe(request) if request.name in self.hosts else []
 
-    @answers(HeldActors)
+    @responds_to(HeldActors)
     async def _held(self, request: HeldActors) -> HostSummary:
         found = (it for it in self._activations() if it.record is not None and it.actor.startswith(request.prefix))
         first = heapq.nsmallest(request.limit, found, key=lambda it: it.actor)
@@ -356,17 +356,19 @@ class ActorsPart(Part):
 
     # -- requests from operators
 
-    @answers(ListActors)
+    @responds_to(ListActors)
     async def _list(self, request: ListActors) -> ActorList:
         if request.prefix and not request.name:
             raise BadRequest("a prefix of keys needs the name of an actor class", hint="name the class too")
         prefix, limit = request.name and f"{request.name}/{request.prefix}", request.limit + 1
-        nodes, missing = await self._ask_hosts(HeldActors(prefix, limit), request.node)
+        nodes, missing = await self._query_hosts(HeldActors(prefix, limit), request.node)
         found: dict[str, ActorInfo] = {}
         holders: dict[str, str] = {}
         if not request.active and not request.node and (partitions := await self._partitions()):
             scan = pack(ScanActors(prefix, limit))
-            for page in await asyncio.gather(*(partitions.ask(it, _TENANT, scan) for it in range(PARTITIONS))):
+            for page in await asyncio.gather(
+                *(partitions.request_tenant(it, _TENANT, scan) for it in range(PARTITIONS))
+            ):
                 records = msgspec.msgpack.decode(page, type=dict[str, ActorRecord])
                 found |= {actor: _info(actor, it) for actor, it in records.items() if it.state_bytes or it.alarms}
                 holders |= {actor: _holder_of(it) for actor, it in records.items()}
@@ -377,8 +379,8 @@ class ActorsPart(Part):
         summaries = {name: HostSummary(it.active, it.busy) for name, it in nodes.items()}
         return ActorList([found[it] for it in sorted(found)[: request.limit]], len(found) >= limit, summaries, missing)
 
-    @answers(FindActorClass)
-    async def _is_away(self, request: FindActorClass) -> bool:
+    @responds_to(FindActorClass)
+    async def _find_class(self, request: FindActorClass) -> bool:
         if request.name in self.hosts and request.method in self.hosts[request.name].declared.methods:
             return True  # this node is starting or stopping
         if request.name in self._classes():  # a node was starting or stopping, or the class lacks the method
@@ -386,16 +388,16 @@ class ActorsPart(Part):
         if request.has_answered or not (partitions := await self._partitions()):
             return request.has_answered
         scan = pack(ScanActors(f"{request.name}/", 1))
-        pages = await asyncio.gather(*(partitions.ask(it, _TENANT, scan) for it in range(PARTITIONS)))
+        pages = await asyncio.gather(*(partitions.request_tenant(it, _TENANT, scan) for it in range(PARTITIONS)))
         return any(map(msgspec.msgpack.decode, pages))
 
-    @answers(ShowActor)
+    @responds_to(ShowActor)
     async def _show(self, request: ShowActor) -> ActorInfo:
         actor, stored = f"{request.name}/{valid_key(request.key)}", None
         if await self._partitions():
-            answer = await self.ask_leader(actor, pack(InspectActor(actor)))
-            stored = msgspec.msgpack.decode(answer, type=ActorGrant | None)
-        nodes, missing = await self._ask_hosts(HeldActors(actor, 1))
+            reply = await self.request_leader(actor, pack(InspectActor(actor)))
+            stored = msgspec.msgpack.decode(reply, type=ActorGrant | None)
+        nodes, missing = await self._query_hosts(HeldActors(actor, 1))
         held = [it for node in nodes.values() for it in node.actors if it.key == request.key]
         if held and stored is not None:  # a former holder keeps a stale activation until its next call
             holder, saved = _holder_of(stored.record), _info(actor, stored.record)
@@ -418,48 +420,50 @@ class ActorsPart(Part):
         nested = {path: it for path, it in read_notes(stored.notes, stored.state).undeclared.items() if it is not None}
         return msgspec.structs.replace(info, state=msgspec.msgpack.decode(stored.state), undeclared=nested)
 
-    @answers(ReadActorStates)
+    @responds_to(ReadActorStates)
     async def _states(self, request: ReadActorStates) -> SavedStates:
         number, after = request.start
         if number >= PARTITIONS or not (partitions := await self._partitions()):
             return SavedStates([], None, [])
-        answer = await partitions.ask(number, _TENANT, pack(ScanStates(request.name, after, request.has_alarms)))
-        page = msgspec.msgpack.decode(answer)  # each row has a key, a version, a state, and perhaps alarms
+        reply = await partitions.request_tenant(
+            number, _TENANT, pack(ScanStates(request.name, after, request.has_alarms))
+        )
+        page = msgspec.msgpack.decode(reply)  # each row has a key, a version, a state, and perhaps alarms
         states = [(key, version, state) for key, version, state, *_ in page if state]
         has_alarms = all(len(it) > 3 for it in page)
         alarms = [(it[0], method, args) for it in page for method, args in it[3]] if has_alarms else None
         return SavedStates(states, (number, page[-1][0]) if page else (number + 1, ""), alarms)
 
-    @answers(MoveActor)
+    @responds_to(MoveActor)
     async def _move(self, request: MoveActor) -> str:
         await self._show(ShowActor(request.name, request.key))
-        holder = (await self._order(DirectActor(request.name, request.key, "move", request.to))).holder
+        holder = (await self._apply_once(ControlActor(request.name, request.key, "move", request.to))).holder
         member = self.kernel.view().members.get(holder)
         return member.name if member else holder
 
-    @answers(StopActor)
+    @responds_to(StopActor)
     async def _stop(self, request: StopActor) -> None:
         if (await self._show(ShowActor(request.name, request.key))).node or request.delete:
-            await self._order(DirectActor(request.name, request.key, "delete" if request.delete else "stop"))
+            await self._apply_once(ControlActor(request.name, request.key, "delete" if request.delete else "stop"))
 
-    async def _order(self, order: DirectActor) -> CallOutcome | ActorRedirect:
+    async def _apply_once(self, request: ControlActor) -> CallOutcome | ActorRedirect:
         """Carry out an operator's request for an existing actor, under a new request id so that it acts once."""
-        if order.name not in self.hosts and order.name not in self._classes():
+        if request.name not in self.hosts and request.name not in self._classes():
             hint = "its nodes may be restarting; try again, or see `fdn members`"
-            raise Unreachable(f"no running node has the actor class {order.name!r}", hint=hint)
-        order.order = f"{self.rng.getrandbits(80):x}"
-        return await self._direct(order)
+            raise Unreachable(f"no running node has the actor class {request.name!r}", hint=hint)
+        request.order = f"{self.rng.getrandbits(80):x}"
+        return await self._direct(request)
 
-    async def _ask_hosts(self, request: HeldActors, only: str = "") -> tuple[dict[str, HostSummary], dict[str, str]]:
+    async def _query_hosts(self, request: HeldActors, only: str = "") -> tuple[dict[str, HostSummary], dict[str, str]]:
         """Query the nodes that have an actor class. Return their replies, and the reasons for missing ones, by name."""
         if only and (member := self.kernel.view().named(only)) is None:
             raise NotFound(f"no member is named {only!r}", hint="`fdn members` lists them")
         every = self.kernel.directory.index.every()
         nodes = {it.node for it in every if _CAPABILITY in it.capabilities and it.beyond is None}
         nodes &= {member.node} if only and member else nodes
-        asked = await self.ask_all(request, members=lambda it: it.node in nodes, timeout_s=2.0)
-        summaries = {name: request.read_answer(answer) for name, answer in asked.answers.items()}
-        return summaries, {name: why.reason for name, why in asked.missing.items()}
+        gathered = await self.ask_all(request, members=lambda it: it.node in nodes, timeout_s=2.0)
+        summaries = {name: request.read_reply(reply) for name, reply in gathered.answers.items()}
+        return summaries, {name: why.reason for name, why in gathered.missing.items()}
 
     async def _partitions(self) -> PartitionsPart | None:
         partitions = await self.kernel.load(PartitionsPart)

@@ -4,9 +4,9 @@ import shlex
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from fdn.problems import Problem
-from fdn.services.actors.host import ActorHost
-from fdn.services.actors.ledger import ActorLedger
+from fdn.services.actors.actor_host import ActorHost
+from fdn.services.actors.actor_store import ActorStore
+from fdn.warnings.problems import Problem
 
 __all__ = ("HotActor", "actor_problems", "hot_keys")
 
@@ -46,11 +46,11 @@ def hot_keys(actors: Iterable[HotActor]) -> Iterator[Problem]:
         )
 
 
-def actor_problems(node: str, hosts: Iterable[ActorHost], ledgers: Iterable[ActorLedger]) -> Iterator[Problem]:
+def actor_problems(node: str, hosts: Iterable[ActorHost], stores: Iterable[ActorStore]) -> Iterator[Problem]:
     """Yield one problem for each class and condition. It names the last actor that had the condition."""
     for host in hosts:
         name = host.declared.name
-        for kind, (actor, detail, at) in host.troubles.items():
+        for kind, (actor, detail, at) in host.incidents.items():
             window_s, window = (3600.0, "hour") if kind in _WARNINGS else (_WINDOW_S, "minute")
             if host.loop.time() - at < window_s:
                 yield Problem(
@@ -64,10 +64,10 @@ def actor_problems(node: str, hosts: Iterable[ActorHost], ledgers: Iterable[Acto
                     service=name,
                 )
     found: dict[str, tuple[str, str, float]] = {}
-    for ledger in ledgers:
-        for actor, error in ledger.failing.items():
+    for store in stores:
+        for actor, error in store.failing.items():
             found[actor.partition("/")[0]] = f"An alarm of actor {actor} has failed, and will run again", error, 0.0
-        for name, (reason, since) in ledger.overdue.items():
+        for name, (reason, since) in store.overdue.items():
             found[name] = f"Alarms of the actor class {name} are due, and no node runs them", reason, since
     for name, (sentence, reason, since) in found.items():
         look = f"fdn actor ls {name}"

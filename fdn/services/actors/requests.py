@@ -5,21 +5,21 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from fdn.parts import ADMIN, Permission
-from fdn.port import Request, request
 from fdn.services.actors.messages import ActorRedirect, CallOutcome
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
     "ActorInfo",
     "ActorList",
-    "DirectActor",
+    "ControlActor",
     "FindActorClass",
     "HeldActors",
     "HostSummary",
     "ListActors",
     "MoveActor",
-    "PassActorRequest",
     "ProbeActors",
     "ReadActorStates",
+    "RelayActorRequest",
     "SavedStates",
     "ShowActor",
     "StopActor",
@@ -172,7 +172,7 @@ class HeldActors(Request[HostSummary]):
 
 
 @request("fdn.actors.direct", ADMIN, "never")
-class DirectActor(Request[CallOutcome | ActorRedirect]):
+class ControlActor(Request[CallOutcome | ActorRedirect]):
     """A control request for one actor. A node with the class's code routes it to the actor's holder.
 
     Attributes:
@@ -209,7 +209,7 @@ class ProbeActors(Request[list[str]]):
 
 
 @request("fdn.actors.pass", ADMIN, "never")
-class PassActorRequest(Request[Any]):
+class RelayActorRequest(Request[Any]):
     """Relays the request named `passed` along `path`, to a member that the sender cannot reach directly."""
 
     path: Annotated[list[str], msgspec.Meta(min_length=1, max_length=16)]

@@ -22,17 +22,17 @@ import msgspec.inspect
 
 from fdn.coordination.key_value.results import PLAIN_TYPES
 from fdn.messages.attachments import on_ext_writable
-from fdn.messages.descriptions import bare_type, type_at
 from fdn.messages.encoding import are_equal, encode_fields
-from fdn.messages.models import load_stored, revealed, stand_in_for
 from fdn.messages.payloads import PLAIN
+from fdn.messages.pydantic_models import load_stored, reveal_secrets, stand_in_for
+from fdn.messages.type_descriptions import bare_type, type_at
 from fdn.messages.unset_fields import is_model_instance
 from fdn.services.actors.messages import pack
 from fdn.values.unset_marks import SCALARS, copy_marks
 
 __all__ = ("SCALARS", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
 
-_UNFIT: Final = (TypeError, ValueError, OverflowError, RuntimeError)
+_ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RuntimeError)
 _TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _SEQUENCES: Final = (list, tuple, set, frozenset, collections.deque)
 _MAPPINGS: Final = (dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
@@ -125,15 +125,15 @@ def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str,
 def _describe_mapping(value: dict[Any, Any], copy: dict[Any, Any], path: str, losses: list[str]) -> TypeNote:
     note = TypeNote()
     if len(value) != len(copy) or not _are_scalars(value, value.values(), copy.values()):
-        twins = {pack(key): key for key in copy}
+        decoded_keys = {pack(key): key for key in copy}
         for key, item in value.items():
-            if (twin := twins.get(pack(key), key if key in copy else _ABSENT)) is _ABSENT:
+            if (decoded := decoded_keys.get(pack(key), key if key in copy else _ABSENT)) is _ABSENT:
                 losses.append(f"{path}[{key!r:.40}] is not kept")
                 continue
-            if found := describe(key, twin, f"a key of {path}", losses):
-                note.keys[pack(twin)] = found
-            if found := describe(item, copy[twin], f"{path}[{key!r:.40}]", losses):
-                note.parts[_place(twin)] = found
+            if found := describe(key, decoded, f"a key of {path}", losses):
+                note.keys[pack(decoded)] = found
+            if found := describe(item, copy[decoded], f"{path}[{key!r:.40}]", losses):
+                note.parts[_part_key(decoded)] = found
     if type(value) is collections.OrderedDict and (order := [*map(pack, value)]) != [*map(pack, copy)]:
         note.kind, note.detail = _NAMES[collections.OrderedDict], order
     elif type(value) is collections.defaultdict and (factory := value.default_factory) is not None:
@@ -151,8 +151,8 @@ def _describe_sequence(value: Any, copy: Any, path: str, losses: list[str]) -> T
         if not _are_scalars(value, copy):
             note.keys = _describe_mapping(dict.fromkeys(value), dict.fromkeys(copy), path, losses).keys
     elif not _are_scalars(value, copy):
-        for index, (item, twin) in enumerate(zip(value, copy, strict=False)):
-            if found := describe(item, twin, f"{path}[{index}]", losses):
+        for index, (item, decoded) in enumerate(zip(value, copy, strict=False)):
+            if found := describe(item, decoded, f"{path}[{index}]", losses):
                 note.parts[index] = found
     if isinstance(value, collections.deque) and value.maxlen is not None:
         note.kind, note.detail = _NAMES[collections.deque], value.maxlen
@@ -164,17 +164,17 @@ def _describe_attributes(value: Any, copy: Any, path: str, losses: list[str]) ->
     fields: Any = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ())
     others: Any = () if value is copy else getattr(value, "__dict__", None) or getattr(kind, "__slots__", ())
     for name in dict.fromkeys((*fields, *(it for it in others if it[:2] != "__"))):
-        item, twin = getattr(value, name, _ABSENT), getattr(copy, name, _ABSENT)
-        if twin is _ABSENT and item is not _ABSENT:
+        item, decoded = getattr(value, name, _ABSENT), getattr(copy, name, _ABSENT)
+        if decoded is _ABSENT and item is not _ABSENT:
             losses.append(f"{path}.{name} is no field of {kind.__name__}, and is not kept")
-        elif item is twin or (name[0] == "_" and name not in fields):
+        elif item is decoded or (name[0] == "_" and name not in fields):
             continue
-        elif found := describe(item, twin, f"{path}.{name}", losses):
+        elif found := describe(item, decoded, f"{path}.{name}", losses):
             parts[name] = found
     return parts
 
 
-def _place(key: Any) -> str | bytes:
+def _part_key(key: Any) -> str | bytes:
     """Return the key in `TypeNote.parts` for a mapping's key."""
     return key if type(key) is str else pack(key)
 
@@ -219,7 +219,7 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
 
     parts, keys = dict(note.parts), dict(note.keys)
     if isinstance(copy, dict):
-        items = [(part(key, pack(key), keys), part(item, _place(key), parts)) for key, item in copy.items()]
+        items = [(part(key, pack(key), keys), part(item, _part_key(key), parts)) for key, item in copy.items()]
         copy.clear()
         for key, item in items:
             copy[key] = item
@@ -257,13 +257,15 @@ def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
 def _describe_model(model: Any, copy: Any, path: str, losses: list[str]) -> TypeNote:
     note = TypeNote()
     for name, info in type(model).model_fields.items():
-        item, twin = vars(model).get(name), vars(copy).get(name)
-        if (info.exclude and name in model.model_fields_set) or not _is_kept(item, twin, info):
-            if (held := _held(model, name)) is not None:
+        item, decoded = vars(model).get(name), vars(copy).get(name)
+        if (info.exclude and name in model.model_fields_set) or not _is_preserved(item, decoded, info):
+            if (held := _encode_held(model, name)) is not None:
                 note.held[name] = held
             else:
                 losses.append(f"{path}.{name} is not kept, because MessagePack cannot hold it")
-        elif item is not twin and (found := describe(item, twin, f"{path}.{name}", [] if info.exclude else losses)):
+        elif item is not decoded and (
+            found := describe(item, decoded, f"{path}.{name}", [] if info.exclude else losses)
+        ):
             note.parts[name] = found
         if info.serialization_alias and (name in note.held or name in note.parts):
             note.aliases[name] = info.serialization_alias
@@ -272,22 +274,22 @@ def _describe_model(model: Any, copy: Any, path: str, losses: list[str]) -> Type
     return note
 
 
-def _is_kept(item: Any, twin: Any, info: Any = None) -> bool:
+def _is_preserved(item: Any, decoded: Any, info: Any = None) -> bool:
     """Return whether the decoded copy of a field preserves its content. A nested model gets a note of its own."""
     if info is not None and info.exclude:  # its default factory may return another value at the next load
-        return info.default_factory is None and are_equal(item, twin)
-    if is_model_instance(twin) or are_equal(item, twin):
+        return info.default_factory is None and are_equal(item, decoded)
+    if is_model_instance(decoded) or are_equal(item, decoded):
         return True
-    if isinstance(item, list | tuple) and isinstance(twin, list | tuple):
-        return len(item) == len(twin) and all(map(_is_kept, item, twin))
-    if isinstance(item, dict) and isinstance(twin, dict) and item.keys() == twin.keys():
-        return all(_is_kept(it, twin[key]) for key, it in item.items())
-    with contextlib.suppress(*_UNFIT):
-        return encode_fields(revealed(item)) == encode_fields(revealed(twin))
+    if isinstance(item, list | tuple) and isinstance(decoded, list | tuple):
+        return len(item) == len(decoded) and all(map(_is_preserved, item, decoded))
+    if isinstance(item, dict) and isinstance(decoded, dict) and item.keys() == decoded.keys():
+        return all(_is_preserved(it, decoded[key]) for key, it in item.items())
+    with contextlib.suppress(*_ENCODING_ERRORS):
+        return encode_fields(reveal_secrets(item)) == encode_fields(reveal_secrets(decoded))
     return False
 
 
-def _held(model: Any, name: str) -> HeldField | None:
+def _encode_held(model: Any, name: str) -> HeldField | None:
     """Return an encoding from which a field decodes to an equal value, or None if there is none.
 
     The details of a loss are not reported, because they may contain a key of a secret value.
@@ -296,16 +298,16 @@ def _held(model: Any, name: str) -> HeldField | None:
     if isinstance(item, Iterator):  # such as an open file, which pydantic's encoder would exhaust
         return None
     for is_typed in (False, True):
-        with contextlib.suppress(*_UNFIT):
-            held = HeldField(encode_fields(revealed(item)), is_typed, name in model.model_fields_set)
+        with contextlib.suppress(*_ENCODING_ERRORS):
+            held = HeldField(encode_fields(reveal_secrets(item)), is_typed, name in model.model_fields_set)
             losses: list[str] = []
-            held.note = describe(item, _released(held, model.__class__, name), "", losses)
-            if not losses and are_equal(_released(held, model.__class__, name), item):
+            held.note = describe(item, _decode_held(held, model.__class__, name), "", losses)
+            if not losses and are_equal(_decode_held(held, model.__class__, name), item):
                 return held
     return None
 
 
-def _released(held: HeldField, model: Any, name: str) -> Any:
+def _decode_held(held: HeldField, model: Any, name: str) -> Any:
     """Decode a held value for the field `name` of the class `model`."""
     value = decode_writable(held.packed)
     if held.is_typed:
@@ -326,7 +328,7 @@ def _restore_held(model: Any, note: TypeNote, path: str, losses: list[str]) -> N
         if not is_model_instance(model) or name not in type(model).model_fields:
             losses.append(f"{path}.{name} is no field of a model, so its excluded or masked value is not kept")
             continue
-        vars(model)[name] = _released(held, model.__class__, name)
+        vars(model)[name] = _decode_held(held, model.__class__, name)
         if held.is_set:
             model.model_fields_set.add(name)
 

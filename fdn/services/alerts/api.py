@@ -3,14 +3,14 @@
 from collections.abc import AsyncIterator
 from typing import Final
 
-from fdn.handle import Handle
-from fdn.port import Port
-from fdn.problems import ProblemList
-from fdn.repetition import repeat
 from fdn.services.alerts.requests import (
     ListProblems,
 )
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.retry import with_retries
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.problems import ProblemList
 
 __all__ = ("ProblemReader",)
 
@@ -27,7 +27,7 @@ class ProblemReader(Handle):
     async def ls(self, *, timeout: Duration | None = None) -> ProblemList:
         """Return the current problems, the worst first. The result is falsy while the cluster is healthy."""
         wait_s = min(_WAIT_MAX_S, 0.8 * self._port.node_timeout_s(to_seconds("timeout", timeout)))
-        return await self._port.ask(ListProblems(wait_s), timeout)
+        return await self._port.send_request(ListProblems(wait_s), timeout)
 
     async def watch(self, *, interval: Duration = 1.0) -> AsyncIterator[ProblemList]:
         """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert.
@@ -41,9 +41,9 @@ class ProblemReader(Handle):
         interval_s, known = to_seconds("interval", interval, required=True), None
         found = await self.ls()
         while True:
-            shape = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
-            if shape != known:
-                known = shape
+            fingerprint = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
+            if fingerprint != known:
+                known = fingerprint
                 yield found
             await self._port.sleep(interval_s)
-            found = await repeat(self.ls, interval_s, tries_max=_FAILURES_MAX, is_read=True, clock=self._port)
+            found = await with_retries(self.ls, interval_s, tries_max=_FAILURES_MAX, is_read=True, clock=self._port)

@@ -5,7 +5,7 @@ Rules are settings of a node, so a restore cannot put them in force. It names th
 
 from collections.abc import AsyncIterator
 
-from fdn.coordination.backup import RowsBackup
+from fdn.coordination.backup import MetadataBackup
 from fdn.errors import ConfigError
 from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.transports.offload import offload
@@ -14,7 +14,7 @@ from fdn.values.text_files import read_text
 __all__ = ("AlertsBackup",)
 
 
-class AlertsBackup(RowsBackup):
+class AlertsBackup(MetadataBackup):
     """Backs up the alerts' metadata records, plus one record of the kind `rules`.
 
     That record has one entry for each rule, pattern and rules file. The entry's key is the name of the setting:
@@ -37,7 +37,7 @@ class AlertsBackup(RowsBackup):
             if (key, text) not in present:
                 self.run.notes.append(f"no node has this in alerts.{key}; add it to the settings: {text}")
 
-    async def answer(self, verb: str, payload: object) -> list[tuple[str, str]]:
+    async def handle_request(self, verb: str, payload: object) -> list[tuple[str, str]]:
         """Return this node's rules as (setting name, text) pairs. An unreadable rules file becomes a comment."""
         settings = self.kernel.settings.section(self.part)
         rules = [(key, text) for key in ("rules", "patterns") for text in getattr(settings, key)]

@@ -4,10 +4,10 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.trends import ResourceTrend
 from fdn.values.units import format_duration
+from fdn.warnings.problems import Problem
 
 __all__ = ("EarlyWarnings",)
 
@@ -58,19 +58,19 @@ class EarlyWarnings:
         self._links = _Trends(lambda: ResourceTrend(_LINK_LEVEL_MIN))
         self._announced: set[str] = set()  # peers whose link has a reported forecast
 
-    def of_mailboxes(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
+    def check_mailboxes(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
         """Record the used share of each service's mailbox, and yield a problem for each one that is filling."""
         for name, left_s, trend in self._mailboxes.rising(shares, now):
             outcome = "a full mailbox refuses calls and drops casts"
-            yield self._backlog("mailbox", name, shares[name], left_s, trend, outcome, service=name)
+            yield self._backlog_problem("mailbox", name, shares[name], left_s, trend, outcome, service=name)
 
-    def of_subscriptions(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
+    def check_subscriptions(self, shares: Mapping[str, float], now: float) -> Iterator[Problem]:
         """Record the used share of each subscription's queue by pattern, and yield a problem for each filling one."""
         for name, left_s, trend in self._subscriptions.rising(shares, now):
             outcome = "a full queue drops events or holds up their publishers"
-            yield self._backlog("event queue", name, shares[name], left_s, trend, outcome)
+            yield self._backlog_problem("event queue", name, shares[name], left_s, trend, outcome)
 
-    def of_links(self, round_trips_s: Mapping[str, float], limit_s: float, now: float) -> Iterator[Problem]:
+    def check_links(self, round_trips_s: Mapping[str, float], limit_s: float, now: float) -> Iterator[Problem]:
         """Record the round-trip time to each member, and yield a problem for each link that is degrading.
 
         Args:
@@ -97,7 +97,7 @@ class EarlyWarnings:
                 hold_s=0.0 if peer in self._announced else _LINK_HOLD_S,
             )
 
-    def _backlog(
+    def _backlog_problem(
         self, noun: str, name: str, share: float, left_s: float, trend: ResourceTrend, outcome: str, service: str = ""
     ) -> Problem:
         when = f"will be full in about {rough_duration(left_s)}" if left_s else "has filled up"

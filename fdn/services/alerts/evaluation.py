@@ -12,17 +12,17 @@ import msgspec
 
 from fdn.errors import Error
 from fdn.events.patterns.sentences import AmbiguousSentence
-from fdn.problems import Problem
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.part import Part
 from fdn.services.alerts import outages
-from fdn.services.alerts.board import ProblemBoard
-from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger, finding_of
-from fdn.services.alerts.matches import PatternAlerts
-from fdn.services.alerts.requests import NEWS
+from fdn.services.alerts.alert_ledger import Alert, AlertFinding, AlertLedger, finding_of
+from fdn.services.alerts.pattern_alerts import PatternAlerts
+from fdn.services.alerts.problem_collector import ProblemCollector
+from fdn.services.alerts.requests import HEALING_ACTION
 from fdn.services.alerts.rules import MetricRule, load_rules
 from fdn.services.alerts.settings import KINDS, AlertSettings
 from fdn.services.metrics.part import MetricsPart
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
     from fdn.services.alerts.part import AlertsPart
@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 2.0
 _QUERIES_MAX: Final = 8  # concurrent metric queries
 _MEASURED: Final = ("error_budget", "service_slow")  # only the members that reported these can show that they ended
-_Judgement = tuple[list[AlertFinding], Callable[[Alert], bool]]
+_RuleResult = tuple[list[AlertFinding], Callable[[Alert], bool]]
 
 
 class AlertEvaluator:
@@ -47,7 +47,7 @@ class AlertEvaluator:
     """
 
     def __init__(self, part: Part, settings: AlertSettings) -> None:
-        self.board: ProblemBoard = cast("AlertsPart", part).board
+        self.collector: ProblemCollector = cast("AlertsPart", part).collector
         self._kernel = part.kernel
         self._settings = settings
         self.problems: dict[str, str] = {}
@@ -55,15 +55,15 @@ class AlertEvaluator:
         self._rules, patterns = load_rules(settings, self._on_ambiguous)
         self.patterns = [PatternAlerts(entry, pattern, settings) for entry, pattern in patterns]
         self._queries = asyncio.Semaphore(_QUERIES_MAX)
-        self._judged: dict[str, _Judgement] = {}
+        self._results: dict[str, _RuleResult] = {}
 
     async def collect(self, ledger: AlertLedger) -> None:
         """Read the vitals, the rules' metrics and the patterns' matches."""
         # an on-demand evaluator has not seen earlier services
         if not ledger.services and not self._settings.may_notify:
-            ledger.services = self.board.recalled_services()
-        outages.remember_services(ledger.services, self.board.instances(), _gone_services(ledger))
-        vitals = self.board.read_vitals(list(ledger.services))
+            ledger.services = self.collector.services_from_journal()
+        outages.remember_services(ledger.services, self.collector.instances(), _gone_services(ledger))
+        vitals = self.collector.read_vitals(list(ledger.services))
         await asyncio.gather(vitals, *map(self._read_rule, self._rules), *map(self._read_pattern, self.patterns))
 
     def apply(self, ledger: AlertLedger) -> float:
@@ -71,14 +71,14 @@ class AlertEvaluator:
         settings, view, now = self._settings, self._kernel.control.last_view, self._kernel.wall()
         members = outages.members_by_name(view)
         gone_s = settings.gone_s if settings.may_notify else 0.0  # on demand, an operator is waiting for the result
-        problems = self.board.judge(ledger.services, _gone_services(ledger), gone_s)
+        problems = self.collector.find_problems(ledger.services, _gone_services(ledger), gone_s)
         found = [
             finding_of(each, settings.worse_s if each.hold_s is None else each.hold_s)
             for each in problems
             # the unreachable nodes raise their own alerts
             if each.kind != "partition" and settings.alerts_for(each.kind, each.level)
         ]
-        found += [each for findings, _ in self._judged.values() for each in findings]
+        found += [each for findings, _ in self._results.values() for each in findings]
         ids = {each.id for each in problems}
 
         def is_unknown(alert: Alert) -> bool:
@@ -86,8 +86,8 @@ class AlertEvaluator:
             sources = tuple(name for name in alert.sources if name not in members or members[name].status != "left")
             if alert.sources and not sources:
                 return f"service_gone:{alert.service}" in ids
-            if alert.is_rule and alert.name in self._judged:
-                return self._judged[alert.name][1](msgspec.structs.replace(alert, sources=sources))
+            if alert.is_rule and alert.name in self._results:
+                return self._results[alert.name][1](msgspec.structs.replace(alert, sources=sources))
             if alert.is_rule and alert.name not in KINDS:  # this node lacks the rule, but the next notifier may have it
                 return True
             if alert.name == "node_gone":
@@ -98,13 +98,13 @@ class AlertEvaluator:
                 return True
             if alert.name not in _MEASURED:  # another member takes over the reports of a dead leader or witness
                 sources = tuple(
-                    it for it in sources if it == alert.node or self.board.missing.get(it, "dead") != "dead"
+                    it for it in sources if it == alert.node or self.collector.missing.get(it, "dead") != "dead"
                 )
-            return f"service_gone:{alert.service}" in ids or not self.board.vitals.keys() >= set(sources)
+            return f"service_gone:{alert.service}" in ids or not self.collector.vitals.keys() >= set(sources)
 
         ledger.update(found, is_unknown, now, settings)
-        for news in self.board.news if NEWS not in settings.quiet else ():
-            ledger.tell(finding_of(news, 0.0).alert, news.since, now, settings.history_max)
+        for action in self.collector.healing_actions if HEALING_ACTION not in settings.quiet else ():
+            ledger.notify_once(finding_of(action, 0.0).alert, action.since, now, settings.history_max)
         waits = (ledger.alerts[it.alert.id].since + it.hold_s - now for it in found if it.alert.id in ledger.alerts)
         return min([settings.interval_s, *(wait_s + 0.01 for wait_s in waits if wait_s > 0)])
 
@@ -112,23 +112,25 @@ class AlertEvaluator:
         try:
             async with self._queries:
                 result = await (await self._kernel.load(MetricsPart)).query(rule.query)
-            found, seen = rule.judge(result.series)
+            found, seen = rule.evaluate(result.series)
         except Error as error:
-            self._note(rule.entry.name, ([], lambda alert: True), error.message)
+            self._store_result(rule.entry.name, ([], lambda alert: True), error.message)
             return
 
         def is_unknown(alert: Alert) -> bool:
-            return not (set(alert.sources) <= set(result.answered) and (alert.id in seen or rule.counts))
+            return not (set(alert.sources) <= set(result.answered) and (alert.id in seen or rule.is_zero_if_absent))
 
         metric, labels = rule.query.names[0], ", ".join(rule.unknown_labels(list(result.series)))
         problem = labels and f"no series of {metric} has the label {labels}"
-        self._note(rule.entry.name, (found, is_unknown), problem if seen else f"no series of {metric} matches")
+        self._store_result(rule.entry.name, (found, is_unknown), problem if seen else f"no series of {metric} matches")
 
     async def _read_pattern(self, pattern: PatternAlerts) -> None:
         try:
-            self._note(pattern.entry.name, await run_on(self._kernel.loop, pattern.judge, _TIMEOUT_S), pattern.problem)
+            self._store_result(
+                pattern.entry.name, await run_on(self._kernel.loop, pattern.evaluate, _TIMEOUT_S), pattern.problem
+            )
         except (TimeoutError, RuntimeError):
-            self._note(pattern.entry.name, ([], lambda alert: True), "the notifier's event loop is blocked")
+            self._store_result(pattern.entry.name, ([], lambda alert: True), "the notifier's event loop is blocked")
 
     def _on_ambiguous(self, name: str, error: AmbiguousSentence) -> None:
         """Log an ambiguous rule or pattern. If it has no fallback reading, also report it as a problem."""
@@ -142,9 +144,9 @@ class AlertEvaluator:
                 Problem(kind="rule_refused", subject=name, sentence=sentence, reason=error.message, look=look)
             )
 
-    def _note(self, name: str, judgement: _Judgement, problem: str) -> None:
+    def _store_result(self, name: str, result: _RuleResult, problem: str) -> None:
         """Store the result of a rule or pattern. `problem` is the reason why it cannot fire, or empty."""
-        self._judged[name] = judgement
+        self._results[name] = result
         if self.problems.pop(name, "") != problem and problem:
             _log.warning("the alert %s cannot fire: %s", name, problem, extra={"alert": name})
         if problem:

@@ -15,15 +15,15 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final
 
-from fdn.background import done_within, start_task, stop_task
 from fdn.errors import Conflict, Error
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
-from fdn.services.alerts.delivery import AlertDelivery
+from fdn.scopes.background import done_within, start_task, stop_task
 from fdn.services.alerts.evaluation import AlertEvaluator
+from fdn.services.alerts.ledger_store import LedgerStore
+from fdn.services.alerts.notification_delivery import AlertDelivery
 from fdn.services.alerts.roles import NotifierRole, succession
 from fdn.services.alerts.settings import AlertSettings
-from fdn.services.alerts.store import LedgerStore
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 __all__ = ("Notifier",)
 
 _log = logging.getLogger(__name__)
-_COPIES: Final = 5  # nodes that keep a replica of the ledger
+_REPLICAS: Final = 5  # nodes that keep a replica of the ledger
 _MATCHERS: Final = 2  # nodes that match patterns, so that open windows survive the notifier's death
 _GAP_S: Final = 1.0  # least time between two evaluations, however often the cluster changes
 # least time between a standby's reads; short, because it has only its replica once the majority is lost
-_FOLLOW_S: Final = 0.05
-_PATIENCE_S: Final = 5.0  # time without a majority before a node notifies without the lease; an election takes less
+_STANDBY_GAP_S: Final = 0.05
+_GRACE_PERIOD_S: Final = 5.0  # time without a majority before a node notifies without the lease; an election takes less
 
 
 class Notifier:
@@ -45,7 +45,7 @@ class Notifier:
     Attributes:
         role: None while the loop does not run.
         evaluated_at: The wall time of this node's last evaluation, or 0.
-        has_looked: Set when the first round has ended.
+        first_round_done: Set when the first round has ended.
 
     Raises:
         ConfigError: An output, a rule or a pattern is invalid.
@@ -56,9 +56,11 @@ class Notifier:
         self.kernel = kernel = part.kernel
         self.settings = settings
         self._me = kernel.identity.node
-        self._run = f"{self._me}/{kernel.identity.generation}"
+        self._run_id = f"{self._me}/{kernel.identity.generation}"
         self.store = LedgerStore(
-            self._me, functools.partial(kernel.control.ask, self._me), lambda: kernel.identity.may_write("0.3.0")
+            self._me,
+            functools.partial(kernel.control.send_request, self._me),
+            lambda: kernel.identity.may_write("0.3.0"),
         )
         self.evaluator = AlertEvaluator(part, settings)
         self.delivery = AlertDelivery(self.store, settings, kernel.settings.cluster, kernel.wall)
@@ -70,35 +72,35 @@ class Notifier:
         self._record = b""
         self._others: dict[str, bytes] = {}
         self._others_read: dict[str, bytes] = {}
-        self._shape: object = None
+        self._fingerprint: object = None
         self._failing_since = math.inf
         self._ends_at = 0.0
         self.role: NotifierRole | None = None
         self.evaluated_at = 0.0
-        self.has_looked = asyncio.Event()
+        self.first_round_done = asyncio.Event()
 
     def begin(self) -> None:
         """Start the loop, or extend it. It runs forever on a node that may notify, and otherwise for `watch_s`."""
         self._ends_at = math.inf if self.settings.may_notify else self._now() + self.settings.watch_s
         if self._task is None or (self._task.done() and not self._task.cancelled()):
-            self.has_looked.clear()
+            self.first_round_done.clear()
             self.on_view(self.kernel.control.last_view)
-            self._become(NotifierRole.STANDBY if self.settings.may_notify else NotifierRole.WATCHER)
+            self._set_role(NotifierRole.STANDBY if self.settings.may_notify else NotifierRole.WATCHER)
             self._task = start_task(self._loop(), name="fdn-alerts", context=contextvars.Context())
 
-    async def close(self, patience_s: float = 0.0) -> None:
-        """Stop the loop. A delivery in flight gets `patience_s` to finish. Idempotent."""
+    async def close(self, timeout_s: float = 0.0) -> None:
+        """Stop the loop. A delivery in flight gets `timeout_s` to finish. Idempotent."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(patience_s), self._sending:
+            async with asyncio.timeout(timeout_s), self._sending:
                 pass
         await stop_task(self._task)
-        self._match(wanted=False)
+        self._set_matching(wanted=False)
 
     def on_view(self, view: View) -> None:
         """Start a round early if a member has joined or gone, or another node's role or revision has changed."""
         self._others = {node: record for node, record in self._part.records(view).items() if node != self._me}
-        if (shape := (self._others, set(view.offers))) != self._shape:
-            self._shape = shape
+        if (fingerprint := (self._others, set(view.offers))) != self._fingerprint:
+            self._fingerprint = fingerprint
             self._woken.set()
 
     async def commit(self, known: set[str]) -> None:
@@ -115,25 +117,25 @@ class Notifier:
             except Exception:
                 _log.exception("an evaluation of the alerts failed")
                 wait_s = self.settings.interval_s
-            self.has_looked.set()
+            self.first_round_done.set()
             is_following = self.role is NotifierRole.STANDBY and wait_s > 0
-            gap_s = _FOLLOW_S if is_following else min(_GAP_S, self.settings.interval_s)
+            gap_s = _STANDBY_GAP_S if is_following else min(_GAP_S, self.settings.interval_s)
             await asyncio.sleep(gap_s)
             await done_within(wait_s - gap_s, self._woken.wait())
-        self._match(wanted=False)
-        self._become(None)
+        self._set_matching(wanted=False)
+        self._set_role(None)
 
     async def _round(self) -> float:
         """Update this node's role, and evaluate and deliver unless it is a standby. Return the seconds to wait."""
         rank = succession(self._others | {self._me: self._record}).index(self._me)
-        self._match(wanted=rank < _MATCHERS)
+        self._set_matching(wanted=rank < _MATCHERS)
         if self.role is NotifierRole.WATCHER:
             if rank:
                 self._ends_at = 0.0
                 return 0.0
-        elif rank >= _COPIES and self.role is NotifierRole.STANDBY and not self.store.is_dirty:
+        elif rank >= _REPLICAS and self.role is NotifierRole.STANDBY and not self.store.is_dirty:
             return self.settings.interval_s
-        elif not await self._settle_role(is_first=rank == 0):
+        elif not await self._update_role(is_first=rank == 0):
             return 0.0
         if self.role is NotifierRole.STANDBY:
             return self.settings.interval_s
@@ -142,14 +144,14 @@ class Notifier:
             known = set(self.store.ledger.history)
             wait_s = self.evaluator.apply(self.store.ledger)
             self.evaluated_at = self.kernel.wall()
-            self.store.ledger.claim(self.kernel.identity.name, self._run, is_alone=self.role is NotifierRole.ALONE)
+            self.store.ledger.claim(self.kernel.identity.name, self._run_id, is_alone=self.role is NotifierRole.ALONE)
             self._write_journal(known)
             if not await self._save():
                 return 0.0
-            await self.delivery.deliver(self._run, self._save)
-            return self.delivery.resume_s(wait_s) if await self._save() else 0.0
+            await self.delivery.deliver(self._run_id, self._save)
+            return self.delivery.next_wait_s(wait_s) if await self._save() else 0.0
 
-    async def _settle_role(self, *, is_first: bool) -> bool:
+    async def _update_role(self, *, is_first: bool) -> bool:
         """Read the lease, take it if it is free and this node is first in `succession`, and set the role.
 
         Returns:
@@ -157,28 +159,28 @@ class Notifier:
         """
         store, others = self.store, self._others
         try:
-            await store.read(whole=others != self._others_read)
+            await store.read(with_ledger=others != self._others_read)
             self._others_read = others
             # `offers` has one key for each living member
-            is_free = store.holder not in self.kernel.control.last_view.offers
-            holds = store.holder == self._me or (is_free and is_first)
-            if store.is_dirty or (holds and store.holder != self._me):
+            is_free = store.lease_holder not in self.kernel.control.last_view.offers
+            holds = store.lease_holder == self._me or (is_free and is_first)
+            if store.is_dirty or (holds and store.lease_holder != self._me):
                 await store.write(lease=holds)
         except Conflict:
             return False
         except Error as error:
             self._failing_since = min(self._failing_since, self._now())
-            if self._now() - self._failing_since < _PATIENCE_S:
+            if self._now() - self._failing_since < _GRACE_PERIOD_S:
                 return False
             if is_first and self.role is not NotifierRole.ALONE:
                 _log.warning("this node sends alerts without the lease, perhaps twice: %s", error)
-                await store.read_replica()
-            self._become(NotifierRole.ALONE if is_first else NotifierRole.STANDBY)
+                await store.read_local()
+            self._set_role(NotifierRole.ALONE if is_first else NotifierRole.STANDBY)
             return True
         self._failing_since = math.inf
         if holds and self.role is not NotifierRole.HOLDER:
             _log.info("this node is the notifier of alerts")
-        self._become(NotifierRole.HOLDER if holds else NotifierRole.STANDBY)
+        self._set_role(NotifierRole.HOLDER if holds else NotifierRole.STANDBY)
         return True
 
     async def _save(self) -> bool:
@@ -188,24 +190,24 @@ class Notifier:
         for event in self.store.ledger.trim(self.settings.history_max):
             _log.error("the notification of %s was dropped: too many wait for an output", event.alert.id)
         if self.role is NotifierRole.HOLDER:
-            if self.store.holder != self._me:
+            if self.store.lease_holder != self._me:
                 return False
             try:
                 await self.store.write(lease=True)
             except Error:  # the next round finds out why
                 return False
-            self._become(self.role)
+            self._set_role(self.role)
         return True
 
-    def _become(self, role: NotifierRole | None) -> None:
+    def _set_role(self, role: NotifierRole | None) -> None:
         """Set the role, and gossip it together with the revision of this node's last write."""
         self.role = role
-        record = b"" if role is None else bytes([role]) + (self.store.written % 2**32).to_bytes(4)
+        record = b"" if role is None else bytes([role]) + (self.store.written_revision % 2**32).to_bytes(4)
         if record != self._record:
             self._record = record
             self._part.publish_record(record)
 
-    def _match(self, *, wanted: bool) -> None:
+    def _set_matching(self, *, wanted: bool) -> None:
         """Start or stop matching the event patterns on the user's loop."""
         kernel = self.kernel
         if wanted and not self._matching:

@@ -8,15 +8,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from fdn.messages.offers import decode_offers
-from fdn.problems import Problem
-from fdn.registry.instance import Health, Instance, instance_of, why_not
+from fdn.registry.instance import Health, Instance, instance_of, unavailable_reason
 from fdn.runtime.membership.view import Member, NodeState, View
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.alerts.vitals import Vitals, broken_callees
+from fdn.services.alerts.vitals import Vitals, callee_problem_ids
+from fdn.warnings.problems import Problem
 
 __all__ = (
-    "consensus_dangers",
-    "crashes_behind",
+    "consensus_problems",
+    "crash_causes",
+    "escalate_causes",
     "gone_nodes",
     "gone_services",
     "halted_nodes",
@@ -26,13 +27,12 @@ __all__ = (
     "members_by_name",
     "remember_services",
     "unwell_nodes",
-    "with_levels_of_effects",
 )
 
 _STATUSES: Final = ("dead", "left", "suspect", "alive")  # among members with one name, the later status wins
 _HOSTS_MAX: Final = 3
 _SERVICES_MAX: Final = 1000
-_NOTICED_S: Final = 15.0  # errors may seem this much older than the halt that causes them
+_DETECTION_DELAY_S: Final = 15.0  # errors may seem this much older than the halt that causes them
 _Instances = Mapping[str, list[Instance]]
 
 
@@ -58,13 +58,13 @@ def remember_services(
 
     If the table is full, a service without instances and without an open alert is evicted.
     """
-    spare = [name for name in services if name not in instances and name not in alerting]
+    evictable = [name for name in services if name not in instances and name not in alerting]
     for name, found in instances.items():
         if hosts := sorted(each.node_name for each in found if each.is_well):
             if name not in services and len(services) >= _SERVICES_MAX:
-                if not spare:
+                if not evictable:
                     continue
-                del services[spare.pop(0)]
+                del services[evictable.pop(0)]
             services[name] = tuple(hosts[:_HOSTS_MAX])
 
 
@@ -124,7 +124,7 @@ def gone_nodes(
         )
 
 
-def crashes_behind(problems: Sequence[Problem], crashes: Mapping[str, float], now: float) -> Iterator[Problem]:
+def crash_causes(problems: Sequence[Problem], crashes: Mapping[str, float], now: float) -> Iterator[Problem]:
     """Yield `node_unwell` for each restarted member whose crash explains one of `problems`.
 
     `crashes` has the time of each restart, by member name.
@@ -162,7 +162,7 @@ def unwell_nodes(
         yield Problem(
             kind="partition",
             level="critical" if any(members[name].status == "dead" for name in cut_off) else "notice",
-            sentence=f"{me} cannot reach {_listed(cut_off)}: a partition, or their hosts stand still",
+            sentence=f"{me} cannot reach {_join_names(cut_off)}: a partition, or their hosts stand still",
             reason="these nodes neither answer nor refuse connections",
             look=f"fdn why {cut_off[0]}",
             numbers={"unreachable_nodes": len(cut_off)},
@@ -205,7 +205,7 @@ def halted_nodes(
     return [it.node for it in found if it.node and since.get(it.id, after) >= after]
 
 
-def with_levels_of_effects(problems: Sequence[Problem]) -> list[Problem]:
+def escalate_causes(problems: Sequence[Problem]) -> list[Problem]:
     """Raise `node_unwell` to critical where it explains critical errors, so that it is listed as their cause.
 
     Errors that began well before the member's problem do not count.
@@ -216,7 +216,7 @@ def with_levels_of_effects(problems: Sequence[Problem]) -> list[Problem]:
         for it in problems
         if it.kind == "error_budget" and it.level == "critical"
         for cause in it.causes
-        if cause in began and began[cause] - it.since < _NOTICED_S
+        if cause in began and began[cause] - it.since < _DETECTION_DELAY_S
     }
     return [replace(it, level="critical") if it.id in blamed else it for it in problems]
 
@@ -243,9 +243,9 @@ def gone_services(
         found = instances.get(name, ())
         if any(_works(each, members) or (each.status == "suspect" and name not in alerting) for each in found):
             continue
-        causes = [*broken_callees(name, vitals), *(f"crash_loop:{host}" for host in hosts)]
+        causes = [*callee_problem_ids(name, vitals), *(f"crash_loop:{host}" for host in hosts)]
         if broken := [each for each in found if each.health == "critical"]:
-            reason = f"on {broken[0].node_name}: {why_not(broken[0])}"
+            reason = f"on {broken[0].node_name}: {unavailable_reason(broken[0])}"
         elif dead := [host for host in hosts if host in members and members[host].status == "dead"]:
             reason = f"it ran on {', '.join(dead)}, which died"
             first = first_on.setdefault(hosts, name)
@@ -286,30 +286,32 @@ def impaired_services(members: Mapping[str, Member], instances: _Instances) -> I
     """Yield `service_impaired` for each service with an instance whose health checks do not pass."""
     for name, found in instances.items():
         serving = (it for it in found if it.status == "alive" and members[it.node_name].state is NodeState.SERVING)
-        if ill := [each for each in serving if each.health is not Health.PASSING]:
+        if impaired := [each for each in serving if each.health is not Health.PASSING]:
             what = (
-                f"is impaired on {ill[0].node_name}" if any(it.is_well for it in found) else "has no healthy instance"
+                f"is impaired on {impaired[0].node_name}"
+                if any(it.is_well for it in found)
+                else "has no healthy instance"
             )
             yield Problem(
                 kind="service_impaired",
                 subject=name,
                 level="notice",
-                sentence=f"{name} {what}: {ill[0].note or why_not(ill[0]) or 'a check warns'}",
-                reason=f"{len(found) - len(ill)} of {len(found)} instances pass their checks",
+                sentence=f"{name} {what}: {impaired[0].note or unavailable_reason(impaired[0]) or 'a check warns'}",
+                reason=f"{len(found) - len(impaired)} of {len(found)} instances pass their checks",
                 look=shlex.join(["fdn", "why", name]),
-                numbers={"impaired_instances": len(ill), "total_instances": len(found)},
+                numbers={"impaired_instances": len(impaired), "total_instances": len(found)},
                 service=name,
                 hold_s=None,
                 causes=(f"service_gone:{name}",),
             )
 
 
-def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator[Problem]:
+def consensus_problems(view: View, why_no_leader: str, hold_s: float) -> Iterator[Problem]:
     """Yield the consensus problems that members gossip, and one for a majority that is lost or has no margin."""
     living = {node: each for node, each in view.members.items() if each.status in ("alive", "suspect")}
-    standings = {each.name: each.standing for each in living.values() if each.standing is not None}
-    for name, standing in standings.items():
-        for kind, problem in standing.problems.items():
+    statuses = {each.name: each.standing for each in living.values() if each.standing is not None}
+    for name, status in statuses.items():
+        for kind, problem in status.problems.items():
             yield Problem(
                 kind="consensus",
                 subject=f"{kind}@{name}",
@@ -322,16 +324,16 @@ def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator
                 hold_s=hold_s,
                 causes=(f"resource_full:disk@{name}", f"resource_full:descriptors@{name}"),
             )
-    if not any(each.cluster_id for each in standings.values()):
+    if not any(each.cluster_id for each in statuses.values()):
         return
-    voters = max(standings.values(), key=lambda it: (bool(it.voters), it.term)).voters
+    voters = max(statuses.values(), key=lambda it: (bool(it.voters), it.term)).voters
     lost = sorted(view.members[node].name if node in view.members else node for node in voters if node not in living)
     spare = len(voters) - len(lost) - (len(voters) // 2 + 1)
     if spare > 0 or (spare == 0 and not lost):
         return
     reason = f"of {len(voters)} voters, these are gone: {', '.join(lost)}" if lost else why_no_leader
     reason = reason or "no living member leads"
-    if spare < 0 and any(it.storage == "disk" for it in standings.values()) and "`fdn raft recover`" not in reason:
+    if spare < 0 and any(it.storage == "disk" for it in statuses.values()) and "`fdn raft recover`" not in reason:
         reason += "; if the missing voters are gone for good, stop all nodes and run `fdn raft recover`"
     has_left = all(view.members[node].status == "left" for node in voters if node in view.members.keys() - living)
     yield Problem(
@@ -364,6 +366,6 @@ def _is_cut_off(member: Member) -> bool:
     return is_lost and "refused" not in member.reason and "closed" not in member.reason
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     last = names[-1] if len(names) <= 4 else f"{len(names) - 3} more nodes"
     return f"{', '.join(names[:-1][:3])} and {last}"

@@ -24,27 +24,27 @@ import msgspec
 
 from fdn.errors import ConfigError
 from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
-from fdn.services.alerts.ledger import Alert, AlertEvent, finding
+from fdn.services.alerts.alert_ledger import Alert, AlertEvent, finding
 from fdn.services.alerts.settings import AlertSettings
 from fdn.values.entropy import random_bytes
 
-__all__ = ("RESEND_S", "AlertOutputs", "OutputBusy", "message_of", "trial_event")
+__all__ = ("RESEND_S", "AlertOutputs", "OutputBusy", "make_test_event", "message_of")
 
 RESEND_S: Final = 60.0  # Alertmanager expects each firing alert to be resent periodically
 _VALID_S: Final = 5 * RESEND_S
 _ALERTS_PATH: Final = "/api/v2/alerts"
-_CHATS: Final = ("hooks.slack.com", "hooks.slack-gov.com", "discord.com", "discordapp.com")
+_CHAT_HOSTS: Final = ("hooks.slack.com", "hooks.slack-gov.com", "discord.com", "discordapp.com")
 _GROUP_MAX: Final = 50  # notifications in one grouped message
 _LISTED_MAX: Final = 15  # lines in the text of a grouped message; a chat shows this many in full
 _REASON_BYTES_MAX: Final = 200
 
 
 class OutputBusy(OSError):
-    """The receiver is rate limiting, and asks to retry after `pause_s` seconds; 0 if it gave no time."""
+    """The receiver is rate limiting, and asks to retry after `retry_after_s` seconds; 0 if it gave no time."""
 
-    def __init__(self, message: str, pause_s: float) -> None:
+    def __init__(self, message: str, retry_after_s: float) -> None:
         super().__init__(message)
-        self.pause_s = pause_s
+        self.retry_after_s = retry_after_s
 
 
 def message_of(event: AlertEvent) -> str:
@@ -56,7 +56,7 @@ def message_of(event: AlertEvent) -> str:
     return "\n".join([head, f"why: {alert.reason}", f"look: {alert.look}", *(f"also: {it}" for it in event.dependants)])
 
 
-def trial_event(now: float) -> AlertEvent:
+def make_test_event(now: float) -> AlertEvent:
     """Return the notification of `fdn alerts test`."""
     found = finding(
         "test", "", "this is a test", "an operator ran fdn alerts test", "fdn alerts ls", severity="warning"
@@ -88,7 +88,7 @@ class AlertOutputs:
         self.alertmanagers: dict[str, SplitResult] = {}
         if settings.command:
             try:
-                self.senders["command"] = functools.partial(self._run, shlex.split(settings.command))
+                self.senders["command"] = functools.partial(self._run_command, shlex.split(settings.command))
             except ValueError as error:
                 raise ConfigError(
                     f"alerts.command: {error}", hint="quote as in a shell", key="alerts.command"
@@ -96,7 +96,7 @@ class AlertOutputs:
         if settings.webhook:
             url = _url("webhook", settings.webhook)
             self.senders["webhook"] = functools.partial(self._to_webhook, url)
-            if settings.webhook_group == "always" or (settings.webhook_group == "auto" and url.hostname in _CHATS):
+            if settings.webhook_group == "always" or (settings.webhook_group == "auto" and url.hostname in _CHAT_HOSTS):
                 self.group_max["webhook"] = _GROUP_MAX
         for number, text in enumerate(re.findall(r"[^,\s]+", settings.alertmanager), 1):
             name, url = f"alertmanager{number if number > 1 else ''}", _url("alertmanager", text)
@@ -111,7 +111,7 @@ class AlertOutputs:
             labels |= {key: it for key in ("severity", "subject", "node", "service") if (it := getattr(alert, key))}
             notes = {"summary": alert.text, "description": "\n".join([alert.reason, *dependants]), "look": alert.look}
             ends_at = now if alert.state in ("resolved", "closed") else now + _VALID_S
-            times = {"startsAt": _moment(min(alert.since, now)), "endsAt": _moment(ends_at)}
+            times = {"startsAt": _utc_datetime(min(alert.since, now)), "endsAt": _utc_datetime(ends_at)}
             body.append({"labels": labels, "annotations": notes, **times})
         self._post(self.alertmanagers[name], redacted_tree(body), {})
 
@@ -145,17 +145,17 @@ class AlertOutputs:
             with contextlib.closing(kind(url.netloc.rpartition("@")[2], timeout=self._timeout_s)) as connection:
                 connection.request("POST", target, msgspec.json.encode(body), headers)
                 with connection.getresponse() as response:
-                    status, pause = response.status, response.getheader("Retry-After", "")
+                    status, retry_after = response.status, response.getheader("Retry-After", "")
                     reason = _reason_of(response, url) if status >= 400 else ""
         except (http.client.HTTPException, UnicodeError) as error:
             raise ConnectionResetError(f"{url.hostname} gave no HTTP answer: {type(error).__name__}") from None
         message = f"{url.hostname} answered with status {status}: {reason}".removesuffix(": ")
-        if status == 429 or (status >= 400 and pause):
-            raise OutputBusy(message, _pause_s(pause, self._wall()))
+        if status == 429 or (status >= 400 and retry_after):
+            raise OutputBusy(message, _parse_retry_after(retry_after, self._wall()))
         if not 200 <= status < 300:
             raise OSError(message)
 
-    def _run(self, words: list[str], event: AlertEvent) -> None:
+    def _run_command(self, words: list[str], event: AlertEvent) -> None:
         """Run the command with the notification as JSON on standard input. Kill its process group on timeout."""
         words = [os.path.expanduser(word) for word in words]
         with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True) as child:
@@ -197,7 +197,7 @@ def _reason_of(response: Any, url: SplitResult) -> str:
     return ""
 
 
-def _pause_s(header: str, now: float) -> float:
+def _parse_retry_after(header: str, now: float) -> float:
     """Return the seconds that a `Retry-After` header gives, as a number or as a date. Return 0 for neither."""
     from email.utils import parsedate_to_datetime
 
@@ -217,5 +217,5 @@ def _url(key: str, text: str) -> SplitResult:
     raise ConfigError(f"alerts.{key} is not a URL", hint="write http://HOST:PORT/PATH or https://", key=f"alerts.{key}")
 
 
-def _moment(at: float) -> datetime.datetime:
+def _utc_datetime(at: float) -> datetime.datetime:
     return datetime.datetime.fromtimestamp(at, datetime.UTC)

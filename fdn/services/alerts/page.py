@@ -10,7 +10,7 @@ from fdn.services.alerts.requests import (
     ListAlerts,
     SilenceAlerts,
 )
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, selection
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, request_typed, selection
 from fdn.values.durations import to_seconds
 
 __all__ = ("ACTIONS", "FEEDS")
@@ -18,10 +18,12 @@ __all__ = ("ACTIONS", "FEEDS")
 _ROWS_MAX: Final = 200
 
 
-async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def alerts(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the worst open alerts in order, the silences, and the history of the selected time range."""
     start, end = selection(parameters)
-    state, past = await asyncio.gather(ask_typed(ask, ListAlerts()), ask_typed(ask, AlertHistory(limit=_ROWS_MAX)))
+    state, past = await asyncio.gather(
+        request_typed(send_request, ListAlerts()), request_typed(send_request, AlertHistory(limit=_ROWS_MAX))
+    )
     rows = [row for row in past["history"] if start <= row["at"] <= end]
     return {
         "alerts": {alert["id"]: alert | {"order": index} for index, alert in enumerate(state["alerts"][:_ROWS_MAX])},
@@ -32,15 +34,17 @@ async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
 
 
-async def acknowledge(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def acknowledge(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Acknowledge the alerts that `match` selects, or `close` them."""
-    await ask_typed(ask, AckAlerts(fields["match"], fields["actor"], **given(fields, "comment", "close")))
+    await request_typed(send_request, AckAlerts(fields["match"], fields["actor"], **given(fields, "comment", "close")))
 
 
-async def silence(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def silence(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Silence the alerts that `match` selects for `duration`. A duration of 0 ends the silence."""
     for_s = to_seconds("duration", fields["duration"], required=True)
-    await ask_typed(ask, SilenceAlerts(fields["match"], fields["actor"], for_s=for_s, **given(fields, "comment")))
+    await request_typed(
+        send_request, SilenceAlerts(fields["match"], fields["actor"], for_s=for_s, **given(fields, "comment"))
+    )
 
 
 FEEDS: Final = {"alerts": alerts}

@@ -10,11 +10,9 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.errors import DeadlineExceeded, Unreachable
-from fdn.problems import Problem, ProblemList
-from fdn.runtime.control.responding import answers, dispatch
+from fdn.runtime.control.request_dispatch import dispatch, responds_to
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
-from fdn.services.alerts.reporter import VitalsReporter
 from fdn.services.alerts.requests import (
     BY_MAX,
     AckAlerts,
@@ -22,30 +20,32 @@ from fdn.services.alerts.requests import (
     AlertHistory,
     ListAlerts,
     ListProblems,
-    OperatorQuery,
+    NotifierRequest,
     ReadVitals,
     SilenceAlerts,
     TryOutputs,
 )
 from fdn.services.alerts.roles import succession
+from fdn.services.alerts.vitals_reporter import VitalsReporter
 from fdn.transports.offload import offload
+from fdn.warnings.problems import Problem, ProblemList
 
 if TYPE_CHECKING:
-    from fdn.services.alerts.board import ProblemBoard
     from fdn.services.alerts.notifier import Notifier
+    from fdn.services.alerts.problem_collector import ProblemCollector
 
 __all__ = ("AlertsPart",)
 
 _T = TypeVar("_T")
-_FORWARD_S: Final = 3.5
-_TEST_S: Final = 65.0  # above the largest allowed `output_timeout_s`
+_FORWARD_TIMEOUT_S: Final = 3.5
+_TEST_TIMEOUT_S: Final = 65.0  # above the largest allowed `output_timeout_s`
 
 
 class AlertsPart(Part):
     """Handles the `fdn.alerts.*` requests, and runs a `Notifier` if the settings or an operator's request need one."""
 
     _notifier: "Notifier | None" = None
-    _board: "ProblemBoard | None" = None
+    _collector: "ProblemCollector | None" = None
 
     async def start(self) -> None:
         self._settings = self.kernel.settings.section("alerts")
@@ -56,10 +56,10 @@ class AlertsPart(Part):
             await self._load_notifier()
 
     @property
-    def board(self) -> "ProblemBoard":
+    def collector(self) -> "ProblemCollector":
         """The problem collector, which the notifier shares. It must have been loaded."""
-        assert self._board is not None
-        return self._board
+        assert self._collector is not None
+        return self._collector
 
     def on_ready(self) -> None:
         if self._notifier is not None:
@@ -79,62 +79,64 @@ class AlertsPart(Part):
     async def close(self) -> None:
         self._is_closed = True
         await self._reporter.close()
-        if self._board is not None:
-            await self._board.close()
+        if self._collector is not None:
+            await self._collector.close()
         if self._notifier is not None:
             await self._notifier.close()
 
-    @answers(ReadVitals)
+    @responds_to(ReadVitals)
     async def _read_vitals(self, query: ReadVitals) -> Any:
         return await self._reporter.report(frozenset(query.services), frozenset(query.witnesses))
 
-    @answers(ListProblems)
+    @responds_to(ListProblems)
     async def _list_problems(self, query: ListProblems) -> ProblemList:
-        board = await self._load_board()
+        collector = await self._load_collector()
         if self._is_closed:
             raise Unreachable("this node stops", hint="ask another node")
-        return await board.ls(query.wait_s, evaluates=query.evaluate, by_spell=query.by_spell)
+        return await collector.ls(query.wait_s, evaluates=query.evaluate, by_spell=query.by_spell)
 
-    @answers(ListAlerts, AlertHistory, AckAlerts, SilenceAlerts, TryOutputs)
-    async def _ask_notifier(self, query: OperatorQuery) -> dict[str, Any]:
+    @responds_to(ListAlerts, AlertHistory, AckAlerts, SilenceAlerts, TryOutputs)
+    async def _route_to_notifier(self, query: NotifierRequest) -> dict[str, Any]:
         """Forward an operator's request to the notifier, or handle it here if this node is first or there is none."""
         kernel = self.kernel
         if isinstance(query, AlertChange):
-            query.by = self.signed(query.by, is_forwarded=query.local)[:BY_MAX]
+            query.by = self.requester_name(query.by, is_forwarded=query.local)[:BY_MAX]
         nodes = [] if query.local else succession(self.records(kernel.control.last_view))[:2]
         query.local = True
         for node in nodes:
             if node == kernel.identity.node:
                 break
             # a read may fall back to the standby, which has a replica
-            may_go_on = isinstance(query, ListAlerts | AlertHistory) and node != nodes[-1]
-            with contextlib.suppress(*((Unreachable, DeadlineExceeded) if may_go_on else ())):
-                timeout_s = _TEST_S if isinstance(query, TryOutputs) else _FORWARD_S
-                return query.read_answer(await kernel.control.ask(node, query.NAME, query.to_payload(), timeout_s))
+            may_fall_back = isinstance(query, ListAlerts | AlertHistory) and node != nodes[-1]
+            with contextlib.suppress(*((Unreachable, DeadlineExceeded) if may_fall_back else ())):
+                timeout_s = _TEST_TIMEOUT_S if isinstance(query, TryOutputs) else _FORWARD_TIMEOUT_S
+                return query.read_reply(
+                    await kernel.control.send_request(node, query.NAME, query.to_payload(), timeout_s)
+                )
         notifier = await self._load_notifier()
         if not self._settings.may_notify and not self._is_closed:
             notifier.begin()
-        return await dispatch(query, self._operator_answers(notifier, kernel.identity.name, kernel.wall()))
+        return await dispatch(query, self._handler_class(notifier, kernel.identity.name, kernel.wall()))
 
-    async def _load_board(self) -> "ProblemBoard":
-        def load() -> "ProblemBoard":  # most members never import these modules
-            from fdn.services.alerts.board import ProblemBoard
+    async def _load_collector(self) -> "ProblemCollector":
+        def load() -> "ProblemCollector":  # most members never import these modules
+            from fdn.services.alerts.problem_collector import ProblemCollector
 
-            return ProblemBoard(self, self._settings, self._compute)
+            return ProblemCollector(self, self._settings, self._compute)
 
         async with self._loading:
-            if self._board is None:
-                self._board = await self._compute(load)
-            return self._board
+            if self._collector is None:
+                self._collector = await self._compute(load)
+            return self._collector
 
     async def _load_notifier(self) -> "Notifier":
-        await self._load_board()
+        await self._load_collector()
 
         def load() -> "Notifier":
             from fdn.services.alerts.notifier import Notifier
-            from fdn.services.alerts.operator_answers import OperatorAnswers
+            from fdn.services.alerts.operator_requests import AlertRequestHandler
 
-            self._operator_answers = OperatorAnswers
+            self._handler_class = AlertRequestHandler
             return Notifier(self, self._settings)
 
         async with self._loading:

@@ -5,19 +5,19 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from fdn.parts import ADMIN
-from fdn.port import Request, request
-from fdn.problems import ProblemList
+from fdn.system_requests.typed import Request, request
 from fdn.values.durations import NO_LIMIT_S
+from fdn.warnings.problems import ProblemList
 
 __all__ = (
     "BY_MAX",
-    "NEWS",
+    "HEALING_ACTION",
     "AckAlerts",
     "AlertChange",
     "AlertHistory",
     "ListAlerts",
     "ListProblems",
-    "OperatorQuery",
+    "NotifierRequest",
     "ReadVitals",
     "SilenceAlerts",
     "TryOutputs",
@@ -26,7 +26,7 @@ __all__ = (
 BY_MAX: Final = 100
 # The problem kind under which a member reports each state change of a healing action. Such a report is notified once,
 # and never appears in the list of problems.
-NEWS: Final = "healing_action"
+HEALING_ACTION: Final = "healing_action"
 _Match = Annotated[str, msgspec.Meta(min_length=1, max_length=400)]
 
 
@@ -58,21 +58,21 @@ class ReadVitals(Request[Any]):
     witnesses: tuple[str, ...] = ()
 
 
-class OperatorQuery(Request[dict[str, Any]], kw_only=True):
+class NotifierRequest(Request[dict[str, Any]], kw_only=True):
     """A request that the notifier handles. A member forwards it with `local` set, which stops further forwarding."""
 
     local: bool = False
 
 
 @request("fdn.alerts.ls", ADMIN, "read")
-class ListAlerts(OperatorQuery):
+class ListAlerts(NotifierRequest):
     """Requests the open alerts and the silences. `with_services` adds the last hosts of each service."""
 
     with_services: bool = False
 
 
 @request("fdn.alerts.history", ADMIN, "read")
-class AlertHistory(OperatorQuery):
+class AlertHistory(NotifierRequest):
     """Requests the newest `limit` events of the matching alerts, from the wall time `since` on."""
 
     match: _Match = "*"
@@ -81,11 +81,11 @@ class AlertHistory(OperatorQuery):
 
 
 @request("fdn.alerts.test", ADMIN, "never", audited=True)
-class TryOutputs(OperatorQuery):
+class TryOutputs(NotifierRequest):
     """Sends a test notification to every output."""
 
 
-class AlertChange(OperatorQuery):
+class AlertChange(NotifierRequest):
     """A change of the matching alerts. If the cluster uses credentials, the node prefixes `by` with their name."""
 
     match: _Match

@@ -9,14 +9,14 @@ from typing import Final, TypeVar
 import msgspec
 
 from fdn.errors import ConfigError
-from fdn.events.patterns.files import NamedSentence, named_sentence, read_sentences
 from fdn.events.patterns.pattern import Pattern
+from fdn.events.patterns.pattern_file import NamedSentence, named_sentence, read_sentences
 from fdn.events.patterns.sentences import AmbiguousSentence, SentenceReader
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.metrics.readings import Labels
-from fdn.services.alerts.ledger import AlertFinding, finding
+from fdn.services.alerts.alert_ledger import AlertFinding, finding
+from fdn.services.alerts.rule_terms import FUNCTIONS, read_term
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
-from fdn.services.alerts.terms import FUNCTIONS, read_term
 from fdn.values.units import format_duration
 
 __all__ = ("MetricRule", "load_rules")
@@ -85,18 +85,20 @@ class MetricRule:
         names = list(dict.fromkeys(term.metric for term in terms))
         by = [*(self._by or ["*"]), "node", *(label for term in terms for label in term.labels)]
         self.query = MetricsQuery(names, where, by, window_s, step_s=step_s)
-        self._is_led = all(name.startswith(_ZERO_WHEN_ABSENT) for name in names)
+        self._is_leader_metric = all(name.startswith(_ZERO_WHEN_ABSENT) for name in names)
 
     @property
-    def counts(self) -> bool:
+    def is_zero_if_absent(self) -> bool:
         """Whether an absent series means zero: true for counts over a window, and for queue and lock metrics."""
-        return self._is_led or (len(self._terms) == 1 and self._terms[0].function not in ("", "min", "max", "slope"))
+        return self._is_leader_metric or (
+            len(self._terms) == 1 and self._terms[0].function not in ("", "min", "max", "slope")
+        )
 
     def unknown_labels(self, series: list[MetricSeries]) -> list[str]:
         """Return the labels after `by` that no series has. `cluster` is exempt: it merges all series on purpose."""
         return [it for it in self._by if it != "cluster" and series and not any(it in each.labels for each in series)]
 
-    def judge(self, series: Iterable[MetricSeries]) -> tuple[list[AlertFinding], set[str]]:
+    def evaluate(self, series: Iterable[MetricSeries]) -> tuple[list[AlertFinding], set[str]]:
         """Return the findings, and the ids of all alerts for which there is evidence.
 
         The set of ids is empty only if no series matches. To ensure that, it may contain the empty string.
@@ -106,12 +108,12 @@ class MetricRule:
         """
         found, seen = [], set[str]()
         for labels, members in self._groups(list(series)).items():
-            holds, stated, value = self._verdict(members)
+            holds, stated, value = self._evaluate_group(members)
             one = self._finding(dict(labels), stated, value, members)
             seen.add("" if holds is None else one.alert.id)
             if holds:
                 found.append(one)
-        return found, seen | ({""} if self._is_led else set())
+        return found, seen | ({""} if self._is_leader_metric else set())
 
     def _groups(self, series: list[MetricSeries]) -> dict[Labels, list[MetricSeries]]:
         """Group the series by the labels of `by`.
@@ -121,7 +123,7 @@ class MetricRule:
         series = [each for each in series if any(term.selects(each) for term in self._terms)]
         if self._test is None and not (series and self._by):
             return {(): series}
-        dropped = {"node"} if self._is_led else set()
+        dropped = {"node"} if self._is_leader_metric else set()
         if len(self._terms) > 1:
             sides = [{label for each in series if term.selects(each) for label in each.labels} for term in self._terms]
             dropped |= {label for term in self._terms for label in term.labels}
@@ -132,7 +134,7 @@ class MetricRule:
             groups[tuple(sorted(kept))].append(each)
         return groups
 
-    def _verdict(self, series: list[MetricSeries]) -> tuple[bool | None, str, float]:
+    def _evaluate_group(self, series: list[MetricSeries]) -> tuple[bool | None, str, float]:
         """Evaluate the rule for one group of series.
 
         Returns:
@@ -177,7 +179,9 @@ class MetricRule:
             severity=entry.severity,
             node=labels.get("node", ""),
             service=labels.get("service", ""),
-            sources=() if self._is_led or self._test is None else {each.labels.get("node", "") for each in series},
+            sources=()
+            if self._is_leader_metric or self._test is None
+            else {each.labels.get("node", "") for each in series},
             hold_s=self._hold_s,
         )
         is_whole = found.alert.subject == subject  # labels are kept only if they fit the subject's size limit

@@ -13,15 +13,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from fdn.metrics.error_share import error_share, is_callers_fault
-from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
+from fdn.services.alerts.outlier_detection import WORSE_FACTOR, worse_instances
 from fdn.services.alerts.settings import AlertSettings
-from fdn.services.alerts.siblings import WORSE_FACTOR, worse_instances
 from fdn.services.alerts.trends import BURN_WINDOWS_S, QUIET_SPANS_S
-from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, broken_callees, error_age_s
+from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals, callee_problem_ids, error_age_s
 from fdn.values.units import format_duration, format_size
+from fdn.warnings.problems import Problem
 
-__all__ = ("broken_callees", "symptoms")
+__all__ = ("callee_problem_ids", "symptoms")
 
 _BURNS: Final = ((300, 30, 20.0), (3600, 300, 14.4), (21_600, 1800, 6.0))  # long window, short window, burn rate
 _ERRORS_MIN: Final = 10  # errors needed in the long window
@@ -31,7 +31,8 @@ _CRITICAL_BURN: Final = 5.0
 _SETTLE_S: Final = 5.0  # delay before an alert fires, so that the present window lies within the fault
 _FAST_BURN_S: Final = 20.0  # how long the fastest burn rate must last if only the present window shows it
 _SLOW_BURN_S: Final = 1800.0
-_OF_LOSS: Final = ("Unreachable", "DeadlineExceeded")  # a handler passes these on when its callee's node has died
+# a handler passes these on when its callee's node has died
+_NODE_LOSS_ERRORS: Final = ("Unreachable", "DeadlineExceeded")
 _SLOW_ALERT_FACTOR: Final = 12.0  # healthy services reach lower factors at times, in surges and nightly batches
 _FRESH_S: Final = 60.0  # a batch younger than this represents its instance's current latency
 _RETRIES_MIN: Final = 20
@@ -91,10 +92,11 @@ class _Failures:
         spans_s = [shortest.span_s, *BURN_WINDOWS_S]
         failed = [it for _, it in reports if it.windows[2][1]]
         if not shortest.errors and all(it.quiet for it in failed):
-            # Only `_are_over` may conclude anything from a few quiet seconds, because only its result is stable.
+            # Only `_have_errors_ended` may conclude anything from a few quiet seconds, because only its result is
+            # stable.
             shortest, spans_s[0] = shortest._replace(calls=0), 0.0
-        self.present = _present([shortest, *longer], spans_s, self.windows[300].share, self.failing_s)
-        if _are_over(failed):
+        self.present = _present_window([shortest, *longer], spans_s, self.windows[300].share, self.failing_s)
+        if _have_errors_ended(failed):
             self.present = None
 
     def threshold(self, burn_rate: float) -> float:
@@ -106,7 +108,7 @@ class _Failures:
         return long.errors >= _ERRORS_MIN and min(long.share, short.share) >= self.threshold(rate)
 
 
-def _are_over(reports: list[ServiceErrors]) -> bool:
+def _have_errors_ended(reports: list[ServiceErrors]) -> bool:
     """Return whether the errors have ended: at their earlier rate, the quiet time since would have had several.
 
     Once true, the result stays true until there is a new error.
@@ -133,7 +135,9 @@ def _failing_s(reports: list[ServiceErrors]) -> float:
     return report.failing_s
 
 
-def _present(windows: list[_Window], spans_s: list[float], recent_share: float, failing_s: float) -> _Window | None:
+def _present_window(
+    windows: list[_Window], spans_s: list[float], recent_share: float, failing_s: float
+) -> _Window | None:
     """Return the shortest window with enough errors, or the next one if it gives the same share with less noise.
 
     Return None if no window has enough errors, or if a shorter window shows that they have ended.
@@ -176,14 +180,14 @@ def symptoms(
         *_failing_services(services, vitals, settings, now, just_lost),
         *_failing_subjects(subjects, settings),
         *_retry_storms(services, just_lost),
-        *_slow(methods, vitals),
+        *_slow_services(methods, vitals),
         *worse_instances(methods, vitals),
-        *_exhausted(vitals),
-        *_stopped(services, vitals, now),
+        *_exhausted_resources(vitals),
+        *_stopped_traffic(services, vitals, now),
     ]
 
 
-def _losses(names: Collection[str]) -> list[str]:
+def _node_loss_causes(names: Collection[str]) -> list[str]:
     """Return the ids of the problems that the loss of these members could have raised."""
     return [f"{kind}:{name}" for kind in ("node_gone", "crash_loop", "node_unwell") for name in names]
 
@@ -213,16 +217,18 @@ def _failing_services(
     for service, (failures, present) in failing.items():
         short, long = failures.windows[30], failures.windows[failures.burn or 300]
         is_critical = present.share >= failures.threshold(_CRITICAL_BURN)
-        losses = _losses(just_lost if present.at_callers or failures.error in _OF_LOSS else ())
+        losses = _node_loss_causes(just_lost if present.at_callers or failures.error in _NODE_LOSS_ERRORS else ())
         if failures.burn:  # short bursts of errors never outlast a delay, so a second burst fires at once
             is_repeat = failures.windows[300].errors >= short.errors + _ERRORS_MIN
-            may_be_effect = losses or not beginning.isdisjoint(broken_callees(service, vitals))
+            may_be_effect = losses or not beginning.isdisjoint(callee_problem_ids(service, vitals))
             hold_s = 0.0 if is_repeat and not may_be_effect else min(_SETTLE_S, settings.gone_s)
         else:
             is_fast = present.share >= failures.threshold(_BURNS[0][2]) and short.errors >= _ERRORS_MIN
             hold_s = _FAST_BURN_S if is_fast else _SLOW_BURN_S
         # A callee with far fewer errors does not explain this service's errors.
-        callees = [it for it in broken_callees(service, vitals) if 3 * recent_errors.get(it, math.inf) >= short.errors]
+        callees = [
+            it for it in callee_problem_ids(service, vitals) if 3 * recent_errors.get(it, math.inf) >= short.errors
+        ]
         numbers = _numbers(present, "calls")
         if quiet := [it.quiet[1] + vitals[node].age_s for node, it in services[service] if it.quiet]:
             numbers["quiet_s"] = round(min(quiet), 1)
@@ -300,12 +306,12 @@ def _retry_storms(services: Mapping[str, _Reports], just_lost: Collection[str]) 
                 service=service,
                 sources=tuple(node for node, it in callers if it.retries[2]),
                 hold_s=_RETRY_HOLD_S,
-                causes=(f"service_gone:{service}", *_losses(just_lost)),
+                causes=(f"service_gone:{service}", *_node_loss_causes(just_lost)),
                 evidence_age_s=min(it.retried_s for _, it in callers if it.retries[2]),
             )
 
 
-def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
+def _slow_services(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
     """Yield `service_slow` for each method that is far above its baseline latency on all instances."""
     for method, batches in methods.items():
         fresh = {node: it for node, it in batches.items() if it.age_s < _FRESH_S}
@@ -329,12 +335,12 @@ def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, V
                 service=service,
                 sources=tuple(fresh),
                 hold_s=None,
-                causes=tuple(broken_callees(service, vitals, ("service_gone", "service_slow"))),
-                evidence_age_s=min(it.fast_s for it in fresh.values()),
+                causes=tuple(callee_problem_ids(service, vitals, ("service_gone", "service_slow"))),
+                evidence_age_s=min(it.slow_age_s for it in fresh.values()),
             )
 
 
-def _stopped(services: Mapping[str, _Reports], vitals: Mapping[str, Vitals], now: float) -> Iterator[Problem]:
+def _stopped_traffic(services: Mapping[str, _Reports], vitals: Mapping[str, Vitals], now: float) -> Iterator[Problem]:
     """Yield `traffic_stopped` for each service whose steady traffic has stopped."""
     for service, reports in services.items():
         steady = [it for _, it in reports if it.stopped[1]]
@@ -366,7 +372,7 @@ def _stopped(services: Mapping[str, _Reports], vitals: Mapping[str, Vitals], now
             )
 
 
-def _exhausted(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
+def _exhausted_resources(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
     """Yield `resource_full` for each resource that is full, or is forecast to be."""
     sharing = collections.defaultdict(list)
     for node, each in vitals.items():
@@ -380,13 +386,13 @@ def _exhausted(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
             metric = "container_memory_working_bytes" if is_container else _METRICS.get(name, name)
             left_s = math.ceil(it.left_s / 10) * 10 if it.left_s < 110 else math.ceil(it.left_s / 60) * 60
             forecast = f"{user} will run out of {name} in about {format_duration(left_s)}"
-            witnesses = "; usage rises steadily, and is above its earlier peaks" if it.left_s else ""
+            evidence = "; usage rises steadily, and is above its earlier peaks" if it.left_s else ""
             yield Problem(
                 kind="resource_full",
                 subject=f"{name}@{node}",
                 level="critical",
                 sentence=forecast if it.left_s else f"{user} has used {it.used / it.limit:.0%} of its {name}",
-                reason=f"{show(int(it.used))} of {show(int(it.limit))} are in use{witnesses}",
+                reason=f"{show(int(it.used))} of {show(int(it.limit))} are in use{evidence}",
                 look=f"fdn metrics query fdn_{metric} --where node={node} --last 10m --step 30s",
                 numbers={
                     f"used_{unit}": it.used,

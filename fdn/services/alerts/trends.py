@@ -14,9 +14,9 @@ __all__ = (
     "GAP_MAX_S",
     "QUIET_SPANS_S",
     "ErrorWindows",
+    "LatencyBaseline",
+    "LatencySegments",
     "ResourceTrend",
-    "SpeedSpells",
-    "UsualSpeed",
 )
 
 BURN_WINDOWS_S: Final = (30, 300, 1800, 3600, 21_600)
@@ -35,12 +35,12 @@ _LEVEL_MIN: Final = 0.8
 _FALL: Final = 0.03  # a level counts as a peak once usage has fallen from it by this share of the limit
 _PEAK_MEMORY_S: Final = 8 * 86_400
 # a forecast is withdrawn after this long without a new high, or after its span if that is shorter
-_STILL_S: Final = 3600
+_PLATEAU_S: Final = 3600
 _PRESENT_S: Final = 5.0
-_SPELL_SLICE_S: Final = 0.9
-_SPELL_FACTOR: Final = 2.0  # neighbouring segments are merged unless their medians differ by this factor
-_SPELL_FLOOR_S: Final = 0.01  # lower medians count as equal
-_SPELLS_MAX: Final = 8
+_SEGMENT_MIN_S: Final = 0.9
+_SEGMENT_FACTOR: Final = 2.0  # neighbouring segments are merged unless their medians differ by this factor
+_SEGMENT_FLOOR_S: Final = 0.01  # lower medians count as equal
+_SEGMENTS_MAX: Final = 8
 # without a forecast: share of the limit that usage must gain in a third of the shortest span
 _GROWTH_MIN: Final = 0.002
 _STEADY_SLICE_S: Final = 15.0
@@ -49,11 +49,11 @@ _STEADY_CALLS_MIN: Final = 10  # calls needed in each slice
 _STEADY_SPREAD_MAX: Final = 3.0  # largest ratio between the busiest and the quietest slice
 _SLOW_FACTOR: Final = 5.0
 _SLOWER_MIN_S: Final = 0.05
-_USUAL_EVERY_S: Final = 9.0
-_USUAL_COUNT_MIN: Final = 3
-_USUAL_SPAN_S: Final = 1800.0
-_USUAL_KEPT_MIN: Final = 10  # medians that are kept however old they are, for a method with few calls
-_SLOW_BECOMES_USUAL_S: Final = 6 * 3600
+_BASELINE_INTERVAL_S: Final = 9.0
+_BASELINE_COUNT_MIN: Final = 3
+_BASELINE_SPAN_S: Final = 1800.0
+_BASELINE_KEPT_MIN: Final = 10  # medians that are kept however old they are, for a method with few calls
+_BASELINE_RESET_S: Final = 6 * 3600
 
 
 class ErrorWindows:
@@ -152,42 +152,43 @@ class ErrorWindows:
         self._called_at = now
 
 
-class SpeedSpells:
+class LatencySegments:
     """One method's latency since `began`, as a few time segments that each have a roughly constant median.
 
     A method with steady latency has one segment. `CallBatch.spells` carries the segments to other nodes.
     """
 
     def __init__(self, began: float) -> None:
-        self._spells: list[tuple[float, float, float]] = []  # the start, the end and the median latency of each segment
+        # the start, the end and the median latency of each segment
+        self._segments: list[tuple[float, float, float]] = []
         self._ended_at = began
 
     def is_due(self, now: float) -> bool:
         """Return whether enough time has passed since the last `add`."""
-        return now - self._ended_at >= _SPELL_SLICE_S
+        return now - self._ended_at >= _SEGMENT_MIN_S
 
     def add(self, now: float, median_s: float) -> None:
         """Record the median latency of the calls since the last `add`."""
-        spells, start, self._ended_at = self._spells, self._ended_at, now
-        low, high = sorted(max(_SPELL_FLOOR_S, it) for it in (median_s, spells[-1][2] if spells else math.inf))
-        spells.append((start, now, median_s))
-        if high < _SPELL_FACTOR * low:
-            self._merge(len(spells) - 2)
-        elif len(spells) > _SPELLS_MAX:  # merge the shortest pair, but never the newest segment
-            self._merge(min(range(len(spells) - 2), key=lambda it: spells[it + 1][1] - spells[it][0]))
+        segments, start, self._ended_at = self._segments, self._ended_at, now
+        low, high = sorted(max(_SEGMENT_FLOOR_S, it) for it in (median_s, segments[-1][2] if segments else math.inf))
+        segments.append((start, now, median_s))
+        if high < _SEGMENT_FACTOR * low:
+            self._merge(len(segments) - 2)
+        elif len(segments) > _SEGMENTS_MAX:  # merge the shortest pair, but never the newest segment
+            self._merge(min(range(len(segments) - 2), key=lambda it: segments[it + 1][1] - segments[it][0]))
 
     def ages(self, now: float) -> list[tuple[float, float, float]]:
         """Return the age of each segment's start and end, and its median latency. The oldest comes first."""
-        return [(round(now - start, 2), round(now - end, 2), median_s) for start, end, median_s in self._spells]
+        return [(round(now - start, 2), round(now - end, 2), median_s) for start, end, median_s in self._segments]
 
     def _merge(self, index: int) -> None:
         """Merge the segment at `index` with the next one, weighting their medians by duration."""
-        (start, middle, first_s), (_, end, second_s) = self._spells[index : index + 2]
-        weight = (end - middle) / min(end - start, max(end - middle, _USUAL_SPAN_S))
-        self._spells[index : index + 2] = [(start, end, first_s + weight * (second_s - first_s))]
+        (start, middle, first_s), (_, end, second_s) = self._segments[index : index + 2]
+        weight = (end - middle) / min(end - start, max(end - middle, _BASELINE_SPAN_S))
+        self._segments[index : index + 2] = [(start, end, first_s + weight * (second_s - first_s))]
 
 
-class UsualSpeed:
+class LatencyBaseline:
     """One method's baseline latency, from its medians of about the last half hour.
 
     Medians far above the baseline are not added to it. If they last for hours, the baseline is learned anew.
@@ -197,21 +198,21 @@ class UsualSpeed:
         self._medians: collections.deque[tuple[float, float]] = collections.deque()  # pairs of time and median
         self._added_at = -math.inf
 
-    def add(self, now: float, median_s: float, is_sound: bool = True) -> float:
+    def add(self, now: float, median_s: float, is_healthy: bool = True) -> float:
         """Record the latest median. Return the baseline if the median is far above it, and otherwise 0.
 
         Args:
-            is_sound: Whether most of the calls succeeded. The latency of failures never enters the baseline.
+            is_healthy: Whether most of the calls succeeded. The latency of failures never enters the baseline.
         """
-        if now - self._added_at > _SLOW_BECOMES_USUAL_S:
+        if now - self._added_at > _BASELINE_RESET_S:
             self._medians.clear()
-        if len(ordered := sorted(it for _, it in self._medians)) >= _USUAL_COUNT_MIN:
+        if len(ordered := sorted(it for _, it in self._medians)) >= _BASELINE_COUNT_MIN:
             high_s = ordered[(len(ordered) - 1) * 3 // 4]
             if median_s > max(_SLOW_FACTOR * high_s, high_s + _SLOWER_MIN_S):
                 return max(1e-6, ordered[len(ordered) // 2])
-        if is_sound and now - self._added_at >= _USUAL_EVERY_S:
+        if is_healthy and now - self._added_at >= _BASELINE_INTERVAL_S:
             self._medians.append((now, median_s))
-            while len(self._medians) > _USUAL_KEPT_MIN and now - self._medians[0][0] > _USUAL_SPAN_S:
+            while len(self._medians) > _BASELINE_KEPT_MIN and now - self._medians[0][0] > _BASELINE_SPAN_S:
                 self._medians.popleft()
             self._added_at = now
         return 0.0
@@ -267,7 +268,7 @@ class ResourceTrend:
             self._was_full = True
             return 0.0
         reach = max(share, level + _SPIKES * noise)
-        if now - self._high_at > min(_STILL_S, self.span_s):
+        if now - self._high_at > min(_PLATEAU_S, self.span_s):
             self.slope = 0.0
         if now == self._high_at and reach > self._level_min and level > self._peak + min(_FALL, (1 - self._peak) / 3):
             for span_s, ahead_s in _FORECASTS_S:

@@ -17,26 +17,33 @@ from fdn.messages.meters import OTHER, Meter
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.error_share import HANDLER_FAULTS, is_in_share
 from fdn.metrics.query import MetricSeries
-from fdn.problems import Problem
 from fdn.runtime.parts.trends import Samples
-from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S, ErrorWindows, ResourceTrend, SpeedSpells, UsualSpeed
+from fdn.services.alerts.trends import (
+    BURN_WINDOWS_S,
+    GAP_MAX_S,
+    ErrorWindows,
+    LatencyBaseline,
+    LatencySegments,
+    ResourceTrend,
+)
 from fdn.services.metrics.process import process_readings
+from fdn.warnings.problems import Problem
 
 __all__ = (
-    "HISTORY",
+    "HISTORY_METRICS",
     "CallBatch",
-    "Exhaustion",
-    "KeySightings",
+    "HotKeyDetector",
+    "ResourceExhaustion",
     "ServiceErrors",
     "Vitals",
     "VitalsTracker",
-    "broken_callees",
+    "callee_problem_ids",
     "error_age_s",
     "read_resources",
 )
 
 # The metrics from which a member restores its windows.
-HISTORY: Final = (
+HISTORY_METRICS: Final = (
     "fdn_messages_total",
     "fdn_message_errors_total",
     HANDLER_FAULTS,
@@ -58,9 +65,9 @@ _BATCH_STALE_S: Final = 600.0
 _RECENT_S: Final = 60.0
 _SHORT_S: Final = 10.0
 _UNKNOWN_MAX: Final = 20
-_KEY_MEMORY: Final = 0.9  # factor by which the counts of keys decay with each sample
+_KEY_DECAY: Final = 0.9  # factor by which the counts of keys decay with each sample
 _KEYS_MAX: Final = 200
-_SIGHTINGS_MIN: Final = 2.5
+_KEY_COUNT_MIN: Final = 2.5
 
 
 class ServiceErrors(msgspec.Struct, omit_defaults=True):
@@ -118,12 +125,12 @@ class CallBatch(msgspec.Struct):
     key: str = ""
 
     @property
-    def fast_s(self) -> float:
+    def slow_age_s(self) -> float:
         """Seconds since the end of the last latency segment whose median was at least half of this batch's."""
         return min((end_s for _, end_s, median_s in self.spells if 2 * median_s >= self.median_s), default=self.age_s)
 
 
-class Exhaustion(msgspec.Struct):
+class ResourceExhaustion(msgspec.Struct):
     """A resource that is full, or will be in `left_s` seconds. Nodes that share it report the same `device`."""
 
     used: _Amount
@@ -155,7 +162,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
 
     errors: list[ServiceErrors] = []
     batches: dict[str, CallBatch] = {}
-    resources: dict[str, Exhaustion] = {}
+    resources: dict[str, ResourceExhaustion] = {}
     callees: dict[str, list[str]] = {}
     wanted: list[str] = []
     unknown: list[str] = []
@@ -216,23 +223,23 @@ class _Onset:
         )
 
 
-class _Method:
+class _MethodStats:
     """The latency and error statistics of one method on this member."""
 
     def __init__(self, began: float) -> None:
         self.durations = Distribution()  # cumulative, as of the last sample
-        self.after_batch = Distribution()
+        self.since_batch = Distribution()
         self.errors = 0  # cumulative, as of the end of the last batch
         self.batch: CallBatch | None = None
         self.batch_at = began
-        self.sound_calls: Distribution | None = None  # latencies of the last batch in which most calls succeeded
+        self.healthy_calls: Distribution | None = None  # latencies of the last batch in which most calls succeeded
         self.onset = _Onset(began)
-        self.speed = UsualSpeed()
-        self.spells = SpeedSpells(began)
-        self.after_spell = Distribution()
+        self.baseline = LatencyBaseline()
+        self.segments = LatencySegments(began)
+        self.since_segment = Distribution()
 
 
-class KeySightings:
+class HotKeyDetector:
     """Finds hot keys by sampling the keys of a node's in-flight calls.
 
     A key with slow calls is seen in more samples, so the counts approximate the time spent on each key.
@@ -244,16 +251,16 @@ class KeySightings:
 
     def add(self, calls: Iterable[tuple[str, str]]) -> dict[str, str]:
         """Record the service and key of each in-flight call. Return each service's key with over half of its counts."""
-        seen = collections.Counter({it: count * _KEY_MEMORY for it, count in self._seen.items()})
+        seen = collections.Counter({it: count * _KEY_DECAY for it, count in self._seen.items()})
         seen.update(calls)
-        self._seen = {it: count for it, count in seen.most_common(_KEYS_MAX) if count >= 1 - _KEY_MEMORY}
+        self._seen = {it: count for it, count in seen.most_common(_KEYS_MAX) if count >= 1 - _KEY_DECAY}
         totals = collections.Counter[str]()
         for (service, _), count in seen.items():
             totals[service] += count
         return {
             service: key
             for (service, key), count in self._seen.items()
-            if key and count >= _SIGHTINGS_MIN and count > totals[service] / 2
+            if key and count >= _KEY_COUNT_MIN and count > totals[service] / 2
         }
 
 
@@ -263,7 +270,7 @@ class _Totals(msgspec.Struct):
     errors: collections.Counter[str] = msgspec.field(default_factory=collections.Counter)
 
 
-class _Traffic:
+class _TrafficStats:
     """The call, error and retry windows of one service and direction, or of one subject."""
 
     def __init__(self, began: float) -> None:
@@ -318,14 +325,14 @@ class VitalsTracker:
     def __init__(self, began: float, batch_min_s: float = 0.0) -> None:
         self.sampled_at = self._began = began
         self._batch_min_s = batch_min_s
-        self._traffic: dict[tuple[str, str], _Traffic] = {}
-        self._methods: dict[str, _Method] = {}
+        self._traffic: dict[tuple[str, str], _TrafficStats] = {}
+        self._methods: dict[str, _MethodStats] = {}
         self._failures: dict[str, tuple[int, float]] = {}
         # service by target; an entry never changes, so that a service's totals only grow
         self._services: dict[str, str] = {}
         self._unassigned: set[str] = set()  # targets that have had calls, but have no known service
         self._trends: dict[str, ResourceTrend] = {}
-        self._resources: dict[str, Exhaustion] = {}
+        self._resources: dict[str, ResourceExhaustion] = {}
 
     def sample(
         self,
@@ -342,17 +349,18 @@ class VitalsTracker:
             resources: The result of `read_resources`. A resource that is left out keeps its last forecast.
             services: The names of the cluster's services.
             callees: For each local service, the targets that it has called.
-            history: The series of `HISTORY` in steps, with times on the clock of `now`. They replace the samples.
+            history: The series of `HISTORY_METRICS` in steps, with times on the clock of `now`. They replace the
+                samples.
         """
         vitals, is_cold = Vitals(), not history and now - self.sampled_at > GAP_MAX_S
         self._restore_methods(history, services)
         totals = self._read_meters(now, meters, services, vitals)
-        self._begin_anew(totals, now)
+        self._reset_merged_windows(totals, now)
         self._restore_windows(history, services, totals, now)
         self._restore_trends(history, resources)
         for key in sorted({*totals, *self._traffic}):
             if key not in self._traffic:
-                self._traffic[key] = _Traffic(self.sampled_at)
+                self._traffic[key] = _TrafficStats(self.sampled_at)
             report = self._traffic[key].report(*key, totals.get(key, _Totals()), now)
             vitals.is_cold |= is_cold and bool(report.error)
             if key[1] != "event" and report.windows[-1][0]:
@@ -364,7 +372,7 @@ class VitalsTracker:
                 self._trends[name] = ResourceTrend()
             self._resources.pop(name, None)
             if (left_s := self._trends[name].add(now, used / limit)) is not None:
-                self._resources[name] = Exhaustion(used, limit, left_s, device, self._trends[name].is_growing)
+                self._resources[name] = ResourceExhaustion(used, limit, left_s, device, self._trends[name].is_growing)
         vitals.resources = dict(self._resources)
         for name, targets in callees.items():
             if called := {_service_of(target, services) for target in targets} - {"", name}:
@@ -399,7 +407,7 @@ class VitalsTracker:
                 vitals.batches[target] = batch
         return dict(found)
 
-    def _begin_anew(self, totals: Mapping[tuple[str, str], _Totals], now: float) -> None:
+    def _reset_merged_windows(self, totals: Mapping[tuple[str, str], _Totals], now: float) -> None:
         """Reset each window whose totals have absorbed the older counts of another target, which would seem new."""
         assigned = self._unassigned & self._services.keys()
         self._unassigned -= assigned
@@ -408,7 +416,7 @@ class VitalsTracker:
             del self._traffic[key]  # the subject is now counted under a wildcard pattern
             keys.update(it for it in totals if it[1] == "event" and "*" in it[0])
         for key in keys & totals.keys():
-            self._traffic[key] = _Traffic(now - 2 * GAP_MAX_S)
+            self._traffic[key] = _TrafficStats(now - 2 * GAP_MAX_S)
 
     def _key_of(self, activity: str, target: str, services: Collection[str]) -> tuple[str, str] | None:
         """Return the service and direction of a meter, or its subject and `event`. An unknown service is empty."""
@@ -432,37 +440,37 @@ class VitalsTracker:
 
         A batch ends by count, not by time, because load balancing sends few calls to exactly the instance that is bad.
         """
-        method = self._methods.get(target) or self._methods.setdefault(target, _Method(self.sampled_at))
+        method = self._methods.get(target) or self._methods.setdefault(target, _MethodStats(self.sampled_at))
         new, method.durations = durations.since(method.durations), durations
-        method.after_batch.merge(new)
-        method.after_spell.merge(new)
-        calls, span_s = method.after_batch.count, now - method.batch_at
-        if method.after_spell.count > 0 and method.spells.is_due(now):
-            method.spells.add(now, method.after_spell.quantile(0.5) or 0.0)
-            method.after_spell = Distribution()
+        method.since_batch.merge(new)
+        method.since_segment.merge(new)
+        calls, span_s = method.since_batch.count, now - method.batch_at
+        if method.since_segment.count > 0 and method.segments.is_due(now):
+            method.segments.add(now, method.since_segment.quantile(0.5) or 0.0)
+            method.since_segment = Distribution()
         if calls >= _BATCH_CALLS and span_s >= self._batch_min_s:
-            median_s, failed = method.after_batch.quantile(0.5) or 0.0, errors - method.errors
-            if is_sound := 2 * failed < calls:
-                method.sound_calls = method.after_batch
-            usual_s = method.speed.add(now, median_s, is_sound)
+            median_s, failed = method.since_batch.quantile(0.5) or 0.0, errors - method.errors
+            if is_healthy := 2 * failed < calls:
+                method.healthy_calls = method.since_batch
+            usual_s = method.baseline.add(now, median_s, is_healthy)
             earlier_s = method.batch.median_s if method.batch else 0.0
             method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s, earlier_s)
             if now - self.sampled_at > GAP_MAX_S:  # after a gap in sampling, the batch's calls may be long past
                 method.batch = None
-            method.after_batch, method.errors, method.batch_at = Distribution(), errors, now
-        usual = method.sound_calls or (durations if 2 * errors < durations.count else Distribution())
+            method.since_batch, method.errors, method.batch_at = Distribution(), errors, now
+        usual = method.healthy_calls or (durations if 2 * errors < durations.count else Distribution())
         onset = method.onset.add(now, self._services[target], new, errors, usual)
         age_s = now - method.batch_at
         if (
             onset
             and self._batch_min_s <= onset.span_s
             and now - self.sampled_at <= GAP_MAX_S
-            and not _is_replaced(onset, method.batch, age_s)
+            and not _is_superseded(onset, method.batch, age_s)
         ):
-            return msgspec.structs.replace(onset, spells=method.spells.ages(now))
+            return msgspec.structs.replace(onset, spells=method.segments.ages(now))
         if method.batch is None or age_s >= _BATCH_STALE_S:
             return None
-        return msgspec.structs.replace(method.batch, age_s=age_s, spells=method.spells.ages(now))
+        return msgspec.structs.replace(method.batch, age_s=age_s, spells=method.segments.ages(now))
 
     # -- restoring from the metrics history
 
@@ -480,17 +488,17 @@ class VitalsTracker:
             if not key or (series.labels["kind"], key[1]) != ("call", "in"):
                 continue
             target = series.labels["target"]
-            if "error" in series.labels and _counts(series, key):
+            if "error" in series.labels and _counts_as_error(series, key):
                 for point in series.points:
                     errors[target, point.at] += point.value
             elif series.kind == "histogram":
-                method = self._methods.setdefault(target, _Method(self.sampled_at))
-                method.speed, batch, failed = UsualSpeed(), Distribution(), 0.0
+                method = self._methods.setdefault(target, _MethodStats(self.sampled_at))
+                method.baseline, batch, failed = LatencyBaseline(), Distribution(), 0.0
                 for point in series.points:
                     batch.merge(point.distribution or Distribution())
                     failed += errors[target, point.at]
                     if batch.count >= _BATCH_CALLS:
-                        method.speed.add(point.at, batch.quantile(0.5) or 0.0, 2 * failed < batch.count)
+                        method.baseline.add(point.at, batch.quantile(0.5) or 0.0, 2 * failed < batch.count)
                         batch, failed = Distribution(), 0.0
 
     def _restore_windows(
@@ -505,10 +513,10 @@ class VitalsTracker:
             key, error = self._key_of_series(series, services), series.labels.get("error")
             if key is None or series.kind != "counter" or (key[1] == "event" and key not in totals):
                 continue
-            for point in series.points if error is None or _counts(series, key) else ():
+            for point in series.points if error is None or _counts_as_error(series, key) else ():
                 steps[key].setdefault(min(now, point.at), [0.0, 0.0])[error is not None] += point.value
         for key, past in steps.items():
-            traffic, present = self._traffic.setdefault(key, _Traffic(self.sampled_at)), totals.get(key, _Totals())
+            traffic, present = self._traffic.setdefault(key, _TrafficStats(self.sampled_at)), totals.get(key, _Totals())
             rows = [(at, calls, errors) for at, (calls, errors) in sorted(past.items())]
             traffic.windows.restore(rows, now, present.calls, present.errors.total())
 
@@ -531,7 +539,7 @@ class VitalsTracker:
                     trend.add(following.at, point.value / limit)
 
 
-def broken_callees(
+def callee_problem_ids(
     service: str, vitals: Mapping[str, Vitals], kinds: Iterable[str] = ("service_gone", "error_budget")
 ) -> list[str]:
     """Return the ids that problems of a service's direct and indirect callees would have, as possible causes."""
@@ -577,7 +585,7 @@ def _has_no_descriptor_left() -> bool:
     return False
 
 
-def _is_replaced(onset: CallBatch, batch: CallBatch | None, age_s: float) -> bool:
+def _is_superseded(onset: CallBatch, batch: CallBatch | None, age_s: float) -> bool:
     """Return whether a full batch that ended `age_s` ago supersedes an onset: it shows the same fault, or its end."""
     if batch is None:
         return False
@@ -586,7 +594,7 @@ def _is_replaced(onset: CallBatch, batch: CallBatch | None, age_s: float) -> boo
     return bool(batch.usual_s) if onset.usual_s else 2 * batch.errors / batch.calls >= onset.errors / onset.calls
 
 
-def _counts(errors: MetricSeries, key: tuple[str, str]) -> bool:
+def _counts_as_error(errors: MetricSeries, key: tuple[str, str]) -> bool:
     """Return whether a series of errors counts towards the error share of `key`."""
     # Every error of an event counts, because no caller could learn of it.
     return key[1] == "event" or is_in_share(errors.name, errors.labels["error"])

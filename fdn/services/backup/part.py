@@ -15,38 +15,38 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from fdn.background import TaskSet, cancel_all
 from fdn.consensus.storage.files import replace_file
-from fdn.coordination.backup import rows_of
-from fdn.coordination.key_value.desired import DesiredRow
+from fdn.coordination.backup import store_of
+from fdn.coordination.key_value.metadata_store import MetadataRecord
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, VersionMismatch
 from fdn.parts import PartOf
-from fdn.problems import Problem
-from fdn.runtime.control.control_requests import asking
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.control_requests import requester_var
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.backup_hooks import BackupRun
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import TaskSet, cancel_all
 from fdn.services.backup import requests
-from fdn.services.backup.export import BackupExport
+from fdn.services.backup.backup_export import BackupExport
+from fdn.services.backup.backup_restore import RESTORE_KEY, BackupRestore
+from fdn.services.backup.backup_schedule import LAST_KEY, BackupSchedule, update_last
 from fdn.services.backup.requests import BackupStatus, LastBackup, ScheduleInfo, UnfinishedRestore
-from fdn.services.backup.restore import RESTORE_KEY, BackupRestore
-from fdn.services.backup.schedule import LAST_KEY, BackupSchedule, change_last
 from fdn.services.backup.settings import BackupSettings
 from fdn.transports.offload import offload
 from fdn.values.entropy import random_bytes
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("BackupPart",)
 
-_FLAG: Final = "backup.restoring"  # a file in the data directory, which makes the part load again after a restart
+_FLAG_FILE: Final = "backup.restoring"  # a file in the data directory, which makes the part load again after a restart
 _TIMEOUT_S: Final = 10.0
 _SCHEDULES_S: Final = 2.0
 _SILENT_S: Final = 30.0  # a restore without progress for this time counts as interrupted
 _SERVED_MAX: Final = 64  # runs that other members coordinate
-_Led = TypeVar("_Led", BackupExport, BackupRestore)
+_Coordinated = TypeVar("_Coordinated", BackupExport, BackupRestore)
 
 
 class BackupPart(Part):
@@ -55,10 +55,10 @@ class BackupPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._settings: BackupSettings = kernel.settings.section(declared.name)
-        rows = rows_of(BackupRun(kernel, ""))
-        self._last_row = DesiredRow(rows, LAST_KEY, LastBackup)
-        self._restore_row = DesiredRow(rows, RESTORE_KEY, UnfinishedRestore)
-        self._schedule = BackupSchedule(kernel, self._settings, self._last_row, self._new_export)
+        store = store_of(BackupRun(kernel, ""))
+        self._last_record = MetadataRecord(store, LAST_KEY, LastBackup)
+        self._restore_record = MetadataRecord(store, RESTORE_KEY, UnfinishedRestore)
+        self._schedule = BackupSchedule(kernel, self._settings, self._last_record, self._new_export)
         self._runs: dict[str, BackupExport | BackupRestore | BackupRun] = {}  # the least recently used first
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._busy: set[str] = set()
@@ -68,9 +68,9 @@ class BackupPart(Part):
 
     def on_ready(self) -> None:
         if self._settings.dir or self._settings.age_max_s:
-            self._tasks.spawn(self._last_row.follow(self._schedule.on_row))
+            self._tasks.spawn(self._last_record.follow(self._schedule.on_record))
             self._tasks.spawn(self._schedule.run())
-        if (folder := self.kernel.identity.folder) and (folder / _FLAG).exists():
+        if (folder := self.kernel.identity.folder) and (folder / _FLAG_FILE).exists():
             self._watch_restore()
 
     def on_view(self, view: View) -> None:
@@ -97,38 +97,38 @@ class BackupPart(Part):
 
     # -- backups
 
-    @answers(requests.ReadBackupStatus)
+    @responds_to(requests.ReadBackupStatus)
     async def _status(self, request: requests.ReadBackupStatus) -> BackupStatus:
-        last, _ = await self._last_row.read(_TIMEOUT_S)
-        restore, _ = await self._restore_row.read(_TIMEOUT_S)
-        asked = await self.ask_all(
-            requests.AskBackupMember(self._new_run().id, verb="schedule"), timeout_s=_SCHEDULES_S
+        last, _ = await self._last_record.read(_TIMEOUT_S)
+        restore, _ = await self._restore_record.read(_TIMEOUT_S)
+        gathered = await self.ask_all(
+            requests.BackupMemberRequest(self._new_run().id, verb="schedule"), timeout_s=_SCHEDULES_S
         )
-        schedules = [msgspec.convert(it, ScheduleInfo) for _, it in sorted(asked.answers.items()) if it]
+        schedules = [msgspec.convert(it, ScheduleInfo) for _, it in sorted(gathered.answers.items()) if it]
         return BackupStatus(last or LastBackup(), restore, schedules)
 
-    @answers(requests.BeginBackup)
+    @responds_to(requests.BeginBackup)
     async def _begin_backup(self, request: requests.BeginBackup) -> str:
         return self._add(await self._new_export())
 
-    @answers(requests.ReadBackup)
+    @responds_to(requests.ReadBackup)
     async def _read(self, request: requests.ReadBackup) -> tuple[bytes, str]:
         async with self._using(request.id, BackupExport) as export:
             if request.offset != export.offset:
                 raise BadRequest(f"the backup is at byte {export.offset}, not {request.offset}", hint="run it again")
             return await export.read(), export.item
 
-    @answers(requests.EndBackup)
+    @responds_to(requests.EndBackup)
     async def _end(self, request: requests.EndBackup) -> None:
         export, name = self._runs.get(request.id), self.kernel.identity.name
         if not isinstance(export, BackupExport):
             return
         self._forget(request.id)
         if request.file and export.is_complete:
-            file, at, holds = request.file[:500], export.manifest.at, export.holds()
+            file, at, holds = request.file[:500], export.manifest.at, export.entry_counts()
             self.kernel.journal.write("backup", "backup", f"a backup was written to {file}", key=request.id)
-            await change_last(
-                self._last_row,
+            await update_last(
+                self._last_record,
                 lambda it: replace(it, at=at, node=name, file=file, size=request.size, holds=holds),
             )
 
@@ -137,12 +137,12 @@ class BackupPart(Part):
         return BackupExport(self._new_run(), self._check_no_restore)
 
     async def _check_no_restore(self) -> None:
-        if (unfinished := (await self._restore_row.read(_TIMEOUT_S))[0]) is not None:
+        if (unfinished := (await self._restore_record.read(_TIMEOUT_S))[0]) is not None:
             raise Conflict(f"the restore of {unfinished.file} is unfinished", hint="see `fdn backup status`")
 
     # -- restores
 
-    @answers(requests.BeginRestore)
+    @responds_to(requests.BeginRestore)
     async def _begin_restore(self, request: requests.BeginRestore) -> str:
         restore = BackupRestore(self._new_run(), request)
         await self._check_members(restore.run.id)
@@ -154,16 +154,16 @@ class BackupPart(Part):
         async with self._using(self._add(restore), BackupRestore):
             self.kernel.journal.write("backup", "restore", f"the restore of {request.file} has begun")
             await restore.mark()
-            await self.ask_all(requests.AskBackupMember(restore.run.id, verb="watch"), timeout_s=_TIMEOUT_S)
+            await self.ask_all(requests.BackupMemberRequest(restore.run.id, verb="watch"), timeout_s=_TIMEOUT_S)
             await restore.begin()
         return restore.run.id
 
-    @answers(requests.WriteRestore)
+    @responds_to(requests.WriteRestore)
     async def _write(self, request: requests.WriteRestore) -> None:
         async with self._using(request.id, BackupRestore) as restore:
             await restore.write(request.offset, request.data)
 
-    @answers(requests.FinishRestore)
+    @responds_to(requests.FinishRestore)
     async def _finish(self, request: requests.FinishRestore) -> list[str]:
         async with self._using(request.id, BackupRestore) as restore:
             await restore.finish()
@@ -172,12 +172,12 @@ class BackupPart(Part):
         # Reset the last backup, because it holds the data from before the restore.
         fresh = LastBackup(due=self.kernel.wall(), is_due=True)
         try:
-            await change_last(self._last_row, lambda _: fresh)
+            await update_last(self._last_record, lambda _: fresh)
         except Error as error:
             restore.run.notes.append(f"the schedule has not noted the restore, so make a backup: {error.message}")
         return restore.run.notes
 
-    @answers(requests.AbortRestore)
+    @responds_to(requests.AbortRestore)
     async def _abort(self, request: requests.AbortRestore) -> None:
         if isinstance(restore := self._runs.get(request.id), BackupRestore):
             self._forget(request.id)
@@ -188,13 +188,13 @@ class BackupPart(Part):
 
         A member that does not know a restore's commands would apply the Raft log differently.
         """
-        asked = await self.ask_all(requests.AskBackupMember(id), timeout_s=_TIMEOUT_S)
-        for name, why in asked.missing.items():
+        gathered = await self.ask_all(requests.BackupMemberRequest(id), timeout_s=_TIMEOUT_S)
+        for name, why in gathered.missing.items():
             if why.reason in ("failed", "denied"):
                 raise VersionMismatch(f"node {name} cannot take part in a restore: {why.detail}", hint="upgrade it")
             if why.reason not in ("dead", "left"):
                 raise Conflict(f"node {name} does not answer", hint="see `fdn members`, and run the restore again")
-        await self._restore_row.read(_TIMEOUT_S)  # starts consensus, which confirms a new cluster's version
+        await self._restore_record.read(_TIMEOUT_S)  # starts consensus, which confirms a new cluster's version
         if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.2.0"):
             raise VersionMismatch("the cluster's upgrade is not confirmed", hint="run `fdn upgrade confirm` first")
 
@@ -206,12 +206,12 @@ class BackupPart(Part):
         """Follow the record of the unfinished restore, and mirror it in this node's record and in the flag file."""
         changed = asyncio.Event()
 
-        def take(row: UnfinishedRestore | None) -> None:
-            if (row is None) != (self._unfinished is None) or row is None:
+        def on_change(record: UnfinishedRestore | None) -> None:
+            if (record is None) != (self._unfinished is None) or record is None:
                 changed.set()
-            self._unfinished = row
+            self._unfinished = record
 
-        self._tasks.spawn(self._restore_row.follow(take))
+        self._tasks.spawn(self._restore_record.follow(on_change))
         while await changed.wait():
             changed.clear()
             self.publish_record(b"r" * (self._unfinished is not None))
@@ -220,14 +220,18 @@ class BackupPart(Part):
     async def _store_flag(self, *, is_set: bool) -> None:
         if (folder := self.kernel.identity.folder) is not None:
             with contextlib.suppress(OSError):  # without the file, the members' records still load this part
-                await (offload(replace_file, folder / _FLAG, b"") if is_set else offload((folder / _FLAG).unlink, True))
+                await (
+                    offload(replace_file, folder / _FLAG_FILE, b"")
+                    if is_set
+                    else offload((folder / _FLAG_FILE).unlink, True)
+                )
 
     # -- runs
 
-    @answers(requests.AskBackupMember)
-    async def _serve(self, request: requests.AskBackupMember) -> Any:
+    @responds_to(requests.BackupMemberRequest)
+    async def _serve(self, request: requests.BackupMemberRequest) -> Any:
         """Handle a request from the member that coordinates a run, or pass it to a part's hooks."""
-        access, key = self.kernel.access, asking.get()
+        access, key = self.kernel.access, requester_var.get()
         if access is not None and isinstance(key, bytes) and not access.keyring.may_change(key):
             raise Denied(f"only members send {request.NAME}", hint="use `fdn backup`")
         if not request.part:
@@ -240,16 +244,16 @@ class BackupPart(Part):
             run = BackupRun(self.kernel, request.id)
             for old in [id for id, it in self._runs.items() if isinstance(it, BackupRun)][: -_SERVED_MAX + 1]:
                 self._forget(old)
-        self._keep(id, run)
-        return await run.hook(request.part).answer(request.verb, request.payload)
+        self._touch(id, run)
+        return await run.hook(request.part).handle_request(request.verb, request.payload)
 
     def _new_run(self) -> BackupRun:
         run = BackupRun(self.kernel, random_bytes(8).hex())
-        run.requester = key if isinstance(key := asking.get(), bytes) else None
-        asking.set("")  # from here on, this node sends requests with its own permissions
+        run.requester = key if isinstance(key := requester_var.get(), bytes) else None
+        requester_var.set("")  # from here on, this node sends requests with its own permissions
         return run
 
-    def _add(self, led: BackupExport | BackupRestore) -> str:
+    def _add(self, active: BackupExport | BackupRestore) -> str:
         """Register a run that this node coordinates, and return its id.
 
         At `backup.runs_max`, the run displaces one whose client has gone silent, or is refused.
@@ -260,10 +264,10 @@ class BackupPart(Part):
             if others[0] in self._busy or used_at > now - _SILENT_S:
                 raise Overloaded(f"this node leads backup.runs_max={len(others)} backups", hint="try again later")
             self._forget(others[0])
-        self._keep(led.run.id, led)
-        return led.run.id
+        self._touch(active.run.id, active)
+        return active.run.id
 
-    def _keep(self, id: str, run: BackupExport | BackupRestore | BackupRun) -> None:
+    def _touch(self, id: str, run: BackupExport | BackupRestore | BackupRun) -> None:
         """Store a run as the most recently used one, and restart its expiry timer."""
         if self._runs.pop(id, None) is not None:
             self._timers[id].cancel()
@@ -279,21 +283,21 @@ class BackupPart(Part):
             self._tasks.spawn(run.close())
 
     @contextlib.asynccontextmanager
-    async def _using(self, id: str, kind: type[_Led]) -> AsyncIterator[_Led]:
+    async def _using(self, id: str, kind: type[_Coordinated]) -> AsyncIterator[_Coordinated]:
         """Give one request exclusive use of a run. An error ends the run."""
-        if not isinstance(led := self._runs.get(id), kind) or id in self._busy:
+        if not isinstance(active := self._runs.get(id), kind) or id in self._busy:
             raise NotFound("this node has ended the run, or has restarted", hint="run the command again")
-        self._keep(id, led)
+        self._touch(id, active)
         self._busy.add(id)
-        asking.set("")
+        requester_var.set("")
         try:
-            yield led
+            yield active
         except BaseException as error:
             self._busy.discard(id)
             self._forget(id)
-            if isinstance(error, Error) and isinstance(led, BackupRestore):
+            if isinstance(error, Error) and isinstance(active, BackupRestore):
                 with contextlib.suppress(Error):
-                    await led.stop(error.message)
+                    await active.stop(error.message)
             raise
         finally:
             self._busy.discard(id)

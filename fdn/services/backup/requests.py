@@ -5,13 +5,13 @@ from typing import Any, Final
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
     "AbortRestore",
-    "AskBackupMember",
     "BackupItem",
     "BackupManifest",
+    "BackupMemberRequest",
     "BackupStatus",
     "BeginBackup",
     "BeginRestore",
@@ -206,7 +206,7 @@ class AbortRestore(Request[None]):
 
 
 @request("fdn.backup.member", Permission("admin", "backup.member"), "never")
-class AskBackupMember(Request[Any]):
+class BackupMemberRequest(Request[Any]):
     """A request from the coordinator of a backup or restore to another member.
 
     Attributes:

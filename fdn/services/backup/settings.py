@@ -3,7 +3,7 @@
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
-from fdn.settings.paths import folder_fault
+from fdn.settings.path_checks import folder_fault
 
 __all__ = ("BackupSettings",)
 
@@ -47,7 +47,7 @@ class BackupSettings:
 
     def path_faults(self) -> dict[str, str]:
         """Return why the folder or the passphrase file is unusable, by setting. This does blocking file I/O."""
-        from fdn.services.backup.file import passphrase_fault
+        from fdn.services.backup.file_format import passphrase_fault
 
         return {
             "backup.dir": self.dir and folder_fault(self.dir),

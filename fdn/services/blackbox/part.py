@@ -14,19 +14,19 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.messages.spans import trace_id_of
-from fdn.runtime.control.gathering import ClusterQuery, gather
+from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import cancel
 from fdn.topologies.identity import NodeId
 
 __all__ = ("BlackBoxPart",)
 
 _PROTOCOL: Final = "fdn.blackbox"
 _MEMORY_STEP: Final = 5  # intervals between two retained points of the memory curve
-_CROWDED_STEP: Final = 30  # intervals between two boxes during a join storm, when all members are slow
+_JOIN_STORM_STEP: Final = 30  # intervals between two boxes during a join storm, when all members are slow
 _MEMORY_POINTS: Final = 30
 _TASKS_MAX: Final = 200
 _STACKS_MAX: Final = 16
@@ -63,11 +63,11 @@ class BlackBoxPart(Part):
 
     async def start(self) -> None:
         self._settings = self.kernel.settings.section("debug")
-        self._held: dict[tuple[str, int], bytes] = {}  # by node id and generation, the newest last
+        self._boxes: dict[tuple[str, int], bytes] = {}  # by node id and generation, the newest last
         self._memory: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MEMORY_POINTS)
         self._sent: object = None
         self._view: object = None  # the view from which the recipients were chosen
-        self._holders: list[str] = []
+        self._recipients: list[str] = []
         self._timer: asyncio.TimerHandle | None = None
 
     def on_ready(self) -> None:
@@ -86,24 +86,24 @@ class BlackBoxPart(Part):
         except (ValueError, RecursionError):
             return
         box.node, box.name = sender, members[sender].name
-        self._held.pop((sender, box.generation), None)
-        self._held[sender, box.generation] = msgspec.msgpack.encode(box)
-        own = [key for key in self._held if key[0] == sender]
+        self._boxes.pop((sender, box.generation), None)
+        self._boxes[sender, box.generation] = msgspec.msgpack.encode(box)
+        own = [key for key in self._boxes if key[0] == sender]
         if len(own) > 2:  # a node in a crash loop must not evict the boxes of other nodes
-            del self._held[own[0]]
-        elif len(self._held) > self._settings.blackboxes_max:
-            del self._held[next(iter(self._held))]
+            del self._boxes[own[0]]
+        elif len(self._boxes) > self._settings.blackboxes_max:
+            del self._boxes[next(iter(self._boxes))]
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         query = read(payload, _BoxQuery)
         if query.local:
-            held = (msgspec.msgpack.decode(each, type=_Box) for each in self._held.values())
+            held = (msgspec.msgpack.decode(each, type=_Box) for each in self._boxes.values())
             return [box for box in held if query.name in (box.node, box.name)]
-        answers, coverage = await gather(self, name, query, list[_Box])
+        replies, coverage = await gather(self, name, query, list[_Box])
         members = self.kernel.control.last_view.members.values()
         running = {(member.node, member.incarnation[0]) for member in members if member.status == "alive"}
         runs: dict[tuple[str, int], dict[str, Any]] = {}
-        copies = [(holder, box) for holder, boxes in answers.items() for box in boxes]
+        copies = [(holder, box) for holder, boxes in replies.items() for box in boxes]
         for holder, box in sorted(copies, key=lambda copy: -copy[1].at):
             run = box.node, box.generation
             runs.setdefault(run, {**msgspec.structs.asdict(box), "running": run in running, "held_by": []})
@@ -115,21 +115,21 @@ class BlackBoxPart(Part):
         """Schedule the next tick, and send a box if one is due. `count` is the number of this tick."""
         kernel = self.kernel
         self._timer = kernel.host.loop.call_later(max(0.05, self._settings.blackbox_interval_s), self._tick, count + 1)
-        if count % _CROWDED_STEP and kernel.control.is_crowded():
+        if count % _JOIN_STORM_STEP and kernel.control.is_join_storm():
             return
         if (view := kernel.control.last_view) is not self._view:
-            self._view, self._holders = view, self._choose_holders()
-        holders, now, resident = self._holders, kernel.wall(), _resident_bytes()
+            self._view, self._recipients = view, self._choose_recipients()
+        recipients, now, resident = self._recipients, kernel.wall(), _resident_bytes()
         memory = [*self._memory, (now, resident)]
         if count % _MEMORY_STEP == 0:
             self._memory.append((now, resident))
-        if not holders or (count % _MEMORY_STEP and kernel.control.is_starved()):
+        if not recipients or (count % _MEMORY_STEP and kernel.control.is_starved()):
             return
         stacks = [stack for stack in folded_stacks(kernel.loop, _TASKS_MAX) if not stack.idle][:_STACKS_MAX]
         for stack in stacks:
             del stack.frames[:-_FRAMES_MAX]
         notable, offset_s = list(kernel.recorder.spans.notable), now - kernel.loop.time()
-        state = holders, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
+        state = recipients, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
         if state == self._sent:
             return
         self._sent = state
@@ -140,10 +140,10 @@ class BlackBoxPart(Part):
             box.spans.append(_NotableSpan(began + offset_s, meter.activity, meter.target, *rest))
         while len(body := msgspec.msgpack.encode(box)) > self._settings.blackbox_bytes_max:
             (box.stacks if len(box.stacks) > len(box.spans) else box.spans).pop()
-        for node in holders:
+        for node in recipients:
             kernel.control.send_core(NodeId(node), _PROTOCOL, body)  # a neighbour may have only a gossip link
 
-    def _choose_holders(self) -> list[str]:
+    def _choose_recipients(self) -> list[str]:
         """Return the next two neighbours in the ring of node ids, preferring those on other hosts."""
         members, me = self.kernel.control.last_view.members, self.kernel.identity.node
 

@@ -1,8 +1,8 @@
 """`node.capacity` and `client.capacity`, which estimate how much load a service can take."""
 
 from fdn.errors import BadRequest
-from fdn.port import Port
 from fdn.services.capacity.requests import CapacityReport, GetCapacity
+from fdn.system_requests.typed import Port
 
 __all__ = ("capacity",)
 
@@ -21,4 +21,4 @@ async def capacity(port: Port, /, service: str = "", *, utilization: float | Non
     """
     if utilization is not None and not 0.05 <= utilization <= 1:
         raise BadRequest(f"utilization={utilization!r}", hint="pass a share from 0.05 to 1, such as 0.7")
-    return await port.ask(GetCapacity(service.strip(), utilization, timeout_s=min(60.0, 0.4 * port.timeout_s)))
+    return await port.send_request(GetCapacity(service.strip(), utilization, timeout_s=min(60.0, 0.4 * port.timeout_s)))

@@ -4,16 +4,16 @@ from typing import Final
 
 import click
 
-from fdn.cli.completing import complete_services
+from fdn.cli.cluster_queries import request_cluster_typed
+from fdn.cli.completers import complete_services
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.gathered import ask_members
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note, printable
 from fdn.errors import BadRequest
-from fdn.port import plain
 from fdn.services.capacity.requests import GetCapacity
+from fdn.system_requests.typed import plain
 
 __all__ = ("command",)
 
@@ -57,7 +57,7 @@ def command(invocation: Invocation, /, utilization: str | None, instances: bool,
     """
     request = GetCapacity(service.strip(), None if utilization is None else _share(utilization))
     with connected(invocation) as client:
-        report = plain(ask_members(client, request))
+        report = plain(request_cluster_typed(client, request))
     silent = {name: reason for name, reason in report["missing"].items() if reason != "left"}
     for name, reason in silent.items():
         note(printable(f"note: no answer from {name} ({reason})"))

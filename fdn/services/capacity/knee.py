@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from fdn.services.capacity.requests import Bottleneck
 
-__all__ = ("CALLS_MIN", "InstanceShape", "Knee", "LoadSample", "find_knee")
+__all__ = ("CALLS_MIN", "InstanceResources", "Knee", "LoadSample", "find_knee")
 
 CALLS_MIN: Final = 100
 _SAMPLE_CALLS_MIN: Final = 20
@@ -21,13 +21,13 @@ _SAMPLE_S_MIN: Final = 2.0
 _SPREAD_MIN: Final = 1.5  # ratio between the highest and the lowest rate that a fit needs
 _WAIT_SHARE_MIN: Final = 0.15  # contention needs this share of the handler's time to be waiting, at the highest rate
 # the idle load is at most this share of the measured load; a smaller remainder would be noise
-_OWN_SHARE_MAX: Final = 0.8
+_IDLE_SHARE_MAX: Final = 0.8
 _DISTINCT: Final = 0.7  # contention counts only below this share of the lowest other estimate
 _UNEXPLAINED_MAX: Final = 0.3  # share of the variance that a fit may leave unexplained
 _CALL_COST_S: Final = 0.001  # the most time that a node spends on a call outside its handler
 _IDLE_MAX: Final = 0.95
 _OTHERS_MAX: Final = 0.1  # other work up to this share of a service's calls is negligible
-_TOGETHER_MIN: Final = 0.5  # correlation from which other work is taken to rise with the service's rate
+_CORRELATION_MIN: Final = 0.5  # correlation from which other work is taken to rise with the service's rate
 
 
 class LoadSample(NamedTuple):
@@ -54,7 +54,7 @@ class LoadSample(NamedTuple):
         return self.calls / self.seconds
 
 
-class InstanceShape(NamedTuple):
+class InstanceResources(NamedTuple):
     """The resources of one instance.
 
     Attributes:
@@ -88,7 +88,7 @@ class Knee(NamedTuple):
     is_shared: bool = False
 
 
-def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | None:
+def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Knee | None:
     """Return the knee, or None with too few calls. `samples` come oldest first."""
     samples = [it for it in samples if it.seconds > 0]
     calls = sum(it.calls for it in samples)
@@ -103,21 +103,23 @@ def find_knee(samples: Sequence[LoadSample], shape: InstanceShape) -> Knee | Non
     mean_s = sum(it.handler_s for it in samples) / calls
     variability = (1 + min(1.0, min(busy, key=lambda it: it.rate).variation if busy else 1.0)) / 2
     quiet = [it.loop_s / it.seconds for it in samples if not it.calls and it.seconds >= _SAMPLE_S_MIN]
-    own_load = min(quiet) if quiet else shape.control_load
-    idle, loop_s, is_own = _line([it for it in samples if it.calls or not busy], own_load, shape.runs_tasks)
+    base_load = min(quiet) if quiet else resources.control_load
+    idle, loop_s, is_own = _fit_loop_cost(
+        [it for it in samples if it.calls or not busy], base_load, resources.runs_tasks
+    )
     if loop_s > (own_max_s := mean_s + _CALL_COST_S):  # a call cannot use the processor for longer than it lasts
         rate = calls / sum(it.seconds for it in samples)
         idle, loop_s, is_own = min(_IDLE_MAX, idle + (loop_s - own_max_s) * rate), own_max_s, False
-    is_own = is_own or shape.holds_loop or loop_s <= 2 * _CALL_COST_S or shape.worker_cpu_s > loop_s
+    is_own = is_own or resources.holds_loop or loop_s <= 2 * _CALL_COST_S or resources.worker_cpu_s > loop_s
     limits: dict[Bottleneck, float] = {
-        "workers": _ratio(shape.workers, mean_s),
-        "event loop": _ratio(min(1.0, shape.cores) - idle, loop_s),
-        "cores": _ratio(shape.cores - idle, loop_s + min(mean_s, shape.worker_cpu_s)),
+        "workers": _ratio(resources.workers, mean_s),
+        "event loop": _ratio(min(1.0, resources.cores) - idle, loop_s),
+        "cores": _ratio(resources.cores - idle, loop_s + min(mean_s, resources.worker_cpu_s)),
     }
-    if shape.has_inner_queue and busy:
-        used = sum(_utilization(it.handler_s / it.seconds, shape.workers, variability) * it.seconds for it in busy)
+    if resources.has_inner_queue and busy:
+        used = sum(_utilization(it.handler_s / it.seconds, resources.workers, variability) * it.seconds for it in busy)
         limits["workers"] = _ratio(sum(it.calls for it in busy), used)
-    if shape.workers > 1 and not shape.has_inner_queue:
+    if resources.workers > 1 and not resources.has_inner_queue:
         hidden = _contention(busy, variability)
         if hidden < _DISTINCT * min(limits.values()):  # otherwise the handlers wait for a known resource
             limits["contention"] = hidden
@@ -138,11 +140,11 @@ def _has_spread(samples: Sequence[LoadSample]) -> bool:
     return len(rates) >= 3 and max(rates) > _SPREAD_MIN * min(rates)
 
 
-def _line(samples: Sequence[LoadSample], own_load: float, runs_tasks: bool) -> tuple[float, float, bool]:
+def _fit_loop_cost(samples: Sequence[LoadSample], base_load: float, runs_tasks: bool) -> tuple[float, float, bool]:
     """Fit the interpreter's load as a linear function of the rate.
 
     Args:
-        own_load: The node's load without calls. It is used if no line can be fitted, as at a steady rate.
+        base_load: The node's load without calls. It is used if no line can be fitted, as at a steady rate.
 
     Returns:
         The load without this service, the seconds per call, and whether those seconds are due to this service alone.
@@ -154,10 +156,10 @@ def _line(samples: Sequence[LoadSample], own_load: float, runs_tasks: bool) -> t
         slope, idle = statistics.linear_regression(rates, loads)
         if slope > 0 and idle >= 0 and statistics.correlation(rates, loads) ** 2 > 1 - _UNEXPLAINED_MAX:
             others = [it.others / it.seconds for it in whole]
-            rises_too = len(set(others)) > 1 and statistics.correlation(rates, others) > _TOGETHER_MIN
+            rises_too = len(set(others)) > 1 and statistics.correlation(rates, others) > _CORRELATION_MIN
             return idle, slope, is_alone or not rises_too
     busy_s, seconds = sum(it.loop_s for it in samples), sum(it.seconds for it in samples)
-    idle = min(own_load, _OWN_SHARE_MAX * busy_s / seconds)
+    idle = min(base_load, _IDLE_SHARE_MAX * busy_s / seconds)
     return idle, (busy_s - idle * seconds) / sum(it.calls for it in samples), is_alone and not runs_tasks
 
 

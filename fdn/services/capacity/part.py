@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from fdn.background import start_task, stop_task
 from fdn.errors import Error, NotFound
 from fdn.metrics.forecast import DAY_S
 from fdn.metrics.query import MetricPoint, MetricsQuery
 from fdn.parts import PartOf
-from fdn.runtime.control.responding import answers
-from fdn.runtime.loops.pausing import pause
+from fdn.runtime.control.request_dispatch import responds_to
+from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.runtime.parts.part import Part
-from fdn.services.capacity.measuring import INCOMING, own_knees
+from fdn.scopes.background import start_task, stop_task
+from fdn.services.capacity.local_knees import INCOMING, own_knees
 from fdn.services.capacity.plan import STEP_S, WeeklyDemand, plan_service, weekly_demand
 from fdn.services.capacity.requests import CapacityReport, GetCapacity, InstanceKnee, MeasureKnees
 from fdn.services.capacity.settings import CapacitySettings
@@ -30,14 +30,14 @@ from fdn.services.metrics.part import MetricsPart
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("CapacityPart", "CapacityStats")
 
 _log = logging.getLogger(__name__)
 _HISTORY_S: Final = 28 * DAY_S
 _POINTS_MAX: Final = 150_000  # points in one metrics query
-_FIRST_S: Final = 10.0  # delay before the first export
+_FIRST_EXPORT_S: Final = 10.0  # delay before the first export
 _EXPORT_TIMEOUT_S: Final = 20.0
 _STALE_INTERVALS: Final = 5
 
@@ -90,15 +90,15 @@ class CapacityPart(Part):
             {it.service: it.knee_per_s for it in known if it.knee_per_s},
         )
 
-    @answers(MeasureKnees)
+    @responds_to(MeasureKnees)
     async def _knees(self, request: MeasureKnees) -> list[InstanceKnee]:
         return await own_knees(self.kernel, self._metrics)
 
-    @answers(GetCapacity)
+    @responds_to(GetCapacity)
     async def _get(self, request: GetCapacity) -> CapacityReport:
         async with self._surveying:
             if self._now() - self._survey.at >= request.age_max_s:
-                await self._ask_members(request.timeout_s, with_weeks=self._now() - self._weeks[0] >= STEP_S)
+                await self._run_survey(request.timeout_s, with_weeks=self._now() - self._weeks[0] >= STEP_S)
         survey, weeks = self._survey, self._weeks[1]
         if request.service and request.service not in survey.knees:
             near = difflib.get_close_matches(request.service, survey.knees, 1)
@@ -115,21 +115,22 @@ class CapacityPart(Part):
         ]
         return CapacityReport(services, share, survey.missing)
 
-    async def _ask_members(self, timeout_s: float, *, with_weeks: bool) -> None:
+    async def _run_survey(self, timeout_s: float, *, with_weeks: bool) -> None:
         """Collect the members' knees and the last hour's demand. `with_weeks` also refreshes the weekly demand."""
+
         def demand(last_s: float, step_s: float, services: int) -> MetricsQuery:
             last_s = min(last_s, step_s * _POINTS_MAX / max(1, services))
             return MetricsQuery(["fdn_messages_total"], INCOMING, ["service"], last_s, None, step_s, None, timeout_s)
 
         count = len(self._survey.knees.keys() | self.kernel.dispatcher.callees().keys())
-        asked, hour = await asyncio.gather(
+        result, hour = await asyncio.gather(
             self.ask_all(MeasureKnees(), timeout_s=timeout_s), self._metrics.query(demand(3600.0, 10.0, count))
         )
-        missing = hour.missing | {name: why.reason for name, why in asked.missing.items()}
+        missing = hour.missing | {name: why.reason for name, why in result.missing.items()}
         knees = collections.defaultdict(list)
-        for name, answer in asked.answers.items():
+        for name, reply in result.answers.items():
             try:
-                for knee in msgspec.convert(answer, list[InstanceKnee]):
+                for knee in msgspec.convert(reply, list[InstanceKnee]):
                     knees[knee.service].append(knee)
             except msgspec.ValidationError:
                 missing[name] = "failed"
@@ -154,18 +155,18 @@ class CapacityPart(Part):
         """
         settings, has_failed = self._settings, False
         request = GetCapacity("", settings.utilization, settings.interval_s * 0.9, _EXPORT_TIMEOUT_S / 4)
-        await pause(self.kernel.host.loop, min(_FIRST_S, settings.interval_s))
+        await sleep_on(self.kernel.host.loop, min(_FIRST_EXPORT_S, settings.interval_s))
         while True:
             living = (it for it in self.kernel.control.last_view.members.values() if it.status == "alive")
             first = [it.node for it in sorted(living, key=lambda it: it.name)[:1]]
             try:
-                asked = await self.ask_all(request, members=first, timeout_s=_EXPORT_TIMEOUT_S)
-                reports = [request.read_answer(it) for it in asked.answers.values()] or [await self._get(request)]
+                result = await self.ask_all(request, members=first, timeout_s=_EXPORT_TIMEOUT_S)
+                reports = [request.read_reply(it) for it in result.answers.values()] or [await self._get(request)]
                 self._exported, has_failed = (self._now(), reports[0]), False
             except Error as error:
                 _log.log(logging.DEBUG if has_failed else logging.WARNING, "capacity is not exported: %s", error)
                 has_failed = True
-            await pause(self.kernel.host.loop, settings.interval_s)
+            await sleep_on(self.kernel.host.loop, settings.interval_s)
 
     def _now(self) -> float:
         return self.kernel.host.loop.time()

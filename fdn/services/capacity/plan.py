@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from fdn.metrics.forecast import DAY_S, forecast, history_needed_s, regular
+from fdn.metrics.forecast import DAY_S, forecast, history_needed_s, resample
 from fdn.metrics.query import MetricPoint
 from fdn.services.capacity.knee import CALLS_MIN
 from fdn.services.capacity.requests import InstanceKnee, ServiceCapacity
@@ -26,7 +26,7 @@ class WeeklyDemand(NamedTuple):
 
 def weekly_demand(points: Sequence[MetricPoint]) -> WeeklyDemand:
     """Return a service's weekly demand from its rates in steps of `STEP_S`. The forecast uses the daily peaks."""
-    rates = regular(points, STEP_S)
+    rates = resample(points, STEP_S)
     day = round(DAY_S / STEP_S)
     peaks = [max(rates[start : start + day]) for start in range(len(rates) % day, len(rates), day)]
     ahead = forecast(peaks, DAY_S, _WEEK_S, peak=True)

@@ -5,7 +5,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = ("Bottleneck", "CapacityReport", "GetCapacity", "InstanceKnee", "MeasureKnees", "ServiceCapacity")
 

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest
 from fdn.messages.subjects import valid_pattern
-from fdn.repetition import repeat
-from fdn.services.client_workers.task_runner import refuse_unknown
+from fdn.services.client_workers.client_task_runner import refuse_unknown
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.part import ConsumersPart
 from fdn.services.streams.consumers.subscription import DeliveryInterrupted, DurableSubscription
+from fdn.system_requests.retry import with_retries
 from fdn.transports.wire.envelope import MetaKey
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("consume",)
 
@@ -39,7 +39,7 @@ async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: M
     if type(concurrency := chosen.get("concurrency")) is int and concurrency > _CONCURRENCY_MAX:
         raise BadRequest(f"concurrency={concurrency}", hint=f"expected at most {_CONCURRENCY_MAX}")
     worker.rule = "subscribe", valid_pattern(pattern)
-    if kernel.access is not None and (denied := kernel.access.permissions.objection(worker.peer, *worker.rule)):
+    if kernel.access is not None and (denied := kernel.access.permissions.denial(worker.peer, *worker.rule)):
         raise denied
 
     async def deliver(stream: str, event: StoredEvent, attempt: int) -> None:
@@ -64,12 +64,12 @@ async def consume(kernel: "Kernel", worker: RemoteWorker, group: str, options: M
     async def join() -> None:
         if not worker.is_leaving:
             subscription = await part.subscribe(pattern, deliver, None, takes_stored=True, durable=group, **chosen)
-            worker.start(_follow(worker, subscription))
+            worker.start(_tie_to_worker(worker, subscription))
 
-    await repeat(join, _REJOIN_S)
+    await with_retries(join, _REJOIN_S)
 
 
-async def _follow(worker: RemoteWorker, subscription: DurableSubscription[Any]) -> None:
+async def _tie_to_worker(worker: RemoteWorker, subscription: DurableSubscription[Any]) -> None:
     """Tie a subscription to its worker: when one ends, end the other. Pause fetching while the worker is blocked."""
 
     def on_change() -> None:

@@ -11,30 +11,30 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.client_workers import RemoteWorker, in_one_piece, join_pieces, pieces_of
+from fdn.calls.client_workers import RemoteWorker, inline_body, join_chunks, split_into_chunks
 from fdn.errors import BadRequest, Conflict, Overloaded
 from fdn.handlers.jobs import STREAMED
-from fdn.handlers.stream_flow import StreamReceiver, StreamSender
-from fdn.messages.payloads import MISFITS, encode
+from fdn.handlers.stream_flow_control import StreamReceiver, StreamSender
+from fdn.messages.payloads import DECODE_ERRORS, encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX, PartOf
-from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.trends import counted
-from fdn.services.client_workers.task_runner import ClientTaskRunner, read_offer
+from fdn.services.client_workers.client_task_runner import ClientTaskRunner, read_offer
 from fdn.services.tasks.face.definition import valid_task_name
+from fdn.services.tasks.full_result import get_task_with_result
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.requests import GetTask, SubmitTasks
-from fdn.services.tasks.whole import whole_task
 from fdn.transports.wire.envelope import Envelope
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("ClientWorkersPart",)
 
 _BLOCKED_S: Final = 10.0  # time after a CANCEL from which a run without a reply is a problem
 _SLACK_BYTES: Final = 64 * 1024  # allowance for the fields of a request other than its arguments
-_JOINING_MAX: Final = 4  # chunked requests that are reassembled at once
+_REASSEMBLIES_MAX: Final = 4  # chunked requests that are reassembled at once
 
 
 class ClientWorkersPart(Part):
@@ -46,9 +46,9 @@ class ClientWorkersPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._runners: dict[str, ClientTaskRunner] = {}
-        self._joining = asyncio.Semaphore(_JOINING_MAX)
+        self._reassembly_slots = asyncio.Semaphore(_REASSEMBLIES_MAX)
         # above the pull numbers of all dropped runners, so that a new runner's pulls are not taken as outdated
-        self._pulls = 0
+        self._pull_number = 0
 
     async def admit(self, worker: RemoteWorker, options: dict[str, Any]) -> None:
         """Register a client as a worker for a task name or a consumer group, and start giving it work.
@@ -69,48 +69,48 @@ class ClientWorkersPart(Part):
             raise Conflict(f"node {kernel.identity.name} runs task {name} itself", hint=hint)
         tasks = await kernel.load(TasksPart)
         if name not in self._runners:
-            self._make_room(tasks)
-            self._runners[name] = tasks.attach(name, functools.partial(ClientTaskRunner, offer, self._pulls))
+            self._evict_idle_runners(tasks)
+            self._runners[name] = tasks.attach(name, functools.partial(ClientTaskRunner, offer, self._pull_number))
         runner = self._runners[name]
         runner.offers[worker] = offer
-        worker.on_change = functools.partial(self._follow, runner)
-        self._follow(runner)
+        worker.on_change = functools.partial(self._sync_runner, runner)
+        self._sync_runner(runner)
 
-    async def answer_on_data(
-        self, peer: str, call: Envelope, pieces: StreamReceiver | None, reply: StreamSender
+    async def handle_on_data(
+        self, peer: str, call: Envelope, chunks: StreamReceiver | None, reply: StreamSender
     ) -> object:
         """Handle `fdn.task.submit` or `fdn.task.get`. Return the body of the REPLY, or `STREAMED`."""
         kernel = self.kernel
-        if kernel.access is not None and not kernel.access.permissions.may_some(peer, ("call", "read")):
-            pieces = None  # read no chunks: the request is denied below, before it can fill the memory
-        if pieces is None:
-            packed = in_one_piece(call.body)
+        if kernel.access is not None and not kernel.access.permissions.has_any_permission(peer, ("call", "read")):
+            chunks = None  # read no chunks: the request is denied below, before it can fill the memory
+        if chunks is None:
+            packed = inline_body(call.body)
         else:
-            async with self._joining:
-                pieces.open()
-                packed = await join_pieces(pieces, kernel.settings.section("tasks").value_bytes_max + _SLACK_BYTES)
+            async with self._reassembly_slots:
+                chunks.open()
+                packed = await join_chunks(chunks, kernel.settings.section("tasks").value_bytes_max + _SLACK_BYTES)
         try:
             payload = msgspec.msgpack.decode(packed)
-        except (*MISFITS, TypeError) as error:
+        except (*DECODE_ERRORS, TypeError) as error:
             raise BadRequest(f"the payload cannot be read: {error}") from None
-        self._check(peer, call.to, payload)
+        self._authorize(peer, call.to, payload)
         tasks = await kernel.load(TasksPart)
         if call.to == SubmitTasks.NAME:
-            answer: Any = await tasks.respond(SubmitTasks.from_client(payload), None)
+            result: Any = await tasks.respond(SubmitTasks.from_client(payload), None)
         else:
-            answer = await whole_task(tasks, GetTask.from_client(payload))
-            self._check(peer, call.to, payload)  # the rules may have changed during a long wait
-        packed = msgspec.msgpack.encode(answer)
-        if (large := pieces_of(packed, kernel.settings)) is None:
+            result = await get_task_with_result(tasks, GetTask.from_client(payload))
+            self._authorize(peer, call.to, payload)  # the rules may have changed during a long wait
+        packed = msgspec.msgpack.encode(result)
+        if (large := split_into_chunks(packed, kernel.settings)) is None:
             return msgspec.Raw(packed)
-        for piece in large:
-            await reply.send(encode(piece))
+        for chunk in large:
+            await reply.send(encode(chunk))
         await reply.end()
         return STREAMED
 
     def on_ready(self) -> None:
         for runner in self._runners.values():
-            self._follow(runner)
+            self._sync_runner(runner)
 
     def problems(self) -> Iterator[Problem]:
         node, now = self.kernel.identity.name, asyncio.get_running_loop().time()
@@ -127,16 +127,16 @@ class ClientWorkersPart(Part):
                     node=node,
                 )
 
-    def _check(self, peer: str, request: str, payload: Any) -> None:
+    def _authorize(self, peer: str, request: str, payload: Any) -> None:
         if (access := self.kernel.access) is not None and (
-            denied := access.permissions.objection_to(peer, request, payload)
+            denied := access.permissions.request_denial(peer, request, payload)
         ):
             raise denied
 
-    def _follow(self, runner: ClientTaskRunner) -> None:
-        runner.follow(is_ready=self.kernel.is_ready())
+    def _sync_runner(self, runner: ClientTaskRunner) -> None:
+        runner.sync_with_workers(is_ready=self.kernel.is_ready())
 
-    def _make_room(self, tasks: TasksPart) -> None:
+    def _evict_idle_runners(self, tasks: TasksPart) -> None:
         """Make space for a new runner: at the limit, drop the runners without workers, or else raise `Overloaded`.
 
         Below the limit such runners stay, so that their counters survive.
@@ -144,7 +144,7 @@ class ClientWorkersPart(Part):
         limit = self.kernel.settings.calls.client_services_max
         if len(self._runners) >= limit:
             for name in [name for name, it in self._runners.items() if not it.offers and not it.held]:
-                self._pulls = max(self._pulls, self._runners.pop(name).pulls + 1)
+                self._pull_number = max(self._pull_number, self._runners.pop(name).pull_number + 1)
                 tasks.detach(name)
         if len(self._runners) >= limit:
             message = f"the workers of this node run {limit} task names (calls.client_services_max)"

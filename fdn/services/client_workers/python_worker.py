@@ -15,31 +15,31 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.client.client_operations import END, Steps, resolved
 from fdn.client.serving import ClientJob, ServedName
-from fdn.client.verbs import END, Steps, resolved
 from fdn.errors import Cancelled, ConfigError, DeadlineExceeded, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
 from fdn.parts import TASK_PREFIX
-from fdn.runner.limits import RunLimits
-from fdn.runner.place import Place
-from fdn.runner.runner import Runner
-from fdn.runner.slots import Holding
-from fdn.runner.surroundings import call_off_loop
+from fdn.runner.function_executor import FunctionExecutor
+from fdn.runner.function_runner import Runner
+from fdn.runner.run_hooks import call_off_loop
+from fdn.runner.run_limits import RunLimits
+from fdn.runner.slots import HeldSlots
 from fdn.scopes.context import Context, Scope, current_scope
-from fdn.services.client_workers.task_runner import LOCAL_OPTIONS
+from fdn.services.client_workers.client_task_runner import LOCAL_OPTIONS
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.decorator import options_of
 from fdn.services.tasks.face.definition import definition_of
-from fdn.services.tasks.face.retries import next_arguments, too_old_for_arguments
+from fdn.services.tasks.face.retries import next_arguments, retry_arguments_refusal
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.values import chunks_of, pack_value
+from fdn.services.tasks.value_encoding import chunks_of, pack_value
 from fdn.services.tasks.worker.execution import function_of, reporter, slots_of
 from fdn.sync.blocking import at_once
 
 __all__ = ("TaskWorker",)
 
-_WHOLE_BYTES_MAX: Final = 1024 * 1024  # a larger result is sent in chunks
+_INLINE_RESULT_BYTES_MAX: Final = 1024 * 1024  # a larger result is sent in chunks
 # age up to which a ping's reply counts; well below the silence after which a node takes a run back
 _FRESH_S: Final = 0.5
 
@@ -52,7 +52,7 @@ class TaskWorker(ServedName):
         ConfigError: Only a node can run the task.
     """
 
-    answers_cancelled = True
+    replies_if_cancelled = True
     is_async = True
     is_generator = False
 
@@ -71,29 +71,29 @@ class TaskWorker(ServedName):
         # No local limit: the node enforces the slots, and a job that queued here could expire without a reply.
         super().__init__("task", client._core.new_number(), concurrency=2**31, handler=self)
         self.name = TASK_PREFIX + name
-        self.wish = {key: _plain(it) for key, it in options_of(function).items() if key not in LOCAL_OPTIONS}
-        self.wish["slots"] = slots_of(definition, TaskSettings())[0]
-        self.wish["parameters"] = definition.policy().parameters
-        self.wish["packed"] = True
+        self.offer_body = {key: _plain(it) for key, it in options_of(function).items() if key not in LOCAL_OPTIONS}
+        self.offer_body["slots"] = slots_of(definition, TaskSettings())[0]
+        self.offer_body["parameters"] = definition.policy().parameters
+        self.offer_body["packed"] = True
         if definition.pool.timeout is not None and not issubclass(DeadlineExceeded, definition.retry_on):
             # the node enforces the timeout, and cannot evaluate `retry_on`, whose classes live in this process
-            self.wish["retry_timeouts"] = False
+            self.offer_body["retry_timeouts"] = False
         self._client = client
         self._confirmed_at = -math.inf
         self._definition = definition
         self._function = function_of(definition)
-        self._place = Place(Runner(), name, function=self._function)
+        self._place = FunctionExecutor(Runner(), name, function=self._function)
 
-    def misfit(self, job: ClientJob) -> None:
+    def validate(self, job: ClientJob) -> None:
         return None
 
     def on_confirmed(self) -> None:
         super().on_confirmed()
-        self._client._verbs.farewells[self] = self._withdraw
+        self._client._operations.close_hooks[self] = self._withdraw
 
     def end(self, error: Error) -> None:
         super().end(error)
-        self._client._verbs.farewells.pop(self, None)
+        self._client._operations.close_hooks.pop(self, None)
         self._place.end_threads()
 
     def call(self, job: ClientJob, items: object) -> Any:
@@ -107,58 +107,58 @@ class TaskWorker(ServedName):
 
     async def _run(self, job: ClientJob) -> msgspec.Raw | None:
         client, definition = self._client, self._definition
-        body = job.payload if job.request is None else await self._joined(job)
+        body = job.payload if job.request is None else await self._read_chunks(job)
         await self._confirm(job)
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
             warn = client._warnings.warn if body.get("unvalidated") else None
             values = definition.signature.read(body["packed"], checks=body.get("constrained", False), warn=warn)
         except Error as error:
-            raise _final(error) from None
+            raise _not_retryable(error) from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])
         values |= {key: self._supply(job, about, kind) for key, kind in definition.signature.supplied.items()}
         args, kwargs = definition.signature.call_with(values)
         if body.get("announce"):
-            client._now(client._core.announce, job)
+            client._run_now(client._core.report_begun, job)
             if not client._BLOCKS:
-                client._pump(client._wires.push)  # at once, because the function may block the loop
+                client._pump(client._sockets.push)  # at once, because the function may block the loop
         try:
             if client._BLOCKS:
                 result = call_off_loop((), about, self._function, args, kwargs)
             else:
-                limits = RunLimits(holding=Holding(asyncio.get_running_loop()))
+                limits = RunLimits(holding=HeldSlots(asyncio.get_running_loop()))
                 result = await self._place.run(about, self._function, args, kwargs, limits)
         except Exception as error:
             rule = definition.retry_rule(0)._replace(has_retries=True)  # the node counts the retries
-            if not rule.repeats(type(error)):
-                raise _final(error) from None
+            if not rule.should_retry(type(error)):
+                raise _not_retryable(error) from None
             if isinstance(error, RetryAfter):
-                raise await self._request(job, error, body) from None
+                raise await self._retry_request(job, error, body) from None
             raise
         definition.signature.sample_result(client._warnings.warn, result)
         try:
             packed = pack_value(f"the result of task {definition.name}", result)
         except Error as error:
-            raise _final(error) from None
-        if len(packed) <= _WHOLE_BYTES_MAX:
+            raise _not_retryable(error) from None
+        if len(packed) <= _INLINE_RESULT_BYTES_MAX:
             return msgspec.Raw(packed)
-        for _, piece in chunks_of(packed):
-            await resolved(client._do(client._verbs.put_reply(job, piece)))
-        client._now(client._core.end_reply, job, client._clock())
+        for _, chunk in chunks_of(packed):
+            await resolved(client._run_steps(client._operations.put_reply(job, chunk)))
+        client._run_now(client._core.end_reply, job, client._clock())
         return None
 
-    async def _request(self, job: ClientJob, error: RetryAfter, body: dict[str, Any]) -> Error:
+    async def _retry_request(self, job: ClientJob, error: RetryAfter, body: dict[str, Any]) -> Error:
         """Return the error that requests a retry from the node, after streaming any new arguments to it."""
         try:
             arguments = next_arguments(self._definition, error, body["packed"])
         except Error as refusal:
-            return _final(refusal)
+            return _not_retryable(refusal)
         if not arguments:
             return Error(str(error), retry_after_s=error.pause_s)
         if not body.get("takes_arguments"):
-            return _final(too_old_for_arguments())
-        for _, piece in chunks_of(arguments):
-            await resolved(self._client._do(self._client._verbs.put_reply(job, piece)))
+            return _not_retryable(retry_arguments_refusal())
+        for _, chunk in chunks_of(arguments):
+            await resolved(self._client._run_steps(self._client._operations.put_reply(job, chunk)))
         return Error(str(error), retry_after_s=error.pause_s, has_arguments=True)
 
     async def _confirm(self, job: ClientJob) -> None:
@@ -174,11 +174,11 @@ class TaskWorker(ServedName):
         if job.over or job.is_cancelled:
             raise Cancelled(f"task {self._definition.name} has lost its run")
 
-    async def _joined(self, job: ClientJob) -> Any:
+    async def _read_chunks(self, job: ClientJob) -> Any:
         """Reassemble and decode a request that arrives in chunks."""
         client, joined = self._client, bytearray()
-        while (piece := await resolved(client._do(client._verbs.next_request(job)))) is not END:
-            joined += piece
+        while (chunk := await resolved(client._run_steps(client._operations.next_request(job)))) is not END:
+            joined += chunk
         return msgspec.msgpack.decode(joined)
 
     def _supply(self, job: ClientJob, about: FunctionRun, kind: type) -> TaskContext | Context:
@@ -210,10 +210,10 @@ class TaskWorker(ServedName):
 
 def _report(client: Any, job: ClientJob, done: float, total: float | None, message: str) -> None:
     with contextlib.suppress(Error):
-        client._now(client._core.report_progress, job, {"done": done, "total": total, "message": message})
+        client._run_now(client._core.report_progress, job, {"done": done, "total": total, "message": message})
 
 
-def _final(error: Exception) -> Error:
+def _not_retryable(error: Exception) -> Error:
     """Return a copy of the error with the fact `no_retry`, which forbids a retry."""
     marked = from_wire(to_wire(error))
     marked.facts["no_retry"] = True

@@ -4,8 +4,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fdn.handle import Handle
-from fdn.port import A, Port
 from fdn.services.code.outline import CodeDefinition
 from fdn.services.code.requests import (
     CodeAnswer,
@@ -20,6 +18,8 @@ from fdn.services.code.requests import (
     ModuleVersion,
     SourceText,
 )
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import A, Port
 from fdn.values.durations import Duration
 
 __all__ = ("SEARCH_TIMEOUT_S", "CodeIndex")
@@ -36,24 +36,24 @@ class CodeIndex(Handle):
 
     async def running(self, module: str = "", *, timeout: Duration | None = None) -> CodeAnswer[ModuleVersion]:
         """Return which version of a module and its submodules runs where. The default is the whole application."""
-        return await self._ask(ListRunning(module), timeout)
+        return await self._send_request(ListRunning(module), timeout)
 
     async def find(self, name: str, *, timeout: Duration | None = None) -> CodeAnswer[CodeDefinition]:
         """Return the definitions of a Python name, of the end of one, or of a service's method. `*` is a wildcard."""
-        return await self._ask(FindDefinitions(name), timeout)
+        return await self._send_request(FindDefinitions(name), timeout)
 
     async def callers(self, name: str, *, timeout: Duration | None = None) -> CodeAnswer[CodeCaller]:
         """Return the callers that were read in the source, and those that were seen in real calls."""
-        return await self._ask(FindCallers(name), timeout)
+        return await self._send_request(FindCallers(name), timeout)
 
     async def source(self, name: str, *, digest: str = "", timeout: Duration | None = None) -> CodeAnswer[SourceText]:
         """Return the source of a module or definition as the members loaded it. `digest` selects one version."""
-        return await self._ask(GetSource(name, digest), timeout)
+        return await self._send_request(GetSource(name, digest), timeout)
 
     async def index(self, *, timeout: Duration | None = None) -> CodeAnswer[IndexShare]:
         """Parse all modules now, and return each member's share. A search otherwise parses what it needs."""
-        return await self._ask(IndexCode(), timeout)
+        return await self._send_request(IndexCode(), timeout)
 
-    async def _ask(self, query: CodeQuery[A], timeout: Duration | None) -> A:
-        patient = replace(query, wait_s=min(self._port.timeout_s, SEARCH_TIMEOUT_S / 4))
-        return await self._port.ask(patient, SEARCH_TIMEOUT_S if timeout is None else timeout)
+    async def _send_request(self, query: CodeQuery[A], timeout: Duration | None) -> A:
+        request = replace(query, wait_s=min(self._port.timeout_s, SEARCH_TIMEOUT_S / 4))
+        return await self._port.send_request(request, SEARCH_TIMEOUT_S if timeout is None else timeout)

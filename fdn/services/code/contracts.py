@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from fdn.declarations import AppContents
-from fdn.handlers.injection import given
+from fdn.handlers.injection import inject
 from fdn.messages.payloads import signature_of
 from fdn.runtime.diagnostics.loaded_code import module_name
 from fdn.services.code.shapes import ANY, ShapeField, WireShape, shape_of_type
@@ -54,25 +54,28 @@ def definition_of(target: Any) -> str:
     return f"{module_name(getattr(target, '__module__', None) or '')}.{name}"
 
 
-def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tuple[Contract, Any]]:
+def contracts_of(app: AppContents, injectables: Mapping[type, object]) -> Iterator[tuple[Contract, Any]]:
     """Yield each contract of an app, paired with the object that decodes its stored values.
 
     That object is the handler, the declaration of a task or actor, or None for a model. No constructor and no handler
-    runs. `givens` holds the types that a node injects.
+    runs. `injectables` holds the types that a node injects.
     """
     for service in app.services:
-        for name, handler in _methods(service.name, _injected(service.target, givens)):
+        for name, handler in _methods(service.name, _injected(service.target, injectables)):
             yield _contract("service", name, service.name, app.name, handler), handler
-    for wish in app.subscriptions:
-        handler, group = _injected(wish.handler, givens), (wish.durability or {}).get("durable", "")
-        yield _contract("subscription", wish.pattern, group, app.name, handler), handler
+    for subscription in app.subscriptions:
+        handler, group = (
+            _injected(subscription.handler, injectables),
+            (subscription.durability or {}).get("durable", ""),
+        )
+        yield _contract("subscription", subscription.pattern, group, app.name, handler), handler
     for name, task in app.tasks.items():
         yield _stored_call("task", name, "", app.name, task.function, task.signature.stored.parameters), task
     for actor in app.actors:
         for key, method in actor.methods.items():
             function = getattr(actor.target, key)
-            taken = [it for it in [*annotations.signature(function).parameters][1:] if it not in method.injected]
-            yield _stored_call("actor", method.target, actor.name, app.name, function, taken), actor
+            names = [it for it in [*annotations.signature(function).parameters][1:] if it not in method.injected]
+            yield _stored_call("actor", method.target, actor.name, app.name, function, names), actor
     for model in app.models:
         first, *others = (_input_shape(it.target) for it in app.models if it.name == model.name)
         field = ShapeField("input", first if all(it == first for it in others) else ANY, True)  # versions may differ
@@ -89,8 +92,8 @@ def _input_shape(model: Any) -> WireShape:
     return shape_of_type(next(iter(typing.get_args(inputs)), Any))
 
 
-def _injected(target: Any, givens: Mapping[type, object]) -> Any:
-    return target if inspect.isclass(target) else given(target, givens)
+def _injected(target: Any, injectables: Mapping[type, object]) -> Any:
+    return target if inspect.isclass(target) else inject(target, injectables)
 
 
 def _methods(name: str, target: Any) -> Iterator[tuple[str, Callable[..., Any]]]:
@@ -116,12 +119,12 @@ def _contract(kind: str, name: str, owner: str, app: str, handler: Callable[...,
 
 
 def _stored_call(
-    kind: str, name: str, owner: str, app: str, function: Callable[..., Any], taken: Iterable[str]
+    kind: str, name: str, owner: str, app: str, function: Callable[..., Any], names: Iterable[str]
 ) -> Contract:
-    """Return the contract of a task or an actor's method. `taken` names the parameters that the caller supplies."""
+    """Return the contract of a task or an actor's method. `names` names the parameters that the caller supplies."""
     hints = annotations.hints_of(function)
     reply = shape_of_type(hints.get("return", Any))
-    return Contract(kind, name, definition_of(function), app, owner, _fields(function, taken, hints), reply)
+    return Contract(kind, name, definition_of(function), app, owner, _fields(function, names, hints), reply)
 
 
 def _fields(function: Callable[..., Any], names: Iterable[str], hints: Mapping[str, Any]) -> tuple[ShapeField, ...]:

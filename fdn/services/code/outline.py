@@ -1,7 +1,7 @@
 """Builds a module's *outline* with `ast`: its definitions, imports and call sites. Pure.
 
 A name is resolved through the enclosing scopes and the imports. No type is inferred, so the receiver of
-`thing.method()` stays unknown. Calls over the cluster are recognised by the names in `VERBS`, such as
+`thing.method()` stays unknown. Calls over the cluster are recognised by the names in `SENDING_METHODS`, such as
 `node.call("billing.charge")`.
 """
 
@@ -14,10 +14,10 @@ import msgspec
 from fdn.runtime.diagnostics.redaction import redacted_source
 from fdn.services.code.shapes import ANY, NONE, ShapeField, WireShape, shape_of_value
 
-__all__ = ("VERBS", "CallSite", "CodeDefinition", "ModuleOutline", "outline_of", "parsed", "stub_of")
+__all__ = ("SENDING_METHODS", "CallSite", "CodeDefinition", "ModuleOutline", "outline_of", "parsed", "stub_of")
 
 # the methods of a node or client that send over the cluster
-VERBS: Final = ("call", "cast", "stream", "publish", "submit", "proxy", "actor")
+SENDING_METHODS: Final = ("call", "cast", "stream", "publish", "submit", "proxy", "actor")
 _Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 _PASSING: Final = ast.Call | ast.keyword | ast.List | ast.Tuple | ast.ListComp | ast.GeneratorExp | ast.Lambda
 _SIGNATURE_MAX: Final = 300
@@ -56,7 +56,7 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
         callee: A dotted Python name, or the target or subject of a call over the cluster.
         caller: The enclosing function, class or module.
         line: The line of the call.
-        verb: One of `VERBS` for a call over the cluster, or empty for a Python call.
+        verb: One of `SENDING_METHODS` for a call over the cluster, or empty for a Python call.
         is_open: Whether the receiver is an object of unknown class.
         positional: The number of positional arguments, or -1 if the call unpacks arguments.
         keywords: The names of the keyword arguments.
@@ -127,7 +127,7 @@ def outline_of(name: str, digest: str, text: str, *, is_package: bool) -> Module
     """Index one module. Source that cannot be parsed gives an outline with `error`."""
     outline = ModuleOutline(name, digest, [CodeDefinition(name, "module", 1, text.rstrip("\n").count("\n") + 1)])
     try:
-        _Reader(outline, name if is_package else name.rpartition(".")[0]).read(parsed(text))
+        _OutlineBuilder(outline, name if is_package else name.rpartition(".")[0]).read(parsed(text))
     except (SyntaxError, RecursionError) as error:
         outline.error = str(error)
     return outline
@@ -149,7 +149,7 @@ def stub_of(text: str) -> str:
     return ast.unparse(tree)
 
 
-class _Reader:
+class _OutlineBuilder:
     """Walks the syntax tree of one module, and fills its `ModuleOutline`."""
 
     def __init__(self, outline: ModuleOutline, package: str) -> None:
@@ -286,11 +286,11 @@ class _Reader:
         ):
             positional = -1  # possibly `Base.method(self)`
         sites = [CallSite(callee or f".{method}", caller, line, "", is_open, positional, keywords, use=use)]
-        if method in VERBS[:5] and call.args and is_open:
+        if method in SENDING_METHODS[:5] and call.args and is_open:
             first = call.args[0]
             if target := self._target(first, scope) or (self._dotted(first, scope) if method == "submit" else ""):
                 given = [*call.args[1:], *(it.value for it in call.keywords if it.arg == "payload")]
-                payload = ANY if positional < 0 or method == "submit" else _literal(given[0]) if given else NONE
+                payload = ANY if positional < 0 or method == "submit" else _payload_shape(given[0]) if given else NONE
                 sites.append(CallSite(target, caller, line, method, payload=payload))
         return sites
 
@@ -299,22 +299,22 @@ def _bare_decorators(node: _Function | ast.ClassDef) -> list[ast.expr]:
     return [each for each in node.decorator_list if not isinstance(each, ast.Call)]
 
 
-def _literal(node: ast.expr) -> WireShape:
+def _payload_shape(node: ast.expr) -> WireShape:
     """Return the shape of a payload as far as it is written out. A payload with a credential stays unknown."""
     text = ast.unparse(node)
-    return _spelled(node) if redacted_source(text) == text else ANY
+    return _literal_shape(node) if redacted_source(text) == text else ANY
 
 
-def _spelled(node: ast.expr) -> WireShape:
+def _literal_shape(node: ast.expr) -> WireShape:
     if isinstance(node, ast.Constant):
         is_plain = not isinstance(node.value, int) or abs(node.value) < 2**63
         return shape_of_value(node.value) if is_plain and ascii(node.value).find("\\ud") < 0 else ANY
     if isinstance(node, ast.List | ast.Tuple) and not any(isinstance(it, ast.Starred) for it in node.elts):
         return WireShape(
-            "tuple", "list", fields=tuple(ShapeField(str(at), _spelled(it)) for at, it in enumerate(node.elts))
+            "tuple", "list", fields=tuple(ShapeField(str(at), _literal_shape(it)) for at, it in enumerate(node.elts))
         )
     if isinstance(node, ast.Dict):
         keys = [key.value for key in node.keys if isinstance(key, ast.Constant) and isinstance(key.value, str)]
         if len(keys) == len(node.keys):
-            return WireShape("record", "dict", fields=tuple(map(ShapeField, keys, map(_spelled, node.values))))
+            return WireShape("record", "dict", fields=tuple(map(ShapeField, keys, map(_literal_shape, node.values))))
     return ANY

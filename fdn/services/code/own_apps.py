@@ -9,7 +9,7 @@ from fdn.services.code.contracts import Contract, contracts_of, definition_of
 from fdn.services.code.requests import NodeApps, SeenCall
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("OwnApps",)
 
@@ -30,7 +30,7 @@ class OwnApps:
         self.packages = {it.partition(".")[0] for it in defined} - {"fdn"}
         modules = {it.name for it in LOADED.application(self.packages)}
         with_main = any(it.startswith(f"{module_name('__main__')}.") for it in defined)
-        self._places = [(app.name, _places(app, modules, with_main)) for app in apps]
+        self._references = [(app.name, _app_references(app, modules, with_main)) for app in apps]
 
     def describe(self) -> NodeApps:
         """Return the node's handlers, including those of `node.serve`, and the calls that it has seen."""
@@ -44,10 +44,10 @@ class OwnApps:
             for target, method in service.methods.items()
             if target not in known and method.relay is None
         ]
-        seen = [it for it in dict.fromkeys(self._seen()) if not it.target.startswith(("fdn.", "federation."))]
-        return NodeApps(self._kernel.identity.name, self._places, [*self._declared, *served], seen, self._children)
+        seen = [it for it in dict.fromkeys(self._seen_calls()) if not it.target.startswith(("fdn.", "federation."))]
+        return NodeApps(self._kernel.identity.name, self._references, [*self._declared, *served], seen, self._children)
 
-    def _seen(self) -> Iterator[SeenCall]:
+    def _seen_calls(self) -> Iterator[SeenCall]:
         """Yield the calls that this node has seen: from its services' callees, its meters and its recent spans."""
         kernel = self._kernel
         by_service = kernel.dispatcher.callees()
@@ -71,7 +71,7 @@ class OwnApps:
                 yield SeenCall(f"@{members[peer].name}", meter.target, "call")
 
 
-def _places(app: Any, modules: Collection[str], with_main: bool) -> list[str]:
+def _app_references(app: Any, modules: Collection[str], with_main: bool) -> list[str]:
     """Return `MODULE:ATTRIBUTE` for each global that holds the app, from the entry point inwards.
 
     `sys.modules` lists a module when its import has ended, except for the main program.

@@ -1,7 +1,7 @@
 """The part that serves the `fdn.code.*` requests.
 
-Any node coordinates a query for the whole cluster, through a `ClusterSurvey`. Each member also serves the
-`fdn.code.member.*` requests from its own `SourceShelf`.
+Any node coordinates a query for the whole cluster, through a `CodeScatterGather`. Each member also serves the
+`fdn.code.member.*` requests from its own `LocalCodeIndex`.
 """
 
 import collections
@@ -12,16 +12,16 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fdn.errors import BadRequest, NotFound
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.parts.part import Part
 from fdn.services.code import requests as asked
 from fdn.services.code.contracts import Contract
-from fdn.services.code.lookup import CodeLookup, clean_name, reaches, seen_callers
+from fdn.services.code.local_index import LocalCodeIndex
+from fdn.services.code.name_resolution import CodeLookup, normalize_name, reaches, seen_callers
 from fdn.services.code.outline import CodeDefinition, ModuleOutline
 from fdn.services.code.own_apps import OwnApps
 from fdn.services.code.requests import CodeAnswer, CodeCaller, IndexShare, ModuleVersion, NodeApps, SourceText
-from fdn.services.code.shelf import SourceShelf
-from fdn.services.code.survey import ClusterSurvey
+from fdn.services.code.scatter_gather import CodeScatterGather
 from fdn.transports.offload import offload
 
 __all__ = ("CodePart",)
@@ -36,107 +36,107 @@ class CodePart(Part):
 
     async def start(self) -> None:
         self._settings = self.kernel.settings.section("code")
-        self._shelf = SourceShelf(self._settings, self.kernel.identity.name)
+        self._sources = LocalCodeIndex(self._settings, self.kernel.identity.name)
         self._apps = await offload(OwnApps, self.kernel)
 
     async def close(self) -> None:
-        if hasattr(self, "_shelf"):
-            self._shelf.is_closed = True
+        if hasattr(self, "_sources"):
+            self._sources.is_closed = True
 
     # -- requests about this member
 
-    @answers(asked.ReadModules)
+    @responds_to(asked.ReadModules)
     async def _modules(self, query: asked.ReadModules) -> asked.NodeModules:
-        return await offload(self._shelf.modules, query, self._apps.packages)
+        return await offload(self._sources.modules, query, self._apps.packages)
 
-    @answers(asked.SearchShare)
+    @responds_to(asked.SearchShare)
     async def _search_share(self, query: asked.SearchShare) -> tuple[list[ModuleOutline], IndexShare, list[str]]:
-        return await offload(self._shelf.search, query)
+        return await offload(self._sources.search, query)
 
-    @answers(asked.ReadSource)
+    @responds_to(asked.ReadSource)
     async def _read_source(self, query: asked.ReadSource) -> SourceText:
-        return await offload(self._shelf.text, query)
+        return await offload(self._sources.text, query)
 
-    @answers(asked.ReadApps)
+    @responds_to(asked.ReadApps)
     async def _read_apps(self, query: asked.ReadApps) -> NodeApps:
         return self._apps.describe()
 
     # -- queries about the whole cluster
 
-    @answers(asked.ListRunning)
+    @responds_to(asked.ListRunning)
     async def _running(self, query: asked.ListRunning) -> CodeAnswer[ModuleVersion]:
-        survey, name = self._survey(query), clean_name(query.name)
-        await survey.list_modules(name, indexed=False)
-        if name and not survey.holders:
-            await survey.list_modules(indexed=False)
-            known = survey.holders
-            survey.holders = {key: nodes for key, nodes in known.items() if key[0].endswith(f".{name}")}
-            if not survey.holders:
+        gather, name = self._new_query(query), normalize_name(query.name)
+        await gather.list_modules(name, indexed=False)
+        if name and not gather.members_by_module:
+            await gather.list_modules(indexed=False)
+            known = gather.members_by_module
+            gather.members_by_module = {key: nodes for key, nodes in known.items() if key[0].endswith(f".{name}")}
+            if not gather.members_by_module:
                 hint = "`fdn code running` lists the application's modules"
-                raise _not_found(f'no node has imported a module "{name}"', name, (it for it, _ in known), survey, hint)
-        versions = collections.Counter(module for module, _ in survey.holders)
-        return survey.answer(
-            ModuleVersion(*key, nodes, versions[key[0]] > 1, key not in survey.inexact)
-            for key, nodes in survey.holders.items()
+                raise _not_found(f'no node has imported a module "{name}"', name, (it for it, _ in known), gather, hint)
+        versions = collections.Counter(module for module, _ in gather.members_by_module)
+        return gather.reply(
+            ModuleVersion(*key, nodes, versions[key[0]] > 1, key not in gather.inexact)
+            for key, nodes in gather.members_by_module.items()
         )
 
-    @answers(asked.IndexCode)
+    @responds_to(asked.IndexCode)
     async def _index(self, query: asked.IndexCode) -> CodeAnswer[IndexShare]:
-        survey = self._survey(query)
-        await survey.list_modules()
-        await survey.search(lambda modules: asked.SearchShare(modules, parse_all=True))
-        return survey.answer(sorted(survey.shares, key=lambda share: share.node))
+        gather = self._new_query(query)
+        await gather.list_modules()
+        await gather.search(lambda modules: asked.SearchShare(modules, parse_all=True))
+        return gather.reply(sorted(gather.shares, key=lambda share: share.node))
 
-    @answers(asked.SearchCode)
+    @responds_to(asked.SearchCode)
     async def _search(self, query: asked.SearchCode) -> CodeAnswer[tuple[ModuleOutline, tuple[str, ...]]]:
-        survey = self._survey(query)
-        await survey.list_modules()
-        return survey.answer(await survey.search(lambda modules: asked.SearchShare(modules, query.words, query.verbs)))
+        gather = self._new_query(query)
+        await gather.list_modules()
+        return gather.reply(await gather.search(lambda modules: asked.SearchShare(modules, query.words, query.verbs)))
 
-    @answers(asked.DescribeApps)
+    @responds_to(asked.DescribeApps)
     async def _describe(self, query: asked.DescribeApps) -> CodeAnswer[NodeApps]:
-        survey = self._survey(query)
-        return survey.answer((await survey.ask(asked.ReadApps())).values())
+        gather = self._new_query(query)
+        return gather.reply((await gather.send_request(asked.ReadApps())).values())
 
-    @answers(asked.FindDefinitions)
+    @responds_to(asked.FindDefinitions)
     async def _find(self, query: asked.FindDefinitions) -> CodeAnswer[CodeDefinition]:
-        survey = self._survey(query)
-        members = (await survey.ask(asked.ReadApps())).values()
-        return survey.answer((await _resolve(survey, query.name, members))[0])
+        gather = self._new_query(query)
+        members = (await gather.send_request(asked.ReadApps())).values()
+        return gather.reply((await _resolve(gather, query.name, members))[0])
 
-    @answers(asked.FindCallers)
+    @responds_to(asked.FindCallers)
     async def _callers(self, query: asked.FindCallers) -> CodeAnswer[CodeCaller]:
-        survey, name = self._survey(query), clean_name(query.name)
-        members = (await survey.ask(asked.ReadApps())).values()
-        definitions, lookup = await _resolve(survey, name, members, must_exist=False)
+        gather, name = self._new_query(query), normalize_name(query.name)
+        members = (await gather.send_request(asked.ReadApps())).values()
+        definitions, lookup = await _resolve(gather, name, members, must_exist=False)
         # for a module, find the callers of all that it defines
         if [it.name for it in definitions if it.kind == "module"][:1] == [name]:
-            definitions, lookup = await _resolve(survey, f"{name}.*", members, must_exist=False)
+            definitions, lookup = await _resolve(gather, f"{name}.*", members, must_exist=False)
             definitions = [it for it in definitions if it.kind in ("class", "function", "method")]
         names = {it.name for it in definitions}
         contracts = [it for each in members for it in each.contracts if it.definition in names or _is_named(it, name)]
         if not definitions:  # a target or subject that no member serves may still have callers
             contracts += [Contract(kind, name, "") for kind in ("actor", "service", "subscription", "task")]
-        words = lookup.words(names)
-        lookup = await _lookup(survey, words, verbs=bool(contracts))
-        if not lookup.words(names) <= words:
-            lookup = await _lookup(survey, lookup.words(names), verbs=bool(contracts))
+        words = lookup.search_words(names)
+        lookup = await _lookup(gather, words, verbs=bool(contracts))
+        if not lookup.search_words(names) <= words:
+            lookup = await _lookup(gather, lookup.search_words(names), verbs=bool(contracts))
         rows = await offload(_callers, lookup, definitions, contracts, members)
         if not rows and not definitions:
-            raise _unknown(name, members, survey)
-        return survey.answer(rows)
+            raise _unknown(name, members, gather)
+        return gather.reply(rows)
 
-    @answers(asked.GetSource)
+    @responds_to(asked.GetSource)
     async def _source(self, query: asked.GetSource) -> CodeAnswer[SourceText]:
-        survey, name = self._survey(query), clean_name(query.name)
-        await survey.list_modules()
-        if not any(module == name for module, _ in survey.holders):
-            await survey.list_modules(name)  # an installed module
+        gather, name = self._new_query(query), normalize_name(query.name)
+        await gather.list_modules()
+        if not any(module == name for module, _ in gather.members_by_module):
+            await gather.list_modules(name)  # an installed module
         found = [
             CodeDefinition(name, "module", 1, 2**31, "", name, digest, nodes)
-            for (module, digest), nodes in survey.holders.items()
+            for (module, digest), nodes in gather.members_by_module.items()
             if module == name
-        ] or (await _resolve(survey, name, (await survey.ask(asked.ReadApps())).values()))[0]
+        ] or (await _resolve(gather, name, (await gather.send_request(asked.ReadApps())).values()))[0]
         chosen = [it for it in found if it.digest.startswith(query.digest.strip().lower())]
         if not chosen:
             hint = f"the nodes have {', '.join(sorted({it.digest for it in found}))}"
@@ -146,36 +146,36 @@ class CodePart(Part):
         rows = []
         for each in chosen:
             request = asked.ReadSource(each.module, each.digest, each.line, each.end_line, query.as_stub)
-            if text := await survey.ask_one_of(each.nodes, request):
+            if text := await gather.request_from_any(each.nodes, request):
                 rows.append(replace(text, name=each.name, nodes=each.nodes))
-        return survey.answer(rows)
+        return gather.reply(rows)
 
-    def _survey(self, query: asked.CodeQuery[Any]) -> ClusterSurvey:
-        return ClusterSurvey(self, query.wait_s, self._settings.search_timeout_s)
+    def _new_query(self, query: asked.CodeQuery[Any]) -> CodeScatterGather:
+        return CodeScatterGather(self, query.wait_s, self._settings.search_timeout_s)
 
 
-async def _lookup(survey: ClusterSurvey, words: Collection[str], *, verbs: bool = False) -> CodeLookup:
-    return CodeLookup(await survey.search(lambda modules: asked.SearchShare(modules, sorted(words), verbs)))
+async def _lookup(gather: CodeScatterGather, words: Collection[str], *, verbs: bool = False) -> CodeLookup:
+    return CodeLookup(await gather.search(lambda modules: asked.SearchShare(modules, sorted(words), verbs)))
 
 
 async def _resolve(
-    survey: ClusterSurvey, text: str, members: Collection[NodeApps], *, must_exist: bool = True
+    gather: CodeScatterGather, text: str, members: Collection[NodeApps], *, must_exist: bool = True
 ) -> tuple[list[CodeDefinition], CodeLookup]:
     """Return the definitions that a name denotes, and the lookup in which they were found.
 
     The name may be a Python name, or the name under which callers address a handler.
     """
-    if not (name := clean_name(text)):
+    if not (name := normalize_name(text)):
         raise BadRequest("the name is empty", hint="pass a name such as charge or shop.billing.charge")
     handlers = {it.definition for member in members for it in member.contracts if _is_named(it, name)}
     words = {*name.split(".")[-1:], *(it.rpartition(".")[2] for it in handlers)}
     words.update(it for it in name.split(".")[-2:-1] if it.isidentifier())
-    await survey.list_modules()
-    lookup = await _lookup(survey, words)
+    await gather.list_modules()
+    lookup = await _lookup(gather, words)
     if renamed := {it.rpartition(".")[2] for it in lookup.origins(name)} - words:
-        lookup = await _lookup(survey, words | renamed)
+        lookup = await _lookup(gather, words | renamed)
     if not (found := lookup.definitions(name, handlers)) and must_exist:
-        raise _unknown(name, members, survey)
+        raise _unknown(name, members, gather)
     return found, lookup
 
 
@@ -197,16 +197,20 @@ def _callers(
     )
 
 
-def _unknown(name: str, members: Iterable[NodeApps], survey: ClusterSurvey) -> NotFound:
+def _unknown(name: str, members: Iterable[NodeApps], gather: CodeScatterGather) -> NotFound:
     handlers = [it for member in members for it in member.contracts]
     known = {each for it in handlers for each in (it.name, it.definition, it.definition.rpartition(".")[2])}
-    return _not_found(f'nothing in the index is named "{name}"', name, known | {it for it, _ in survey.holders}, survey)
+    return _not_found(
+        f'nothing in the index is named "{name}"', name, known | {it for it, _ in gather.members_by_module}, gather
+    )
 
 
-def _not_found(message: str, name: str, known: Iterable[str], survey: ClusterSurvey, hint: str = _INCLUDE) -> NotFound:
+def _not_found(
+    message: str, name: str, known: Iterable[str], gather: CodeScatterGather, hint: str = _INCLUDE
+) -> NotFound:
     """Return a `NotFound` that names the silent members, and suggests a close match from `known`."""
-    lacks, near = survey.answer([name]), difflib.get_close_matches(name, set(known) - {name}, n=1, cutoff=0.75)
-    silent = f" (no answer from {', '.join(lacks.missing)})" if lacks.missing else ""
+    gaps, near = gather.reply([name]), difflib.get_close_matches(name, set(known) - {name}, n=1, cutoff=0.75)
+    silent = f" (no answer from {', '.join(gaps.missing)})" if gaps.missing else ""
     return NotFound(
-        message + silent, hint=f'did you mean "{near[0]}"?' if near else "; ".join(lacks.warnings[:3]) or hint
+        message + silent, hint=f'did you mean "{near[0]}"?' if near else "; ".join(gaps.warnings[:3]) or hint
     )

@@ -6,9 +6,9 @@ from typing import Annotated, Generic, TypeVar
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import A, Request, request
 from fdn.services.code.contracts import Contract
 from fdn.services.code.outline import CodeDefinition, ModuleOutline
+from fdn.system_requests.typed import A, Request, request
 
 __all__ = (
     "CodeAnswer",
@@ -35,8 +35,8 @@ __all__ = (
 
 _Row = TypeVar("_Row")
 _Name = Annotated[str, msgspec.Meta(max_length=1000)]
-_of_digests = functools.partial(request, permission=Permission("admin", "code.running"), repetition="read")
-_of_source = functools.partial(request, permission=Permission("admin", "code.source"), repetition="read")
+_digest_request = functools.partial(request, permission=Permission("admin", "code.running"), retry_safety="read")
+_source_request = functools.partial(request, permission=Permission("admin", "code.source"), retry_safety="read")
 
 
 class CodeAnswer(msgspec.Struct, Generic[_Row], frozen=True):
@@ -176,28 +176,28 @@ class CodeQuery(Request[A], kw_only=True):
     wait_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 4.0
 
 
-@_of_digests("fdn.code.running")
+@_digest_request("fdn.code.running")
 class ListRunning(CodeQuery[CodeAnswer[ModuleVersion]]):
     """Requests the versions of a module and its submodules. An empty name selects the application's modules."""
 
     name: _Name = ""
 
 
-@_of_source("fdn.code.find")
+@_source_request("fdn.code.find")
 class FindDefinitions(CodeQuery[CodeAnswer[CodeDefinition]]):
     """Requests the definitions whose dotted name ends with `name`."""
 
     name: _Name
 
 
-@_of_source("fdn.code.callers")
+@_source_request("fdn.code.callers")
 class FindCallers(CodeQuery[CodeAnswer[CodeCaller]]):
     """Requests the callers of a Python name, a service, a target or a subject."""
 
     name: _Name
 
 
-@_of_source("fdn.code.source", audited=True)
+@_source_request("fdn.code.source", audited=True)
 class GetSource(CodeQuery[CodeAnswer[SourceText]]):
     """Requests the source of each version of a module or definition. `as_stub` selects a module's interface instead."""
 
@@ -206,12 +206,12 @@ class GetSource(CodeQuery[CodeAnswer[SourceText]]):
     as_stub: bool = False
 
 
-@_of_source("fdn.code.index")
+@_source_request("fdn.code.index")
 class IndexCode(CodeQuery[CodeAnswer[IndexShare]]):
     """Makes every member parse its share of the modules."""
 
 
-@_of_source("fdn.code.search")
+@_source_request("fdn.code.search")
 class SearchCode(CodeQuery[CodeAnswer[tuple[ModuleOutline, tuple[str, ...]]]]):
     """Requests the index entries whose last name matches one of `words`. `verbs` adds all calls over the cluster."""
 
@@ -219,12 +219,12 @@ class SearchCode(CodeQuery[CodeAnswer[tuple[ModuleOutline, tuple[str, ...]]]]):
     verbs: bool = False
 
 
-@_of_source("fdn.code.apps")
+@_source_request("fdn.code.apps")
 class DescribeApps(CodeQuery[CodeAnswer[NodeApps]]):
     """Requests the handlers and the seen callers of every member."""
 
 
-@_of_digests("fdn.code.member.modules")
+@_digest_request("fdn.code.member.modules")
 class ReadModules(Request[NodeModules]):
     """Requests the modules that a member runs, or with `indexed` the modules that it offers to the index.
 
@@ -236,7 +236,7 @@ class ReadModules(Request[NodeModules]):
     build_only: bool = False
 
 
-@_of_source("fdn.code.member.search")
+@_source_request("fdn.code.member.search")
 class SearchShare(Request[tuple[list[ModuleOutline], IndexShare, list[str]]]):
     """Makes a member search modules, given by name and digest. `parse_all` also parses modules that cannot match."""
 
@@ -246,7 +246,7 @@ class SearchShare(Request[tuple[list[ModuleOutline], IndexShare, list[str]]]):
     parse_all: bool = False
 
 
-@_of_source("fdn.code.member.source")
+@_source_request("fdn.code.member.source")
 class ReadSource(Request[SourceText]):
     """Requests lines of a module from a member."""
 
@@ -257,6 +257,6 @@ class ReadSource(Request[SourceText]):
     as_stub: bool = False
 
 
-@_of_source("fdn.code.member.apps")
+@_source_request("fdn.code.member.apps")
 class ReadApps(Request[NodeApps]):
     """Requests a member's handlers and seen callers."""

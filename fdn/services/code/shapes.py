@@ -12,9 +12,18 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as kinds
 
-from fdn.messages.models import is_model
+from fdn.messages.pydantic_models import is_model
 
-__all__ = ("ANY", "NONE", "RenamedField", "ShapeField", "WireShape", "misfits", "shape_of_type", "shape_of_value")
+__all__ = (
+    "ANY",
+    "NONE",
+    "RenamedField",
+    "ShapeField",
+    "WireShape",
+    "shape_mismatches",
+    "shape_of_type",
+    "shape_of_value",
+)
 
 _DEPTH_MAX: Final = 8
 _SCALARS: Final = {
@@ -117,8 +126,8 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
                 "dict", items=(_shape(info.key_type, within), _shape(info.value_type, within)), limits=limits
             )
         case kinds.TupleType():
-            places = tuple(ShapeField(str(at), _shape(each, within)) for at, each in enumerate(info.item_types))
-            return WireShape("tuple", fields=places, is_closed=True)
+            positions = tuple(ShapeField(str(at), _shape(each, within)) for at, each in enumerate(info.item_types))
+            return WireShape("tuple", fields=positions, is_closed=True)
         case kinds.StructType() | kinds.DataclassType() | kinds.TypedDictType() | kinds.NamedTupleType():
             fields = [ShapeField(it.encode_name, _shape(it.type, (*within, cls)), it.required) for it in info.fields]
             if isinstance(info, kinds.StructType) and info.tag is not None:
@@ -155,8 +164,8 @@ def shape_of_value(value: Any, depth: int = 0) -> WireShape:
     if type(value) in (bool, int, float, str):
         return WireShape("choice", values=(value,))
     if type(value) is list:
-        places = (ShapeField(str(at), shape_of_value(each, depth + 1)) for at, each in enumerate(value))
-        return WireShape("tuple", "list", fields=tuple(places))
+        positions = (ShapeField(str(at), shape_of_value(each, depth + 1)) for at, each in enumerate(value))
+        return WireShape("tuple", "list", fields=tuple(positions))
     if type(value) is dict and all(type(key) is str for key in value):
         fields = (ShapeField(key, shape_of_value(each, depth + 1)) for key, each in value.items())
         return WireShape("record", "dict", fields=tuple(fields))
@@ -164,10 +173,13 @@ def shape_of_value(value: Any, depth: int = 0) -> WireShape:
 
 
 class RenamedField(str):
-    """A reason from `misfits` about a field that seems renamed. The value would still decode, but lose that field."""
+    """A reason from `shape_mismatches` about a field that seems renamed.
+
+    The value would still decode, but lose that field.
+    """
 
 
-def misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
+def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
     """Yield each reason why a value of the shape `sent` could fail to decode, or lose a renamed field.
 
     A sender of unknown shape passes.
@@ -176,34 +188,36 @@ def misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
         return
     if sent.kind == "union":
         for each in sent.items:
-            yield from misfits(each, accepted, path)
+            yield from shape_mismatches(each, accepted, path)
     elif sent.kind == "choice":
-        if refused := [repr(value) for value in sent.values if not _takes(accepted, value)]:
+        if refused := [repr(value) for value in sent.values if not _accepts_value(accepted, value)]:
             yield f"{path} can be {', '.join(refused)}, which {accepted} does not accept"
     elif accepted.kind == "union":
-        reasons = [(each, list(misfits(sent, each, path))) for each in accepted.items]
+        reasons = [(each, list(shape_mismatches(sent, each, path))) for each in accepted.items]
         if all(found for _, found in reasons):
             alike = [found for each, found in reasons if each.kind == sent.kind]
             yield from min(alike, key=len, default=[f"{path} is sent as {sent}, and read as {accepted}"])
     elif sent.kind == accepted.kind:
-        yield from _field_misfits(sent, accepted, path)
+        yield from _field_mismatches(sent, accepted, path)
         for one, other in zip(sent.items, accepted.items, strict=True):
-            yield from misfits(one, other, f"{path}[]")
+            yield from shape_mismatches(one, other, f"{path}[]")
         for name, limit in accepted.limits.items():
             known = sent.limits.get(name)
             if known is None or (known < limit if name in _LOWER else known > limit):
                 yield f"{path} is read with the limit {name}={limit:g}, which its sender does not keep"
     elif (sent.kind, accepted.kind) in (("record", "dict"), ("tuple", "list")):
         for field in sent.fields:
-            yield from misfits(field.shape, accepted.items[-1], f"{path}.{field.name}")
+            yield from shape_mismatches(field.shape, accepted.items[-1], f"{path}.{field.name}")
     elif (sent.kind, accepted.kind) in (("dict", "record"), ("list", "tuple")):
         for field in accepted.fields:
-            yield from misfits(sent.items[-1], field.shape, f"{path}.{field.name}") if field.is_required else ()
+            yield from (
+                shape_mismatches(sent.items[-1], field.shape, f"{path}.{field.name}") if field.is_required else ()
+            )
     elif (sent.kind, accepted.kind) not in _WIDENINGS:
         yield f"{path} is sent as {sent}, and read as {accepted}"
 
 
-def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
+def _field_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
     """Yield the mismatches between the fields of two records, or the positions of two tuples."""
     given, wanted = (
         {at if shape.kind == "tuple" else field.name: field for at, field in enumerate(shape.fields)}
@@ -214,7 +228,7 @@ def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[
         if field.is_required and not (key in given and given[key].is_required):
             yield f"{place} is required, and {'may be left out' if key in given else 'is not sent'}"
         if key in given:
-            yield from misfits(given[key].shape, field.shape, place)
+            yield from shape_mismatches(given[key].shape, field.shape, place)
     defaulted = [it for key, it in wanted.items() if key not in given and not it.is_required]
     for field in (it for key, it in given.items() if key not in wanted):
         if accepted.is_closed:
@@ -223,10 +237,10 @@ def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[
             yield RenamedField(f"{path}.{field.name} is dropped, and {path}.{renamed.name} takes its default")
 
 
-def _takes(shape: WireShape, value: Any) -> bool:
+def _accepts_value(shape: WireShape, value: Any) -> bool:
     """Return whether a shape accepts one scalar value."""
     if shape.kind == "union":
-        return any(_takes(each, value) for each in shape.items)
+        return any(_accepts_value(each, value) for each in shape.items)
     if shape.kind == "choice":
         return value in shape.values
     kind = "None" if value is None else type(value).__name__

@@ -7,10 +7,7 @@ from collections.abc import AsyncIterator, Collection, Mapping
 from typing import Any, Generic, TypeVar, cast
 
 from fdn.errors import BadRequest, ConfigError, Error
-from fdn.handle import Handle
-from fdn.port import A, Port
-from fdn.services.config.declaring import Config, Secret, report_reads
-from fdn.services.config.mirror import WorkerMirror
+from fdn.services.config.declaration import Config, Secret, track_reads
 from fdn.services.config.model import ValueChange
 from fdn.services.config.requests import (
     ConfigHistory,
@@ -27,6 +24,9 @@ from fdn.services.config.requests import (
     SetConfig,
 )
 from fdn.services.config.schema import ConfigSchema, plain
+from fdn.services.config.worker_mirror import WorkerMirror
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import A, Port
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
@@ -49,31 +49,31 @@ class ClusterConfig(Handle, Generic[_C]):
     def __init__(self, schema: ConfigSchema, ask: Port, poll: Port | None = None) -> None:
         self._schema = schema
         self._port = ask
-        self._poll = poll or ask  # the port for `watch`; a client's port retries through outages
+        self._watch_port = poll or ask  # the port for `watch`; a client's port retries through outages
 
     def __repr__(self) -> str:
         return f"<config {self._schema.name!r}>"
 
     async def get(self) -> _C:
         """Return a snapshot of the values that a node runs. A client gets the secrets masked."""
-        answer = await self._ask(GetConfig(self._schema.name))
-        if answer.get("cut_off"):
+        reply = await self._send_request(GetConfig(self._schema.name))
+        if reply.get("cut_off"):
             _log.warning("section %s has its defaults, because the node has not met its cluster", self._schema.name)
-        snapshot: _C = self._schema.build(_values(answer))
+        snapshot: _C = self._schema.build(_values(reply))
         return snapshot
 
     async def watch(self) -> AsyncIterator[_C]:
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
-        answer, last = await self._ask(GetConfig(self._schema.name)), None
+        reply, last = await self._send_request(GetConfig(self._schema.name)), None
         while True:
             # Masked secrets all look equal, so a secret is compared by the time at which it was set.
-            seen = [(row["value"], row["secret"] and row["at"]) for row in answer["values"]]
+            seen = [(row["value"], row["secret"] and row["at"]) for row in reply["values"]]
             # A node that has not met its cluster (`cut_off`) knows only the defaults, which must not replace real
             # values.
-            if seen != last and not (last and answer.get("cut_off")):
+            if seen != last and not (last and reply.get("cut_off")):
                 last = seen
-                yield self._schema.build(_values(answer))
-            answer = await self._ask(GetConfig(self._schema.name, after=answer["token"]), self._poll)
+                yield self._schema.build(_values(reply))
+            reply = await self._send_request(GetConfig(self._schema.name, after=reply["token"]), self._watch_port)
 
     async def set(
         self,
@@ -110,10 +110,10 @@ class ClusterConfig(Handle, Generic[_C]):
         """
         options = {"why": why, "unset": unset, "node": node, "base": base, "first": first, "watch": watch}
         paths = tuple(map(self._schema.path, [unset] if isinstance(unset, str) else unset))
-        written, watch_s = self._written(values, fields, options), to_seconds("watch", watch)
-        asked = SetConfig(written, paths, why=why, node=node, base=base, first=first, watch_s=watch_s)
-        asked.never_take_back = never_take_back
-        return await self._write(asked)
+        written, watch_s = self._encode_values(values, fields, options), to_seconds("watch", watch)
+        request = SetConfig(written, paths, why=why, node=node, base=base, first=first, watch_s=watch_s)
+        request.never_take_back = never_take_back
+        return await self._write(request)
 
     async def override(
         self,
@@ -126,7 +126,7 @@ class ClusterConfig(Handle, Generic[_C]):
         **fields: Any,
     ) -> ConfigRelease:
         """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
-        written = self._written(values, fields, {"ttl": ttl, "why": why, "node": node})
+        written = self._encode_values(values, fields, {"ttl": ttl, "why": why, "node": node})
         return await self._write(OverrideConfig(written, ttl_s=to_seconds("ttl", ttl), why=why, node=node))
 
     async def rollback(self, release: int | None = None, *, why: str = "") -> ConfigRelease:
@@ -139,21 +139,21 @@ class ClusterConfig(Handle, Generic[_C]):
 
     async def history(self, limit: int = 20) -> list[ConfigRelease]:
         """Return the releases that changed this section, newest first."""
-        return await self._ask(ConfigHistory(self._schema.name, limit=limit))
+        return await self._send_request(ConfigHistory(self._schema.name, limit=limit))
 
     async def diff(self, old: int, new: int | None = None) -> list[ValueChange]:
         """Return this section's changes between two releases. `new` defaults to the stable release."""
-        return await self._ask(DiffConfig(self._schema.name, old=old, new=new))
+        return await self._send_request(DiffConfig(self._schema.name, old=old, new=new))
 
     async def explain(self, path: str, *, node: str = "") -> dict[str, Any]:
         """Return a path's `value`, `layer`, `source`, `release`, `author` and `why`, and the layers `below`."""
-        return await self._ask(ExplainConfig(self._schema.path(path), node=node))
+        return await self._send_request(ExplainConfig(self._schema.path(path), node=node))
 
     async def reveal(self, path: str) -> Any:
         """Return a secret as plain data. With keys, the caller needs the rule `admin secrets.PATH`."""
-        return await self._ask(RevealConfig(self._schema.path(path)))
+        return await self._send_request(RevealConfig(self._schema.path(path)))
 
-    def _written(self, values: Any, fields: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    def _encode_values(self, values: Any, fields: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the caller's values as JSON data by full path.
 
         `options` are the method's other arguments. An argument that is named like a field is ambiguous, and is refused.
@@ -165,7 +165,7 @@ class ClusterConfig(Handle, Generic[_C]):
         if not isinstance(values, Mapping | None):
             raise BadRequest(f"the values are a {type(values).__name__}", hint="pass name=value, or a dict by path")
         for path, value in schema.flatten({**(values or {}), **fields}):
-            facts = schema.fields[path].facts if path in schema.fields else {}
+            facts = schema.fields[path].metadata if path in schema.fields else {}
             if isinstance(value, Secret) and facts and not facts["secret"]:
                 raise ConfigError(f"{path} would show the secret", hint="declare the field as fdn.Secret")
             if facts.get("unit") == "s" and hasattr(value, "total_seconds"):
@@ -177,11 +177,11 @@ class ClusterConfig(Handle, Generic[_C]):
         return dict(schema.flatten(written))
 
     async def _write(self, request: ConfigWrite[ConfigRelease]) -> ConfigRelease:
-        return await self._ask(request)
+        return await self._send_request(request)
 
-    async def _ask(self, request: ConfigQuery[A] | ConfigWrite[A], port: Port | None = None) -> A:
+    async def _send_request(self, request: ConfigQuery[A] | ConfigWrite[A], port: Port | None = None) -> A:
         request.timeout_s = self._port.node_timeout_s()
-        return await (port or self._port).ask(request)
+        return await (port or self._port).send_request(request)
 
 
 class LiveConfig(ClusterConfig[_C]):
@@ -268,17 +268,17 @@ class _WorkerConfig(LiveConfig[_C]):
         if seen != self._counter[0] and (found := self._mirror.read()) is not None:
             seen, self._values = found
             try:
-                snapshot = report_reads(self._schema.build(self._values), self._schema.name, self._mirror.mark)
+                snapshot = track_reads(self._schema.build(self._values), self._schema.name, self._mirror.mark)
             except ConfigError as error:
                 _log.error("this worker keeps its configuration: %s", error)
             self._latest = seen, snapshot
         return snapshot
 
     async def watch(self) -> AsyncIterator[_C]:
-        await self._ask(GetConfig())
+        await self._send_request(GetConfig())
         yield self.now
 
-    async def _ask(self, request: ConfigQuery[A] | ConfigWrite[A], port: Port | None = None) -> A:
+    async def _send_request(self, request: ConfigQuery[A] | ConfigWrite[A], port: Port | None = None) -> A:
         raise Error("a worker process can only read `now`", hint="use the node's process, or an fdn.Client")
 
 
@@ -296,5 +296,5 @@ def _attach(kind: type[_C], address: tuple[str, int], values: dict[str, Any]) ->
     return handle
 
 
-def _values(answer: dict[str, Any]) -> dict[str, Any]:
-    return {row["path"]: row["value"] for row in answer["values"]}
+def _values(reply: dict[str, Any]) -> dict[str, Any]:
+    return {row["path"]: row["value"] for row in reply["values"]}

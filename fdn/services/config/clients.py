@@ -5,11 +5,11 @@ import threading
 from collections.abc import Awaitable
 from typing import Any, Final, TypeVar
 
+from fdn.client.client_operations import resolved
 from fdn.client.port import ClientPort
-from fdn.client.verbs import resolved
 from fdn.errors import Error, NotFound
 from fdn.services.config.api import ClusterConfig
-from fdn.services.config.declaring import Config
+from fdn.services.config.declaration import Config
 from fdn.services.config.requests import ConfigRelease, ConfigWrite
 from fdn.services.config.schema import ConfigSchema
 from fdn.sync import Client
@@ -28,23 +28,23 @@ def config(port: ClientPort, section: type[_C]) -> ClusterConfig[_C]:
     Raises:
         ConfigError: The class is invalid.
     """
-    return port.kept(section, lambda _: _ClientConfig[_C](ConfigSchema(section), port))
+    return port.cached_handle(section, lambda _: _ClientConfig[_C](ConfigSchema(section), port))
 
 
 class _ClientConfig(ClusterConfig[_C]):
     """A client's handle of one section. It watches the section from the first read of `now` until the client closes."""
 
     def __init__(self, schema: ConfigSchema, port: ClientPort) -> None:
-        super().__init__(schema, port, _PatientPort(port.client))
+        super().__init__(schema, port, _RetryingConfigPort(port.client))
         self._client, self._spawn = port.client, port.spawn
         self._fetched: tuple[float, _C] | None = None  # the client's clock, and the snapshot
-        self._is_following = False
+        self._is_watching = False
         self._starting = threading.Lock()
 
     @property
     def now(self) -> _C:  # type: ignore[override]
-        if self._fetched is None or not self._is_following:
-            return self._follow()
+        if self._fetched is None or not self._is_watching:
+            return self._start_watch()
         return self._fetched[1]
 
     async def get(self) -> _C:
@@ -53,7 +53,7 @@ class _ClientConfig(ClusterConfig[_C]):
 
     async def _write(self, request: ConfigWrite[ConfigRelease]) -> ConfigRelease:
         release = await super()._write(request)
-        self._fetched = await self._refreshed() if self._is_following else None
+        self._fetched = await self._refreshed() if self._is_watching else None
         return release
 
     async def _refreshed(self) -> tuple[float, _C] | None:
@@ -64,13 +64,13 @@ class _ClientConfig(ClusterConfig[_C]):
             _log.info("the watch will bring the change of %s: %s", self._schema.name, error)
         return self._fetched
 
-    def _follow(self) -> _C:
+    def _start_watch(self) -> _C:
         """Return the first snapshot, and start the background watch unless another thread has started it."""
         with self._starting:
-            if self._fetched is None or not self._is_following:
+            if self._fetched is None or not self._is_watching:
                 self._fetched = self._client._clock(), self._first_snapshot()
-                self._is_following = True
-                self._spawn(self._keep_current)
+                self._is_watching = True
+                self._spawn(self._run_watch)
             return self._fetched[1]
 
     def _first_snapshot(self) -> _C:
@@ -92,24 +92,24 @@ class _ClientConfig(ClusterConfig[_C]):
         with Client(*seeds, cluster=client.cluster, timeout=client.timeout, key_file=client.key_file) as blocking:
             return run_at_once(ClusterConfig[_C](self._schema, blocking._port).get)
 
-    async def _keep_current(self) -> None:
+    async def _run_watch(self) -> None:
         try:
-            async for snapshot in ClusterConfig[_C](self._schema, self._poll).watch():
+            async for snapshot in ClusterConfig[_C](self._schema, self._watch_port).watch():
                 self._fetched = self._client._clock(), snapshot
         except Error as error:
-            if not self._client._verbs.closed:
+            if not self._client._operations.closed:
                 _log.warning("the watch of %s has ended; the next `now` asks again: %s", self._schema.name, error)
         finally:
-            self._is_following = False
+            self._is_watching = False
 
 
-class _PatientPort(ClientPort):
+class _RetryingConfigPort(ClientPort):
     """A port that retries a request through outages, and never reopens a closed client."""
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         def attempt(wait_s: float) -> Awaitable[Any]:
-            return resolved(self.client._do(self.client._verbs.ask_if_open(name, payload, timeout_s)))
+            return resolved(self.client._run_steps(self.client._operations.request_if_open(name, payload, timeout_s)))
 
-        self.declare_repeated(name)
+        self.declare_retried(name)
         # NotFound: all nodes that declare the section are restarting.
         return await self.poll(attempt, when=lambda it: self.may_recover(it) or isinstance(it, NotFound))

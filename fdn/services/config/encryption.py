@@ -13,10 +13,10 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
-from fdn.coordination.key_value.desired import DesiredRows, SendToStore
+from fdn.coordination.key_value.metadata_store import MetadataStore, SendToStore
 from fdn.errors import Unreachable
-from fdn.keys.files import KeyFile, StorageKey
-from fdn.keys.sealed import ENCRYPTED, ROWS, rows_in
+from fdn.keys.key_files import KeyFile, StorageKey
+from fdn.keys.sealed_secrets import CONFIG_PREFIX, ENCRYPTED, config_entries_in
 
 __all__ = ("EncryptedStore", "SecretCipher")
 
@@ -82,7 +82,7 @@ class SecretCipher:
 
     def decrypted(self, data: bytes) -> bytes:
         """Decrypt the values in JSON. A value stays as it is if it was altered, or if its key is unknown."""
-        keys = {_id(key): key for key in self.shared + self._private}
+        keys = {_key_id(key): key for key in self.shared + self._private}
 
         def decrypt(found: re.Match[bytes]) -> bytes:
             if (key := keys.get(found[2])) is None:
@@ -99,13 +99,13 @@ class SecretCipher:
 
     def lacks_key(self, data: bytes) -> bool:
         """Return whether JSON holds a value whose key is unknown."""
-        return bool({it[2] for it in _ENCRYPTED.finditer(data)} - {_id(key) for key in self.shared + self._private})
+        return bool({it[2] for it in _ENCRYPTED.finditer(data)} - {_key_id(key) for key in self.shared + self._private})
 
     def is_outdated(self, data: bytes) -> bool:
         """Return whether JSON holds a secret that is unencrypted, or encrypted with a known key of a lower number."""
         if (newest := self.store_key) is None:
             return False
-        older = {_id(key) for key in self.shared if key.number < newest.number}
+        older = {_key_id(key) for key in self.shared if key.number < newest.number}
         return bool(_PLAIN.search(data)) or any(it[2] in older for it in _ENCRYPTED.finditer(data))
 
 
@@ -113,19 +113,19 @@ class EncryptedStore:
     """A wrapper of the key-value store that encrypts secrets on write, and decrypts them on read.
 
     Args:
-        ask_keys: Fetches the storage keys of other members.
+        fetch_keys: Fetches the storage keys of other members.
 
     Attributes:
-        has_outdated: Whether an entry may hold a secret that `renew` has to encrypt again.
+        has_outdated: Whether an entry may hold a secret that `reencrypt` has to encrypt again.
     """
 
     def __init__(
-        self, send: SendToStore, cipher: SecretCipher, ask_keys: Callable[[], Awaitable[Iterable[StorageKey]]]
+        self, send: SendToStore, cipher: SecretCipher, fetch_keys: Callable[[], Awaitable[Iterable[StorageKey]]]
     ) -> None:
         self.has_outdated = True
         self._send = send
         self._cipher = cipher
-        self._ask_keys = ask_keys
+        self._fetch_keys = fetch_keys
 
     async def send(self, request: str, payload: dict[str, Any]) -> Any:
         """Send `fdn.kv.get`, `fdn.kv.txn` or `fdn.kv.watch`."""
@@ -134,39 +134,39 @@ class EncryptedStore:
             has_secret = any(_PLAIN.search(it.get("value", b"")) for it in payload["then"])
             if has_secret and cipher.may_encrypt() and not cipher.shared:
                 with contextlib.suppress(Unreachable):  # a member with a key encrypts the entry later
-                    cipher.learn(await self._ask_keys())
+                    cipher.learn(await self._fetch_keys())
             steps = [it | {"value": cipher.for_store(it["value"])} if "value" in it else it for it in payload["then"]]
             payload = payload | {"then": steps}
-        answer = await self._send(request, payload)
-        for row in rows_in(answer):
-            if cipher.lacks_key(value := bytes(row["value"])):
-                cipher.learn(await self._ask_keys())
+        reply = await self._send(request, payload)
+        for entry in config_entries_in(reply):
+            if cipher.lacks_key(value := bytes(entry["value"])):
+                cipher.learn(await self._fetch_keys())
             self.has_outdated |= cipher.is_outdated(value)
-            row["value"] = cipher.decrypted(value)
-        return answer
+            entry["value"] = cipher.decrypted(value)
+        return reply
 
-    async def renew(self) -> int:
+    async def reencrypt(self) -> int:
         """Encrypt each outdated entry with the newest key, and return the number of such entries.
 
         Raises:
             Error: The store does not reply.
         """
-        rows, cipher, count = DesiredRows(self._send), self._cipher, 0
+        store, cipher, count = MetadataStore(self._send), self._cipher, 0
         self.has_outdated = False
         try:
-            for row in (await rows.read_prefix(ROWS))[0]:
-                if row.value and cipher.is_outdated(row.value):
-                    value = cipher.for_store(cipher.decrypted(row.value))
+            for entry in (await store.read_prefix(CONFIG_PREFIX))[0]:
+                if entry.value and cipher.is_outdated(entry.value):
+                    value = cipher.for_store(cipher.decrypted(entry.value))
                     if not cipher.is_outdated(value):  # a tampered value cannot be decrypted, and stays outdated
                         count += 1
-                        self.has_outdated |= not await rows.replace([row], {row.key: value})
+                        self.has_outdated |= not await store.replace([entry], {entry.key: value})
         except BaseException:
             self.has_outdated = True
             raise
         return count
 
 
-def _id(key: StorageKey) -> bytes:
+def _key_id(key: StorageKey) -> bytes:
     return hashlib.blake2b(key=key.secret, digest_size=4, person=b"fdn key id").hexdigest().encode()
 
 
@@ -183,6 +183,6 @@ def _encrypted(data: bytes, key: StorageKey | None) -> bytes:
     def encrypt(found: re.Match[bytes]) -> bytes:
         nonce = os.urandom(_NONCE_BYTES)
         raw = nonce + _aes(key).encrypt(nonce, base64.b64decode(found[0]), None)
-        return b"%s%d:%s:%s" % (ENCRYPTED.encode(), key.number, _id(key), base64.b64encode(raw))
+        return b"%s%d:%s:%s" % (ENCRYPTED.encode(), key.number, _key_id(key), base64.b64encode(raw))
 
     return _PLAIN.sub(encrypt, data)

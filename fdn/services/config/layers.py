@@ -13,13 +13,22 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from fdn.config_file import live_values
 from fdn.errors import ConfigError
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import ConfigState, path_of, with_trial
 from fdn.services.config.schema import ConfigSchema
+from fdn.settings.config_file import live_values
 
-__all__ = ("LayerValue", "Layers", "local_layers", "nearest", "override_layers", "released_layers", "stacked", "tops")
+__all__ = (
+    "LayerValue",
+    "Layers",
+    "effective_values",
+    "local_layers",
+    "override_layers",
+    "released_layers",
+    "stacked",
+    "unknown_path_hint",
+)
 
 _log = logging.getLogger(__name__)
 
@@ -50,26 +59,26 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
     # Values of dataclass or Struct type. Each is validated once, after all variables have set their fields in it.
     records: dict[str, LayerValue] = {}
     for layer, name, written, source in live_values(schema.groups, files, env):
-        holders = (path for lower, path in by_lower.items() if f"{name}.".startswith(f"{lower}."))
-        path = name if name in layers else next(holders, "")
+        parents = (path for lower, path in by_lower.items() if f"{name}.".startswith(f"{lower}."))
+        path = name if name in layers else next(parents, "")
         try:
             field = schema.fields[path]
-            with _blaming(source, path):
+            with _error_source(source, path):
                 if inner := name.split(".")[path.count(".") + 1 :]:
                     below = records.get(path, layers[path][-1]).value
                     records[path] = LayerValue(layer, field.patched(below, inner, written), source)
                 else:
-                    layers[path].append(LayerValue(layer, field.stored(written, is_lenient=True), source))
+                    layers[path].append(LayerValue(layer, field.to_stored(written, is_lenient=True), source))
         except KeyError:  # not an error: old and new code share one file during a deployment
-            _log.warning("%s: %s is ignored, because it is no field; %s", source, name, nearest(name, layers))
+            _log.warning("%s: %s is ignored, because it is no field; %s", source, name, unknown_path_hint(name, layers))
     for path, record in records.items():
-        with _blaming(record.source, path):
-            layers[path].append(msgspec.structs.replace(record, value=schema.fields[path].stored(record.value)))
+        with _error_source(record.source, path):
+            layers[path].append(msgspec.structs.replace(record, value=schema.fields[path].to_stored(record.value)))
     return layers
 
 
 @contextlib.contextmanager
-def _blaming(source: str, path: str) -> Iterator[None]:
+def _error_source(source: str, path: str) -> Iterator[None]:
     """Prefix a `ConfigError` with the file or variable that has set the value."""
     try:
         yield
@@ -113,12 +122,12 @@ def stacked(lowest: Layers, *higher: Layers) -> Layers:
     return {path: own + [it for each in higher for it in each.get(path, ())] for path, own in lowest.items()}
 
 
-def tops(layers: Layers) -> dict[str, Any]:
+def effective_values(layers: Layers) -> dict[str, Any]:
     """Return the effective value of each path, which is that of its strongest layer."""
     return {path: each[-1].value for path, each in layers.items()}
 
 
-def nearest(path: str, known: Iterable[str]) -> str:
+def unknown_path_hint(path: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint for an unknown path."""
     paths = sorted(known, key=lambda it: (it.startswith("fdn."), it))
     near = [it for it in paths if f".{path}." in f".{it}."] or difflib.get_close_matches(path[:200], paths, 1, 0.75)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fdn.keys.sealed import is_sealed, seal, unseal
+from fdn.keys.sealed_secrets import is_sealed, seal, unseal
 from fdn.services.config.model import (
     AssignedValue,
     Authorship,

@@ -12,13 +12,13 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from fdn.keys.sealed import is_sealed, seal
+from fdn.keys.sealed_secrets import is_sealed, seal
 
 __all__ = (
     "HEALER",
+    "HEALER_EXPERIMENT",
     "ROLLBACK_TO",
     "ROLLED_BACK_BY",
-    "TAKE_BACK",
     "AssignedValue",
     "Authorship",
     "ConfigHead",
@@ -156,7 +156,7 @@ class Experiment(msgspec.Struct, frozen=True):
 
 # The `experiment` that marks a trial as the healer's. Earlier versions of fdn treat it as an ordinary experiment, so
 # they too let an operator's release displace the trial.
-TAKE_BACK: Final = Experiment(HEALER, 0, 0, 0)
+HEALER_EXPERIMENT: Final = Experiment(HEALER, 0, 0, 0)
 
 
 class ConfigTrial(msgspec.Struct, frozen=True):
@@ -167,7 +167,8 @@ class ConfigTrial(msgspec.Struct, frozen=True):
         nodes: The boot of each canary node by name. A changed boot reveals a restart.
         others: The names of the control group.
         watch_s: The length of the observation period.
-        experiment: The step of hill climbing, or `TAKE_BACK` for the healer's trial. None for an operator's trial.
+        experiment: The step of hill climbing, or `HEALER_EXPERIMENT` for the healer's trial. None for an operator's
+            trial.
     """
 
     release: StoredRelease
@@ -177,9 +178,9 @@ class ConfigTrial(msgspec.Struct, frozen=True):
     experiment: Experiment | None = None
 
     @property
-    def is_healers(self) -> bool:
+    def is_by_healer(self) -> bool:
         """Whether this is the healer's trial, which only the healer judges."""
-        return self.experiment == TAKE_BACK
+        return self.experiment == HEALER_EXPERIMENT
 
 
 class LearningPlan(msgspec.Struct, frozen=True):
@@ -256,7 +257,7 @@ class ConfigState(msgspec.Struct, frozen=True):
     overrides: dict[str, ConfigOverride] = {}
     edits: tuple[EventualEdit, ...] = ()
 
-    def joined(self, other: "ConfigState", forget_before: float) -> "ConfigState":
+    def merged_with(self, other: "ConfigState", forget_before: float) -> "ConfigState":
         """Return the union of two states, with the newer head. A dropped override stays dropped.
 
         The result omits the edits that the head has merged, and the overrides that ended before `forget_before`.
@@ -270,7 +271,7 @@ class ConfigState(msgspec.Struct, frozen=True):
             tuple(it for _, it in sorted(edits.items()) if it.sequence > head.merged.get(it.boot, 0)),
         )
 
-    def within(self, bytes_max: int, wall: float) -> "ConfigState":
+    def trimmed_to(self, bytes_max: int, wall: float) -> "ConfigState":
         """Forget ended overrides, the oldest first, until the overrides and edits fit into `bytes_max`."""
         overrides = dict(self.overrides)
         excess = len(msgspec.json.encode((overrides, self.edits))) - bytes_max

@@ -9,13 +9,13 @@ import logging
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.config_file import checked_value, field_of
 from fdn.errors import ConfigError
-from fdn.keys.sealed import MASK
-from fdn.runtime.diagnostics.log_limit import ROOMS
+from fdn.keys.sealed_secrets import MASK
+from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS
 from fdn.runtime.diagnostics.redaction import redacted
-from fdn.services.config.layers import Layers, LayerValue, stacked, tops
+from fdn.services.config.layers import Layers, LayerValue, effective_values, stacked
 from fdn.settings import Settings, setting_fields, value_of
+from fdn.settings.config_file import checked_value, field_of
 from fdn.settings.node import part_sections
 
 __all__ = ("LOG_LEVEL", "OwnSettings")
@@ -39,7 +39,7 @@ class OwnSettings:
         self._applied = {path: it for path, it in released.items() if self.knows(path) and path != LOG_LEVEL}
         self._levels: dict[str, int] = {}  # the level of each logger before a release changed it
         try:
-            self.in_force = self.build(tops(self._applied))
+            self.in_force = self.build(effective_values(self._applied))
         except ConfigError as error:
             _log.error("the node starts without its released settings: %s", error)
             self._applied = {}
@@ -82,7 +82,7 @@ class OwnSettings:
         self._applied.pop(LOG_LEVEL, None)
         if level is not None:
             self._applied[LOG_LEVEL] = layers
-            self._levels = self._levels or {name: logging.getLogger(name).level for name in ROOMS}
+            self._levels = self._levels or {name: logging.getLogger(name).level for name in LIBRARY_LOGGERS}
         for name, before in self._levels.items():
             logging.getLogger(name).setLevel(level or before)
         if level is None:

@@ -24,7 +24,7 @@ from fdn.services.config.requests import (
     RollbackConfig,
     SetConfig,
 )
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, matching
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, matching, request_typed
 from fdn.values.durations import to_seconds
 from fdn.values.units import parse_share
 
@@ -35,10 +35,11 @@ _VALUES: Final = ("value", "before", "after", "running", "expected", "ours", "th
 _DRIFT_ROWS_MAX: Final = 200
 
 
-async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def config(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the values under `path` as `node` runs them, the release on trial, and the overrides."""
     status, found = await asyncio.gather(
-        ask_typed(ask, ConfigStatus()), ask_typed(ask, GetConfig(**given(parameters, "path", "node")))
+        request_typed(send_request, ConfigStatus()),
+        request_typed(send_request, GetConfig(**given(parameters, "path", "node"))),
     )
     return {
         "release": found["release"],
@@ -48,25 +49,27 @@ async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
 
 
-async def config_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def config_search(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the paths that contain `text`. The node's many settings are searched only with the prefix `fdn.`."""
-    found = await ask_typed(ask, GetConfig(path="fdn" if parameters["text"].lower().startswith("fdn.") else ""))
+    found = await request_typed(
+        send_request, GetConfig(path="fdn" if parameters["text"].lower().startswith("fdn.") else "")
+    )
     return matching([row["path"] for row in found["values"]], parameters)
 
 
-async def releases(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def releases(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the newest releases."""
-    return {"releases": _as_text(await ask(ConfigHistory.NAME, {}))}
+    return {"releases": _as_text(await send_request(ConfigHistory.NAME, {}))}
 
 
-async def drift(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def drift(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the values that differ from the desired ones, and the paths that no program reads."""
-    report = await ask_typed(ask, ConfigDrift())
+    report = await request_typed(send_request, ConfigDrift())
     rows = {kind: _as_text(report[kind][:_DRIFT_ROWS_MAX]) for kind in ("drift", "unread")}
     return rows | {"missing": dict.fromkeys(report["silent"], "silent")}
 
 
-async def change(kind: type[ConfigWrite], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def change(kind: type[ConfigWrite], send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Send the write request `kind` for a dashboard action.
 
     If `fields` has `trial`, the action is refused unless that release is still on trial.
@@ -74,7 +77,10 @@ async def change(kind: type[ConfigWrite], ask: SystemAsk, fields: Mapping[str, A
     request = {"author": fields["actor"], **given(fields, "why", "path", "node", "base", "release")}
     if kind is SetConfig:
         # The dialog of a secret opens empty, so an untouched dialog must not erase the secret.
-        if fields["value"] == "" and (await ask_typed(ask, ExplainConfig(**given(fields, "path"))))["secret"]:
+        if (
+            fields["value"] == ""
+            and (await request_typed(send_request, ExplainConfig(**given(fields, "path"))))["secret"]
+        ):
             raise BadRequest("the new secret is empty", hint="enter it, or remove it with `fdn config unset`")
         request["values"] = {request.pop("path"): fields["value"]}
     if "first" in fields:
@@ -84,11 +90,11 @@ async def change(kind: type[ConfigWrite], ask: SystemAsk, fields: Mapping[str, A
             raise BadRequest(f"{fields['first']!r} is not a share of the nodes", hint="write 20% or 0.2") from None
         request["watch_s"] = to_seconds("watch", fields["watch"])
     if "trial" in fields:
-        status = await ask_typed(ask, ConfigStatus())
+        status = await request_typed(send_request, ConfigStatus())
         if (status["trial"] or {}).get("release") != fields["trial"]:
             raise Conflict(f"the trial of release {fields['trial']} has ended", hint="look at the releases")
         request["release"] = status["release"]
-    await ask_typed(ask, kind(**request))
+    await request_typed(send_request, kind(**request))
 
 
 def _as_text(data: Any, field: str = "") -> Any:

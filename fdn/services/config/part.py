@@ -1,7 +1,7 @@
 """The part that runs the live configuration on a node, and serves the `fdn.config.*` requests.
 
-It connects the logic (`ConfigReplica`, `Releaser`, `ConfigReports`, `RolloutJudge`) to the node's clock, members, store
-and disk. It runs on the control plane, so a blocked program cannot stop a rollback.
+It connects the logic (`ConfigReplica`, `Releaser`, `ConfigReports`, `RolloutController`) to the node's clock, members,
+store and disk. It runs on the control plane, so a blocked program cannot stop a rollback.
 """
 
 import asyncio
@@ -14,42 +14,43 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel, cancel_all, done_within
 from fdn.errors import BadRequest, Denied, Error, Unreachable
-from fdn.keys.files import StorageKey
-from fdn.keys.sealed import ROWS, masked
+from fdn.keys.key_files import StorageKey
+from fdn.keys.sealed_secrets import CONFIG_PREFIX, masked
 from fdn.parts import PartOf
-from fdn.port import Request, plain
-from fdn.problems import Problem
-from fdn.runtime.control.control_requests import asking
+from fdn.runtime.control.control_requests import requester_var
 from fdn.runtime.control.request_fields import TIMEOUT_MAX_S
-from fdn.runtime.loops.pausing import pause
+from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.runtime.membership.view import Member, View
-from fdn.runtime.parts.hand_over import PendingMove, StopSafety, heirs, no_heir
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety, eligible_successors, no_successor_reason
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import TaskSet, cancel, cancel_all, done_within
 from fdn.services.config import requests
-from fdn.services.config.comparison import CallSample, Samples
+from fdn.services.config.canary_analysis import CallSample, Samples
 from fdn.services.config.encryption import EncryptedStore
-from fdn.services.config.holder import ConfigHolder
+from fdn.services.config.healer_trial import HealerTrial
+from fdn.services.config.local_config import LocalConfig
 from fdn.services.config.releases import Releaser
 from fdn.services.config.replica import ConfigReplica
 from fdn.services.config.reports import ConfigReports
-from fdn.services.config.requests import ConfigQuery, ConfigWrite, MemberQuestion
-from fdn.services.config.rollout import RolloutJudge
-from fdn.services.config.take_back import TakeBack
+from fdn.services.config.requests import ConfigMemberRequest, ConfigQuery, ConfigWrite
+from fdn.services.config.rollout import RolloutController
+from fdn.system_requests.typed import Request, plain
 from fdn.transports.offload import offload
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("ConfigPart",)
 
 _log = logging.getLogger(__name__)
-_COMPARED: Final = ("call.in", "call.out", "cast.in", "event.in")
-_GOSSIP_S: Final = 0.1  # A new record is gossiped to every node, so its publication waits until the release has spread.
+_COMPARED_ACTIVITIES: Final = ("call.in", "call.out", "cast.in", "event.in")
+# A new record is gossiped to every node, so its publication waits until the release has spread.
+_GOSSIP_DELAY_S: Final = 0.1
 _RESTART_S: Final = 5.0
-_HEIRS_MAX: Final = 3
-_KEY_HOLDERS_MAX: Final = 16
+_SUCCESSORS_MAX: Final = 3
+_KEY_SOURCES_MAX: Final = 16
 _DEPLOYMENTS_MAX: Final = 32
 
 
@@ -60,16 +61,16 @@ class ConfigPart(Part):
         super().__init__(kernel, declared)
         self.boot = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.wall():.0f}"
         self.rng = random.Random(kernel.rng.getrandbits(64))
-        self._holder: ConfigHolder = kernel.node._config_holder()
-        self._holder.tree.saved.node = kernel.identity.name
-        self._holder.cipher.may_encrypt = lambda: kernel.identity.may_write("0.2.0")
-        self._store = EncryptedStore(kernel.consensus.ask_store, self._holder.cipher, self._ask_keys)
-        self._replica = replica = ConfigReplica(self, self._holder.tree, kernel.settings.section("config"))
+        self._local: LocalConfig = kernel.node._config_holder()
+        self._local.tree.saved.node = kernel.identity.name
+        self._local.cipher.may_encrypt = lambda: kernel.identity.may_write("0.2.0")
+        self._store = EncryptedStore(kernel.consensus.request_store, self._local.cipher, self._fetch_keys)
+        self._replica = replica = ConfigReplica(self, self._local.tree, kernel.settings.section("config"))
         releaser = Releaser(replica)
         self._reports = reports = ConfigReports(replica, releaser)
-        self._judge = RolloutJudge(replica, releaser, reports)
-        self.take_back = TakeBack(replica, releaser)
-        self._answers: dict[type[Request], Callable[[Any], Awaitable[Any]]] = {
+        self._rollout = RolloutController(replica, releaser, reports)
+        self.take_back = HealerTrial(replica, releaser)
+        self._handlers: dict[type[Request], Callable[[Any], Awaitable[Any]]] = {
             requests.GetConfig: reports.get,
             requests.ExplainConfig: reports.explain,
             requests.RevealConfig: reports.reveal,
@@ -78,8 +79,8 @@ class ConfigPart(Part):
             requests.DiffConfig: reports.diff,
             requests.ConfigDrift: reports.drift,
             requests.FixConfig: reports.fix,
-            requests.SuggestConfig: self._judge.suggest,
-            requests.LearnConfig: self._judge.learn,
+            requests.SuggestConfig: self._rollout.suggest,
+            requests.LearnConfig: self._rollout.learn,
             requests.SetConfig: releaser.set,
             requests.RollbackConfig: releaser.rollback,
             requests.PromoteConfig: releaser.promote,
@@ -93,54 +94,54 @@ class ConfigPart(Part):
         self._record = b""
         self._publishing: asyncio.TimerHandle | None = None
         self._saving = asyncio.Lock()
-        self._unsaved = ""  # why the last write of the file failed
+        self._save_error = ""  # why the last write of the file failed
         self._tasks = TaskSet("fdn-config")
 
     async def start(self) -> None:
         replica = self._replica
-        self._holder.adopt(())
+        self._local.declare_imported(())
         self.refresh()
-        for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.keep_saved):
-            self._tasks.spawn(self._forever(loop))
-        self._tasks.spawn(self._forever(self._judge.run))
+        for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.persist_changes):
+            self._tasks.spawn(self._supervise(loop))
+        self._tasks.spawn(self._supervise(self._rollout.run))
         if self.kernel.access is not None:
-            self._tasks.spawn(self._forever(self._keep_encrypted))
+            self._tasks.spawn(self._supervise(self._keep_encrypted))
 
     def problems(self) -> Iterator[Problem]:
         name = self._replica.name
         problem = functools.partial(Problem, node=name, look="fdn config status")
-        if self._unsaved:
+        if self._save_error:
             sentence = f"Node {name} cannot store the configuration"
-            yield problem(kind="store_full", subject=f"config@{name}", sentence=sentence, reason=self._unsaved)
-        for section, it in list(self._holder.tree.sections.items()):
+            yield problem(kind="store_full", subject=f"config@{name}", sentence=sentence, reason=self._save_error)
+        for section, it in list(self._local.tree.sections.items()):
             if it.problem:
                 sentence = f"Node {name} refuses the released values of {section}, and keeps its last good values"
                 yield problem(kind="config_misfit", subject=f"{section}@{name}", sentence=sentence, reason=it.problem)
 
     async def hand_over(self) -> Sequence[PendingMove]:
         """Make sure that another member has saved the overrides and unmerged edits, which consensus does not store."""
-        if not self._is_cut_off_state():
+        if not self._has_unreleased_state():
             return ()
         what, members = "the configuration's overrides and unreleased edits", self.kernel.consensus.members
-        if not (able := [it.name for it in heirs(members)[:_HEIRS_MAX]]):
-            return [PendingMove(what, no_heir(members))]
-        answers, missing = await self._replica.ask("sync", able)
-        if not all(answers.values()):  # a member that reports no problem has saved the state
+        if not (candidates := [it.name for it in eligible_successors(members)[:_SUCCESSORS_MAX]]):
+            return [PendingMove(what, no_successor_reason(members))]
+        replies, missing = await self._replica.request_members("sync", candidates)
+        if not all(replies.values()):  # a member that reports no problem has saved the state
             return ()
-        faults = {**missing, **{name: ", ".join(problems) for name, problems in answers.items()}}
+        faults = {**missing, **{name: ", ".join(problems) for name, problems in replies.items()}}
         return [PendingMove(what, "; ".join(f"{name}: {fault}" for name, fault in faults.items()))]
 
     def is_safe_to_stop(self) -> StopSafety:
-        if self._is_cut_off_state() and not heirs(self.kernel.consensus.members):
+        if self._has_unreleased_state() and not eligible_successors(self.kernel.consensus.members):
             return StopSafety(("the only copy of the configuration's overrides and unreleased edits",))
         return StopSafety()
 
-    def _is_cut_off_state(self) -> bool:
+    def _has_unreleased_state(self) -> bool:
         """Return whether this node holds overrides or unmerged edits, which consensus does not store."""
         return bool(self._replica.state.overrides or self._replica.state.edits)
 
     async def leave(self) -> None:
-        self._holder.tree.collect_reads()
+        self._local.tree.collect_reads()
         await done_within(self.kernel.settings.stop_timeout_s / 4, self.save())
 
     async def close(self) -> None:
@@ -155,47 +156,47 @@ class ConfigPart(Part):
         self.wake()
 
     async def respond(self, request: Request, timeout_s: float | None) -> Any:
-        if isinstance(request, MemberQuestion):
-            return await self._answer_member(request)
+        if isinstance(request, ConfigMemberRequest):
+            return await self._handle_member_request(request)
         assert isinstance(request, ConfigQuery | ConfigWrite)
         request.timeout_s = min(request.timeout_s, TIMEOUT_MAX_S)
         if isinstance(request, ConfigWrite):
             request.author = self._author(request.author)
         try:
-            result = await self._answers[type(request)](request)
+            result = await self._handlers[type(request)](request)
         except RecursionError:
             raise BadRequest("a value is nested too deeply") from None
         if isinstance(request, ConfigWrite):
-            result = self._reports.guarded_row(result)
+            result = self._reports.masked_row(result)
         if isinstance(request, requests.GetConfig) and not result["release"] and self.kernel.events.gate.is_uninformed:
             result["cut_off"] = True
         return result if isinstance(request, requests.RevealConfig) else masked(msgspec.to_builtins(result))
 
-    async def _answer_member(self, question: MemberQuestion) -> Any:
+    async def _handle_member_request(self, request: ConfigMemberRequest) -> Any:
         """Serve a member's request. First declare imported sections, if the request needs their types."""
-        if question.op == "keys":
-            if not self._is_asked_by_member():
+        if request.op == "keys":
+            if not self._is_requester_a_member():
                 raise Denied("only a member gets the storage keys", hint="`fdn config get --reveal` shows a secret")
-            return [tuple(key) for key in self._holder.cipher.shared]
-        names = {it.partition(".")[0] for it in [*question.values, *question.unset] or [question.path]}
-        needs_types = question.op in ("check", "describe", "drift") and names - self._holder.tree.sections.keys()
-        if needs_types and self._holder.adopt(names):
+            return [tuple(key) for key in self._local.cipher.shared]
+        names = {it.partition(".")[0] for it in [*request.values, *request.unset] or [request.path]}
+        needs_types = request.op in ("check", "describe", "drift") and names - self._local.tree.sections.keys()
+        if needs_types and self._local.declare_imported(names):
             self.refresh()
-        return await self._replica.answer(question)
+        return await self._replica.handle_request(request)
 
     async def lacks_key(self, data: bytes) -> bool:
         """Return whether JSON holds a secret that neither this node nor a reachable member can decrypt."""
-        cipher = self._holder.cipher
+        cipher = self._local.cipher
         if cipher.lacks_key(data):
             with contextlib.suppress(Unreachable):
-                cipher.learn(await self._ask_keys())
+                cipher.learn(await self._fetch_keys())
         return cipher.lacks_key(data)
 
-    def _is_asked_by_member(self) -> bool:
-        requester, access = asking.get(), self.kernel.access
+    def _is_requester_a_member(self) -> bool:
+        requester, access = requester_var.get(), self.kernel.access
         return access is not None and isinstance(requester, bytes) and access.keyring.may_change(requester)
 
-    async def _ask_keys(self) -> list[StorageKey]:
+    async def _fetch_keys(self) -> list[StorageKey]:
         """Fetch the storage keys of some members, preferring those with a replica of the Raft log.
 
         Raises:
@@ -205,11 +206,11 @@ class ConfigPart(Part):
         others.sort(key=lambda it: not (it.standing and it.standing.role))
         if not others or self.kernel.access is None:
             return []
-        answers, missing = await self._replica.ask("keys", [it.name for it in others[:_KEY_HOLDERS_MAX]])
-        if not answers:
+        replies, missing = await self._replica.request_members("keys", [it.name for it in others[:_KEY_SOURCES_MAX]])
+        if not replies:
             reasons = "; ".join(f"{name}: {reason}" for name, reason in missing.items())
             raise Unreachable(f"no member has sent the storage keys: {reasons}", hint="try again")
-        return [key for answer in answers.values() for key in msgspec.convert(answer, list[StorageKey])]
+        return [key for reply in replies.values() for key in msgspec.convert(reply, list[StorageKey])]
 
     async def _keep_encrypted(self) -> None:
         """Keep the stored secrets encrypted with the newest key. Never returns.
@@ -217,19 +218,19 @@ class ConfigPart(Part):
         A secret is outdated if it was stored before the upgrade's confirmation, came from a restore, or has an older
         key.
         """
-        cipher, used = self._holder.cipher, None
+        cipher, used = self._local.cipher, None
 
-        def has_rows() -> bool:
-            return bool(used and self._store.has_outdated and self._replica.state.head.last and self.decides())
+        def has_outdated_entries() -> bool:
+            return bool(used and self._store.has_outdated and self._replica.state.head.last and self.is_controller())
 
         while True:
-            await self.until(lambda: cipher.store_key != used or has_rows(), None)  # noqa: B023
+            await self.wait_until(lambda: cipher.store_key != used or has_outdated_entries(), None)  # noqa: B023
             if cipher.store_key != used:
                 used, self._store.has_outdated = cipher.store_key, True
                 await self.save()
                 continue
             try:
-                if count := await self._store.renew():
+                if count := await self._store.reencrypt():
                     self.journal("secrets", f"the secrets in {count} stored rows are encrypted with the newest key")
             except Error as error:
                 _log.debug("the stored secrets cannot be encrypted yet: %s", error)
@@ -239,14 +240,14 @@ class ConfigPart(Part):
 
     def refresh(self) -> None:
         """Gossip the digest again, after a section was declared."""
-        self._replica.run(self._replica.state)
+        self._replica.apply(self._replica.state)
 
     async def catch_up(self) -> None:
         """Wait up to `start_timeout_s` for the current release. The node calls this before it serves."""
-        await self.until(self._replica.is_current, self._replica.settings.start_timeout_s)
+        await self.wait_until(self._replica.is_current, self._replica.settings.start_timeout_s)
         if not self._replica.is_current():
             _log.warning(
-                "the node starts with release %d, which the cluster has not confirmed", self._holder.tree.release
+                "the node starts with release %d, which the cluster has not confirmed", self._local.tree.release
             )
 
     def watch_deployment(self, service: str, version: str, others: Mapping[str, str]) -> None:
@@ -256,7 +257,7 @@ class ConfigPart(Part):
         """
 
         async def watch() -> None:
-            result = await self._judge.watch_deployment(service, others)
+            result = await self._rollout.watch_deployment(service, others)
             if result.outcome != "unknown":
                 is_worse, theirs = result.outcome == "worse", ", ".join(sorted(set(others.values())))
                 text = f"{service} {version} on {self._replica.name} is {'' if is_worse else 'no '}worse than {theirs}"
@@ -277,7 +278,7 @@ class ConfigPart(Part):
     def wall(self) -> float:
         return self.kernel.wall()
 
-    async def until(self, condition: Callable[[], object], timeout_s: float | None) -> None:
+    async def wait_until(self, condition: Callable[[], object], timeout_s: float | None) -> None:
         if not condition():
             met = self.kernel.host.loop.create_future()
             self._waiting[met] = condition
@@ -287,7 +288,7 @@ class ConfigPart(Part):
                 del self._waiting[met]
 
     async def sleep(self, seconds: float) -> None:
-        await pause(self.kernel.host.loop, seconds)
+        await sleep_on(self.kernel.host.loop, seconds)
 
     def has_store(self) -> bool:
         return bool(self.kernel.identity.cluster_id)
@@ -295,21 +296,21 @@ class ConfigPart(Part):
     async def kv(self, request: str, payload: dict[str, Any]) -> Any:
         return await self._store.send(request, payload)
 
-    async def ask(
-        self, question: Any, members: Collection[str] | None, timeout_s: float
+    async def request_members(
+        self, request: Any, members: Collection[str] | None, timeout_s: float
     ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
-        asked = await self.ask_all(question.NAME, question, members=members, timeout_s=timeout_s)
-        answers, me = dict(asked.answers), self._replica.name
-        if me in asked.missing and question.op in ("check", "describe"):  # a stalled process still knows its own types
-            answers[me] = plain(await self._answer_member(question))
-        return answers, {name: why.reason for name, why in asked.missing.items() if name not in answers}
+        result = await self.ask_all(request.NAME, request, members=members, timeout_s=timeout_s)
+        replies, me = dict(result.answers), self._replica.name
+        if me in result.missing and request.op in ("check", "describe"):  # a stalled process still knows its own types
+            replies[me] = plain(await self._handle_member_request(request))
+        return replies, {name: why.reason for name, why in result.missing.items() if name not in replies}
 
     def gossip(self, record: bytes) -> None:
         was_empty, self._record = not self._record, record
         if was_empty:
             self._publish()
         elif self._publishing is None:
-            self._publishing = self.kernel.host.loop.call_later(_GOSSIP_S, self._publish)
+            self._publishing = self.kernel.host.loop.call_later(_GOSSIP_DELAY_S, self._publish)
         self.wake()
 
     def peers(self) -> Mapping[str, bytes]:
@@ -317,25 +318,27 @@ class ConfigPart(Part):
 
     def trusts(self, member: str) -> bool:
         found, restrict = self._members.get(member), self.kernel.consensus.restrict
-        object_to = restrict(found.node) if found and restrict else None
-        acts = (("write", f"{ROWS}head"), ("admin", "config.set"), ("admin", "config.override"))
-        return found is not None and not (object_to and any(object_to(*act) for act in acts))
+        denial_of = restrict(found.node) if found and restrict else None
+        acts = (("write", f"{CONFIG_PREFIX}head"), ("admin", "config.set"), ("admin", "config.override"))
+        return found is not None and not (denial_of and any(denial_of(*act) for act in acts))
 
-    def decides(self) -> bool:
-        able = [it for name, it in self._members.items() if (it.me or self._records[name]) and self.trusts(name)]
-        leaders = [it for it in able if it.standing is not None and it.standing.role == "leader"]
-        return any(it.me for it in leaders or sorted(able, key=lambda it: it.name)[:1])
+    def is_controller(self) -> bool:
+        candidates = [it for name, it in self._members.items() if (it.me or self._records[name]) and self.trusts(name)]
+        leaders = [it for it in candidates if it.standing is not None and it.standing.role == "leader"]
+        return any(it.me for it in leaders or sorted(candidates, key=lambda it: it.name)[:1])
 
     async def save(self) -> str:
         async with self._saving:
-            self._unsaved = await offload(self._holder.save) if self.kernel.settings.data_dir else ""
-            return self._unsaved
+            self._save_error = await offload(self._local.save) if self.kernel.settings.data_dir else ""
+            return self._save_error
 
     def samples(self) -> Samples:
         return {
             f"{meter.activity} {meter.target}": CallSample(sum(meter.errors.copy().values()), seconds)
             for meter in self.kernel.recorder.meters()
-            if meter.activity in _COMPARED and not meter.target.startswith("fdn.") and (seconds := meter.read()).count
+            if meter.activity in _COMPARED_ACTIVITIES
+            and not meter.target.startswith("fdn.")
+            and (seconds := meter.read()).count
         }
 
     def blocked_s(self) -> float:
@@ -350,10 +353,10 @@ class ConfigPart(Part):
 
         With keys, the key's name comes first, because the requester cannot forge it.
         """
-        requester = asking.get()
+        requester = requester_var.get()
         if isinstance(requester, str):
             return claimed or requester or self._replica.name
-        return self.signed(claimed)
+        return self.requester_name(claimed)
 
     def _publish(self) -> None:
         self._publishing = None
@@ -364,7 +367,7 @@ class ConfigPart(Part):
             if not met.done() and condition():
                 met.set_result(None)
 
-    async def _forever(self, loop: Callable[[], Awaitable[None]]) -> None:
+    async def _supervise(self, loop: Callable[[], Awaitable[None]]) -> None:
         """Run a background loop, and restart it after an exception."""
         while True:
             try:

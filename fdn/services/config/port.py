@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Protocol
 
-from fdn.services.config.comparison import Samples
+from fdn.services.config.canary_analysis import Samples
 
 __all__ = ("ConfigPort",)
 
@@ -28,14 +28,14 @@ class ConfigPort(Protocol):
     def wall(self) -> float:
         """Return seconds since 1970."""
 
-    async def until(self, condition: Callable[[], object], timeout_s: float | None) -> None:
+    async def wait_until(self, condition: Callable[[], object], timeout_s: float | None) -> None:
         """Wait until `condition` is true, or the timeout has passed.
 
         The condition is tested again after each `gossip`, each `wake`, and each change of members.
         """
 
     def wake(self) -> None:
-        """Test the conditions of `until` again."""
+        """Test the conditions of `wait_until` again."""
 
     async def sleep(self, seconds: float) -> None:
         """Sleep on the node's clock."""
@@ -46,10 +46,10 @@ class ConfigPort(Protocol):
     async def kv(self, request: str, payload: dict[str, Any]) -> Any:
         """Send `fdn.kv.get`, `fdn.kv.txn` or `fdn.kv.watch`, without masking."""
 
-    async def ask(
-        self, question: Any, members: Collection[str] | None, timeout_s: float
+    async def request_members(
+        self, request: Any, members: Collection[str] | None, timeout_s: float
     ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
-        """Send a `MemberQuestion` to the named members, or with None to all.
+        """Send a `ConfigMemberRequest` to the named members, or with None to all.
 
         Returns:
             The replies, and the reason for each missing reply, both by member name.
@@ -64,7 +64,7 @@ class ConfigPort(Protocol):
     def trusts(self, member: str) -> bool:
         """Return whether a member may change the configuration."""
 
-    def decides(self) -> bool:
+    def is_controller(self) -> bool:
         """Return whether this node should judge trials and merge edits.
 
         Two nodes may briefly both do so. That is safe, because each write of the head is a compare-and-set.

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fdn.coordination.key_value.desired import DesiredRow
+from fdn.coordination.key_value.metadata_store import MetadataRecord
 from fdn.errors import (
     UNANSWERED,
     BadRequest,
@@ -28,8 +28,8 @@ from fdn.errors import (
     Overloaded,
     Unreachable,
 )
-from fdn.keys.sealed import ROWS, is_sealed, unseal
-from fdn.services.config.layers import nearest
+from fdn.keys.sealed_secrets import CONFIG_PREFIX, is_sealed, unseal
+from fdn.services.config.layers import unknown_path_hint
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import (
     HEALER,
@@ -51,31 +51,31 @@ from fdn.services.config.model import (
     value_at,
 )
 from fdn.services.config.own_settings import LOG_LEVEL
-from fdn.services.config.replica import ConfigReplica, shown
+from fdn.services.config.replica import ConfigReplica, masked_text
 from fdn.services.config.requests import ConfigWrite
 from fdn.values.backoff import Backoff
 
-__all__ = ("FIRST", "WATCH_S", "Releaser", "Step", "release_row")
+__all__ = ("DEFAULT_CANARY_SHARE", "DEFAULT_WATCH_S", "HeadUpdate", "Releaser", "release_row")
 
-FIRST: Final = 0.2
+DEFAULT_CANARY_SHARE: Final = 0.2
 _BACKOFF: Final = Backoff(0.005, 0.25)
-WATCH_S: Final = 600.0
+DEFAULT_WATCH_S: Final = 600.0
 _CONTROLS_MAX: Final = 32
 _DISPLACED: Final = "displaced by an operator's change"
-Step: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
+HeadUpdate: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
 
 
 @dataclasses.dataclass(slots=True)
-class _Checked:
+class _ChangeValidation:
     """The result of validating one change on the members.
 
     Attributes:
-        answers: The reply of each member, by name.
+        replies: The reply of each member, by name.
         silent: The members that did not reply.
         known: For each key that some member declares: its stored value, merge policy and local value.
     """
 
-    answers: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    replies: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     silent: set[str] = dataclasses.field(default_factory=set)
     known: dict[str, dict[str, Any]] = dataclasses.field(default_factory=dict)
 
@@ -92,20 +92,20 @@ class Releaser:
         self._port = replica.port
         self._sequence = 0
         # This node's writers wait in a FIFO queue, so that they do not invalidate each other's compare-and-set.
-        self._turns: list[object] = []
+        self._writers: list[object] = []
 
-    async def set(self, asked: ConfigWrite, experiment: Experiment | None = None) -> dict[str, Any]:
+    async def set(self, request: ConfigWrite, experiment: Experiment | None = None) -> dict[str, Any]:
         """Make one release, or one trial. Without a majority, change eventual paths on the reachable nodes."""
-        changes, checked = _changes(asked), _Checked()
-        is_staged = asked.first is not None or asked.watch_s is not None
+        changes, validation = _changes(request), _ChangeValidation()
+        is_staged = request.first is not None or request.watch_s is not None
         if is_staged and (_at_next_start(changes) or any("@" in key for key in changes)):
             raise BadRequest(
                 "a value for one node, or for the next start, cannot be staged", hint="omit first and watch"
             )
 
-        async def step(head: ConfigHead) -> Step:
+        async def step(head: ConfigHead) -> HeadUpdate:
             if experiment is None:
-                head, ended = _without_learning(head, changes, is_staged)
+                head, ended = _displace_automation(head, changes, is_staged)
             elif head.learning is None or head.learning.path != experiment.path:
                 raise Conflict(f"learning of {experiment.path} has stopped")
             else:
@@ -115,76 +115,76 @@ class Releaser:
                     f"release {head.trial.release.number} is on trial",
                     hint="wait, or end the trial with `fdn config promote` or `fdn config rollback`",
                 )
-            await self._check(head, changes, checked, is_staged=is_staged)
-            release = next_release(head, checked.changes(changes), self._by(asked, checked))
-            if asked.base is not None:
+            await self._validate(head, changes, validation, is_staged=is_staged)
+            release = next_release(head, validation.changes(changes), self._authorship(request, validation))
+            if request.base is not None:
                 current = head.stable
-                if current.by.author == HEALER and current.number > asked.base:  # the healer's release is no conflict
-                    current = await self.stored(current.parent, asked.timeout_s)
-                _refuse_overlap(await self.stored(asked.base, asked.timeout_s), current, release)
-            self._limit(release.values, head.stable.values, "the release")
+                if current.by.author == HEALER and current.number > request.base:  # the healer's release is no conflict
+                    current = await self.read_release(current.parent, request.timeout_s)
+                _refuse_overlap(await self.read_release(request.base, request.timeout_s), current, release)
+            self._check_size(release.values, head.stable.values, "the release")
             if not is_staged:
                 return replace(head, last=release.number, stable=release), [*ended, release]
-            trial = self._trial(replace(release, state="trial"), asked, checked, experiment)
+            trial = self._plan_trial(replace(release, state="trial"), request, validation, experiment)
             return replace(head, last=release.number, trial=trial), [*ended, trial.release]
 
         try:
-            head, releases = await self.change(step, asked.timeout_s)
+            head, releases = await self.update_head(step, request.timeout_s)
         except UNANSWERED as error:
-            if checked.answers or is_staged:  # the write may have been sent, and may still take effect
+            if validation.replies or is_staged:  # the write may have been sent, and may still take effect
                 raise
             try:
-                await self._check(self._local_head(), changes, checked)
+                await self._validate(self._local_head(), changes, validation)
             except NotFound as unknown:
-                if not checked.silent:
+                if not validation.silent:
                     raise
                 raise NoQuorum(error.message, hint=f"nothing has changed; {unknown}") from None
-            if asked.base is not None or not all(checked.known.get(key, {}).get("eventual") for key in changes):
+            if request.base is not None or not all(validation.known.get(key, {}).get("eventual") for key in changes):
                 hint = "nothing has changed; `fdn config override` sets a temporary value on the reachable nodes"
                 raise NoQuorum(error.message, hint=hint) from None
-            return await self._edit_cut_off(asked, checked.changes(changes), checked)
-        return await self._spread(releases[-1], checked, head.trial.nodes if is_staged and head.trial else None)
+            return await self._edit_without_majority(request, validation.changes(changes), validation)
+        return await self._await_sync(releases[-1], validation, head.trial.nodes if is_staged and head.trial else None)
 
-    async def rollback(self, asked: ConfigWrite) -> dict[str, Any]:
+    async def rollback(self, request: ConfigWrite) -> dict[str, Any]:
         """Release the values of an earlier release. Without a number, end the trial or undo the last release."""
-        checked = _Checked()
+        validation = _ChangeValidation()
         first_seen: list[tuple[int, int]] = []
-        evidence = f"{ROLLED_BACK_BY}{asked.author}: {asked.why}".removesuffix(": ")
+        evidence = f"{ROLLED_BACK_BY}{request.author}: {request.why}".removesuffix(": ")
 
-        async def step(head: ConfigHead) -> Step:
+        async def step(head: ConfigHead) -> HeadUpdate:
             ended: list[StoredRelease] = []
-            if head.trial is not None and head.trial.is_healers:
-                if asked.release == head.stable.number:
+            if head.trial is not None and head.trial.is_by_healer:
+                if request.release == head.stable.number:
                     return end_trial(head, False, evidence)
                 head, ended = end_trial(head, False, _DISPLACED)
             newest = (head.trial.release if head.trial else head.stable).number
             first_seen.append((head.stable.number, newest))
-            is_overtaken = asked.release is None and first_seen[0] != first_seen[-1]
+            is_overtaken = request.release is None and first_seen[0] != first_seen[-1]
             if is_overtaken and head.stable.by.author == HEALER and head.stable.parent == first_seen[0][1]:
-                head = replace(head, stable=await self.stored(head.stable.parent, asked.timeout_s))
-            elif is_overtaken or asked.base not in (None, head.last, newest):
+                head = replace(head, stable=await self.read_release(head.stable.parent, request.timeout_s))
+            elif is_overtaken or request.base not in (None, head.last, newest):
                 raise Conflict("the configuration has just changed", hint="name the release to return to")
             if not head.last:
                 raise NotFound("there is no release to undo")
             head = replace(head, learning=None)
             if head.trial is not None:
                 head, ended = end_trial(head, False, evidence)
-                if asked.release in (None, head.stable.number):
+                if request.release in (None, head.stable.number):
                     return head, ended
-            number = head.stable.parent if asked.release is None else asked.release
-            changes = await self._changes_back(head.stable, number, asked.timeout_s)
-            await self._check(head, changes, checked, is_stored=True)
-            why = f"{ROLLBACK_TO}{number}: {asked.why}".removesuffix(": ")
-            changes |= checked.changes(checked.known)
-            release = next_release(head, changes, replace(self._by(asked, checked), why=why))
+            number = head.stable.parent if request.release is None else request.release
+            changes = await self._changes_back(head.stable, number, request.timeout_s)
+            await self._validate(head, changes, validation, is_stored=True)
+            why = f"{ROLLBACK_TO}{number}: {request.why}".removesuffix(": ")
+            changes |= validation.changes(validation.known)
+            release = next_release(head, changes, replace(self._authorship(request, validation), why=why))
             return replace(head, last=release.number, stable=release), [*ended, release]
 
-        return await self._spread((await self.change(step, asked.timeout_s))[1][-1], checked)
+        return await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], validation)
 
     async def _changes_back(self, stable: StoredRelease, number: int, timeout_s: float) -> dict[str, Any]:
         """Return the changes from the stable release to an earlier one."""
         try:
-            target = await self.stored(number, timeout_s)
+            target = await self.read_release(number, timeout_s)
         except NotFound:
             if number != stable.parent:
                 raise
@@ -194,51 +194,53 @@ class Releaser:
             raise Conflict(f"release {number} has not passed its trial", hint="name a stable release")
         return {it.path: it.after for it in changes_between(stable.values, target.values)}
 
-    async def promote(self, asked: ConfigWrite) -> dict[str, Any]:
+    async def promote(self, request: ConfigWrite) -> dict[str, Any]:
         """Give the release on trial to all nodes."""
 
-        async def step(head: ConfigHead) -> Step:
-            if head.trial is None or head.trial.is_healers:  # only the healer's verdict may promote its trial
+        async def step(head: ConfigHead) -> HeadUpdate:
+            if head.trial is None or head.trial.is_by_healer:  # only the healer's verdict may promote its trial
                 raise NotFound("no release is on trial", hint="`fdn config history` shows how the last trial ended")
-            return end_trial(head, True, f"promoted by {asked.author}: {asked.why}".removesuffix(": "))
+            return end_trial(head, True, f"promoted by {request.author}: {request.why}".removesuffix(": "))
 
-        return await self._spread((await self.change(step, asked.timeout_s))[1][-1], _Checked())
+        return await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], _ChangeValidation())
 
-    async def override(self, asked: ConfigWrite) -> dict[str, Any]:
+    async def override(self, request: ConfigWrite) -> dict[str, Any]:
         """Set temporary values on the nodes that answer. This needs no majority."""
-        changes, checked = _changes(asked), _Checked()
-        if asked.unset or _at_next_start(changes):
+        changes, validation = _changes(request), _ChangeValidation()
+        if request.unset or _at_next_start(changes):
             raise BadRequest("an override needs values that take effect at once", hint="use `fdn config set`")
-        await self._check(self._local_head(), changes, checked)
-        by, changes, overrides = self._by(asked, checked), checked.changes(changes), {}
+        await self._validate(self._local_head(), changes, validation)
+        by, changes, overrides = self._authorship(request, validation), validation.changes(changes), {}
         for key, value in changes.items():
-            nodes = tuple(name for name in checked.answers if key.partition("@")[2] in ("", name))
+            nodes = tuple(name for name in validation.replies if key.partition("@")[2] in ("", name))
             if not nodes:
                 raise Unreachable(f"the node of {key} does not answer", hint="connect to that node with --join")
             for name, it in self._replica.state.overrides.items():
                 if it.path == key and {*it.nodes} <= {*nodes}:
                     overrides[name] = replace(it, dropped=True, value=None)
             self._sequence += 1
-            ends_at = self._port.wall() + asked.ttl_s
+            ends_at = self._port.wall() + request.ttl_s
             overrides[f"{self._port.boot}/{self._sequence}"] = ConfigOverride(key, value, nodes, by, ends_at)
-        self._take_unreleased(ConfigState(overrides=overrides), changes, by, f"override for {asked.ttl_s:g} s")
+        self._add_unreleased(ConfigState(overrides=overrides), changes, by, f"override for {request.ttl_s:g} s")
         release = replace(next_release(self._local_head(), changes, by), number=0)
-        return await self._spread(release, checked, [asked.node] if asked.node else None) | {"state": "override"}
+        return await self._await_sync(release, validation, [request.node] if request.node else None) | {
+            "state": "override"
+        }
 
-    async def keep(self, asked: ConfigWrite) -> dict[str, Any]:
+    async def keep(self, request: ConfigWrite) -> dict[str, Any]:
         """Release the values of the overrides under a path, and end those overrides."""
-        chosen = self._overrides(asked.path)
+        chosen = self._overrides(request.path)
         ordered = sorted(chosen.values(), key=lambda it: it.by.at)
-        why = asked.why or f"keep the override by {ordered[-1].by.author}: {ordered[-1].by.why}"
-        row = await self.set(replace(asked, values={it.path: it.value for it in ordered}, why=why))
-        await self._drop(chosen, asked)
+        why = request.why or f"keep the override by {ordered[-1].by.author}: {ordered[-1].by.why}"
+        row = await self.set(replace(request, values={it.path: it.value for it in ordered}, why=why))
+        await self._drop(chosen, request)
         return row | {"notes": [note for note in row["notes"] if not note.startswith("an override")]}
 
-    async def drop(self, asked: ConfigWrite) -> dict[str, Any]:
+    async def drop(self, request: ConfigWrite) -> dict[str, Any]:
         """End the overrides under a path."""
-        return await self._drop(self._overrides(asked.path), asked)
+        return await self._drop(self._overrides(request.path), request)
 
-    async def change(self, step: Callable[[ConfigHead], Awaitable[Step]], timeout_s: float) -> Step:
+    async def update_head(self, step: Callable[[ConfigHead], Awaitable[HeadUpdate]], timeout_s: float) -> HeadUpdate:
         """Commit the head that `step` derives from the current head, and retry if another writer came first.
 
         All known edits are merged into a release before `step` runs. `step` may run several times.
@@ -249,23 +251,23 @@ class Releaser:
         try:
             return await self._commit(step, timeout_s)
         finally:
-            if step in self._turns:
-                self._turns.remove(step)
+            if step in self._writers:
+                self._writers.remove(step)
                 self._port.wake()
 
-    async def _commit(self, step: Callable[[ConfigHead], Awaitable[Step]], timeout_s: float) -> Step:
+    async def _commit(self, step: Callable[[ConfigHead], Awaitable[HeadUpdate]], timeout_s: float) -> HeadUpdate:
         replica, port = self._replica, self._port
-        gives_up_at, pause_s = port.now() + timeout_s, _BACKOFF.first_s
+        deadline, backoff_s = port.now() + timeout_s, _BACKOFF.first_s
         while True:
-            found, revision = await replica.row.read(timeout_s / 2)
+            found, revision = await replica.stored_head.read(timeout_s / 2)
             # enqueue only after a read has succeeded, so that writers without a majority fail at once
-            if step not in self._turns:
-                self._turns.append(step)
-                if len(self._turns) > 1:
-                    await port.until(lambda: self._turns[0] is step, max(0.0, gives_up_at - port.now()))
+            if step not in self._writers:
+                self._writers.append(step)
+                if len(self._writers) > 1:
+                    await port.wait_until(lambda: self._writers[0] is step, max(0.0, deadline - port.now()))
                     continue
             if found is not None:
-                replica.take(ConfigState(found))
+                replica.merge(ConfigState(found))
             # if the record was deleted, this node's replica replaces it
             head, edits = replica.state.head, replica.state.edits
             if edits:
@@ -279,23 +281,23 @@ class Releaser:
             after = replace(after, version=max(head.version + 1, int(port.wall() * 1000)))
             # If the store lacks this head, as after a restore, it may also lack the stable release. Write that too.
             written = [head.stable, *releases] if head.stable.number and head != found else releases
-            rows: dict[str, Any] = {_key(it.number): it for it in written}
+            entries: dict[str, Any] = {_release_key(it.number): it for it in written}
             for number in (after.last, *(it.number + replica.settings.releases_max for it in written)):
                 if replica.settings.releases_max < number <= after.last:
-                    rows[_key(number - replica.settings.releases_max)] = None
-            if await replica.row.replace(after, revision, rows, timeout_s / 2):
-                replica.take(ConfigState(after))
+                    entries[_release_key(number - replica.settings.releases_max)] = None
+            if await replica.stored_head.replace(after, revision, entries, timeout_s / 2):
+                replica.merge(ConfigState(after))
                 for release in releases:
-                    replica.note_release(release)
+                    replica.journal_release(release)
                 if not edits:
                     return after, releases
-            elif port.now() >= gives_up_at:
+            elif port.now() >= deadline:
                 raise Overloaded(f"other writers kept changing the configuration for {timeout_s:g} s", hint="try again")
             else:
-                await port.sleep(port.rng.uniform(0, pause_s))
-                pause_s = _BACKOFF.after(pause_s)
+                await port.sleep(port.rng.uniform(0, backoff_s))
+                backoff_s = _BACKOFF.after(backoff_s)
 
-    async def stored(self, number: int, timeout_s: float, consistency: str = "linearizable") -> StoredRelease:
+    async def read_release(self, number: int, timeout_s: float, consistency: str = "linearizable") -> StoredRelease:
         """Return a release. Release 0 has no values.
 
         Raises:
@@ -306,31 +308,33 @@ class Releaser:
             if known.number == number:
                 return known
         if number <= head.last:
-            found, _ = await DesiredRow(self._replica.rows, _key(number), StoredRelease).read(timeout_s, consistency)
+            found, _ = await MetadataRecord(self._replica.store, _release_key(number), StoredRelease).read(
+                timeout_s, consistency
+            )
             if found is not None:
                 return found
         raise NotFound(f"there is no release {number}", hint="`fdn config history` lists the releases that are kept")
 
-    async def fitting(self, head: ConfigHead, changes: Mapping[str, Any]) -> dict[str, str]:
+    async def validate_stored(self, head: ConfigHead, changes: Mapping[str, Any]) -> dict[str, str]:
         """Validate stored values of earlier releases on all members. Return the boot of each member that has replied.
 
         Raises:
             ConfigError: The values are invalid on some member.
         """
-        checked = _Checked()
-        await self._check(head, changes, checked, is_stored=True)
-        return {name: it["boot"] for name, it in checked.answers.items()}
+        validation = _ChangeValidation()
+        await self._validate(head, changes, validation, is_stored=True)
+        return {name: it["boot"] for name, it in validation.replies.items()}
 
-    async def _check(
+    async def _validate(
         self,
         head: ConfigHead,
         changes: Mapping[str, Any],
-        checked: _Checked,
+        validation: _ChangeValidation,
         *,
         is_staged: bool = False,
         is_stored: bool = False,
     ) -> None:
-        """Validate a change on the members, and record the result in `checked`.
+        """Validate a change on the members, and record the result in `validation`.
 
         A retry asks only the members that replied before, so it does not wait for the silent members again. `is_stored`
         means that the values come from an earlier release: no member has to declare their paths.
@@ -340,43 +344,43 @@ class Releaser:
             NotFound: No member declares a path, or a key names an unknown node.
         """
         values = {key: it for key, it in changes.items() if it is not UNSET}
-        self._limit(values, {}, "the change")
+        self._check_size(values, {}, "the change")
         unset = tuple(key for key in changes if key not in values)
-        answers, missing = await self._replica.ask(
+        replies, missing = await self._replica.request_members(
             "check",
-            list(checked.answers) or None,
+            list(validation.replies) or None,
             state=ConfigState(head),
             values=values,
             unset=unset,
             trial=+is_staged,
             is_stored=is_stored,
         )
-        checked.answers, checked.known = answers, {}
-        checked.silent |= {name for name, reason in missing.items() if reason != "left"}
-        if refusing := [name for name, it in answers.items() if "misfit" in it]:
-            first = answers[refusing[0]]
+        validation.replies, validation.known = replies, {}
+        validation.silent |= {name for name, reason in missing.items() if reason != "left"}
+        if refusing := [name for name, it in replies.items() if "misfit" in it]:
+            first = replies[refusing[0]]
             raise ConfigError(f"{first['misfit']} (refused by {', '.join(refusing[:10])})", hint=first["hint"])
-        for name, answer in answers.items():
-            for key, facts in answer["known"].items():
-                agreed = checked.known.setdefault(key, facts)
-                if unseal(agreed.get("value")) != unseal(facts.get("value")):
+        for name, reply in replies.items():
+            for key, metadata in reply["known"].items():
+                agreed = validation.known.setdefault(key, metadata)
+                if unseal(agreed.get("value")) != unseal(metadata.get("value")):
                     raise ConfigError(f"{key} has another type on {name}", hint="finish the deployment first")
-                if is_sealed(facts.get("value")):
-                    checked.known[key] = facts
+                if is_sealed(metadata.get("value")):
+                    validation.known[key] = metadata
         for key in () if is_stored else changes:
             if key in unset and key in head.stable.values:
                 continue
-            if key not in checked.known:
-                described, _ = await self._replica.ask("describe", list(answers)[:_CONTROLS_MAX])
-                rows = [*self._replica.tree.describe("fdn"), *(row for each in described.values() for row in each)]
-                hint = nearest(path_of(key), {row["path"] for row in rows})
-                silent = f" (silent: {', '.join(sorted(checked.silent))})" if checked.silent else ""
+            if key not in validation.known:
+                described, _ = await self._replica.request_members("describe", list(replies)[:_CONTROLS_MAX])
+                entries = [*self._replica.tree.describe("fdn"), *(row for each in described.values() for row in each)]
+                hint = unknown_path_hint(path_of(key), {row["path"] for row in entries})
+                silent = f" (silent: {', '.join(sorted(validation.silent))})" if validation.silent else ""
                 raise NotFound(f"no node that answered declares {path_of(key)}{silent}", hint=hint)
-            if "@" in key and (node := key.partition("@")[2]) not in (*answers, *missing, *checked.silent):
+            if "@" in key and (node := key.partition("@")[2]) not in (*replies, *missing, *validation.silent):
                 raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
 
-    def _trial(
-        self, release: StoredRelease, asked: ConfigWrite, checked: _Checked, experiment: Experiment | None
+    def _plan_trial(
+        self, release: StoredRelease, request: ConfigWrite, validation: _ChangeValidation, experiment: Experiment | None
     ) -> ConfigTrial:
         """Split the nodes that use the changed values at random into a canary group and a control group.
 
@@ -384,54 +388,63 @@ class Releaser:
         """
         names = [
             name
-            for name, answer in checked.answers.items()
-            if any(f"{key}@{name}" not in release.values for key in answer["known"])
+            for name, reply in validation.replies.items()
+            if any(f"{key}@{name}" not in release.values for key in reply["known"])
         ]
-        busy = [name for name in names if checked.answers[name]["busy"]]
+        busy = [name for name in names if validation.replies[name]["busy"]]
         names = busy if len(busy) > 1 else names
         if len(names) < 2:
             raise BadRequest(
                 f"a trial needs two nodes that use the values, not {len(names)}", hint="omit first and watch"
             )
         self._port.rng.shuffle(names)
-        count = max(1, min(len(names) - 1, math.floor((asked.first or FIRST) * len(names) + 0.5)))
-        nodes = {name: checked.answers[name]["boot"] for name in sorted(names[:count])}
-        return ConfigTrial(release, nodes, tuple(names[count:][:_CONTROLS_MAX]), asked.watch_s or WATCH_S, experiment)
+        count = max(1, min(len(names) - 1, math.floor((request.first or DEFAULT_CANARY_SHARE) * len(names) + 0.5)))
+        nodes = {name: validation.replies[name]["boot"] for name in sorted(names[:count])}
+        return ConfigTrial(
+            release, nodes, tuple(names[count:][:_CONTROLS_MAX]), request.watch_s or DEFAULT_WATCH_S, experiment
+        )
 
-    async def _edit_cut_off(self, asked: ConfigWrite, changes: Mapping[str, Any], checked: _Checked) -> dict[str, Any]:
+    async def _edit_without_majority(
+        self, request: ConfigWrite, changes: Mapping[str, Any], validation: _ChangeValidation
+    ) -> dict[str, Any]:
         """Apply a change of `eventual` paths without a majority, as edits that are merged later."""
-        head, by, edits = self._local_head(), self._by(asked, checked), []
+        head, by, edits = self._local_head(), self._authorship(request, validation), []
         for key, value in changes.items():
             self._sequence += 1
-            change, facts = ValueChange(key, value_at(head.stable.values, key), value), checked.known[key]
-            edits.append(EventualEdit(self._port.boot, self._sequence, change, facts["eventual"], by, facts["below"]))
-        self._take_unreleased(ConfigState(edits=tuple(edits)), changes, by, "edit without a majority")
+            change, metadata = ValueChange(key, value_at(head.stable.values, key), value), validation.known[key]
+            edits.append(
+                EventualEdit(self._port.boot, self._sequence, change, metadata["eventual"], by, metadata["below"])
+            )
+        self._add_unreleased(ConfigState(edits=tuple(edits)), changes, by, "edit without a majority")
         await self._port.save()
-        return await self._spread(replace(next_release(head, changes, by), number=0), checked) | {"state": "pending"}
+        return await self._await_sync(replace(next_release(head, changes, by), number=0), validation) | {
+            "state": "pending"
+        }
 
-    def _take_unreleased(self, more: ConfigState, changes: Mapping[str, Any], by: Authorship, what: str) -> None:
+    def _add_unreleased(self, more: ConfigState, changes: Mapping[str, Any], by: Authorship, what: str) -> None:
         """Add overrides or edits to this node's state within the size limit, and journal them."""
-        state = self._replica.state.joined(more, self._port.wall())  # ended overrides do not count towards the limit
-        self._limit((state.overrides, state.edits), (), "the list of overrides and unmerged edits")
-        self._replica.take(more)
+        # ended overrides do not count towards the limit
+        state = self._replica.state.merged_with(more, self._port.wall())
+        self._check_size((state.overrides, state.edits), (), "the list of overrides and unmerged edits")
+        self._replica.merge(more)
         for key, value in changes.items():
-            text = f"{what}: {key} = {shown(value)}"
+            text = f"{what}: {key} = {masked_text(value)}"
             self._port.journal(key, text, cause=by.why, actor=by.author, level="warning", event="set", paths=[key])
 
-    async def _spread(
-        self, release: StoredRelease, checked: _Checked, nodes: Collection[str] | None = None
+    async def _await_sync(
+        self, release: StoredRelease, validation: _ChangeValidation, nodes: Collection[str] | None = None
     ) -> dict[str, Any]:
         """Wait until the members run the change and have saved it. Return the reply to the write request."""
-        answers, missing = await self._replica.ask("sync", list(checked.answers) or None)
+        replies, missing = await self._replica.request_members("sync", list(validation.replies) or None)
         keys = [it.path for it in release.changes]
-        notes = [f"{name} {problem}" for name, problems in answers.items() for problem in problems]
+        notes = [f"{name} {problem}" for name, problems in replies.items() for problem in problems]
         notes += [f"{key} takes effect at the next start of each node with a data_dir" for key in _at_next_start(keys)]
         notes += [f"{key} hides the new value" for key in release.values if key not in keys and path_of(key) in keys]
         for it in self._replica.state.overrides.values():
             if release.number and path_of(it.path) in keys and not it.dropped and it.ends_at > self._port.wall():
                 notes.append(f"an override hides {it.path} on {', '.join(it.nodes)}")
-        silent = sorted(checked.silent | {name for name, reason in missing.items() if reason != "left"})
-        return release_row(release) | {"nodes": sorted(nodes or answers), "silent": silent, "notes": notes}
+        silent = sorted(validation.silent | {name for name, reason in missing.items() if reason != "left"})
+        return release_row(release) | {"nodes": sorted(nodes or replies), "silent": silent, "notes": notes}
 
     def _overrides(self, path: str) -> dict[str, ConfigOverride]:
         """Return the overrides under a path by id, including ended ones that were not dropped."""
@@ -444,13 +457,13 @@ class Releaser:
             raise NotFound(f"there is no override of {path!r}", hint="`fdn config status` lists the overrides")
         return chosen
 
-    async def _drop(self, chosen: Mapping[str, ConfigOverride], asked: ConfigWrite) -> dict[str, Any]:
+    async def _drop(self, chosen: Mapping[str, ConfigOverride], request: ConfigWrite) -> dict[str, Any]:
         dropped = {name: replace(it, dropped=True, value=None) for name, it in chosen.items()}
-        self._replica.take(ConfigState(overrides=dropped))
+        self._replica.merge(ConfigState(overrides=dropped))
         paths = sorted({it.path for it in chosen.values()})
-        text = f"the override of {asked.path} is removed"
-        self._port.journal(asked.path, text, cause=asked.why, actor=asked.author, event="undone", paths=paths)
-        silent = (await self._spread(StoredRelease(), _Checked()))["silent"]
+        text = f"the override of {request.path} is removed"
+        self._port.journal(request.path, text, cause=request.why, actor=request.author, event="undone", paths=paths)
+        silent = (await self._await_sync(StoredRelease(), _ChangeValidation()))["silent"]
         return {"dropped": paths, "silent": silent}
 
     def _local_head(self) -> ConfigHead:
@@ -458,14 +471,14 @@ class Releaser:
         state = self._replica.state
         return merge_edits(state.head, state.edits) if state.edits else state.head
 
-    def _by(self, asked: ConfigWrite, checked: _Checked) -> Authorship:
+    def _authorship(self, request: ConfigWrite, validation: _ChangeValidation) -> Authorship:
         """Return the authorship of a change. Its time is later than all known changes, even if the clock is behind."""
         state = self._replica.state
         seen = [state.head.stable.by, *(it.by for it in state.edits), *(it.by for it in state.overrides.values())]
         at = max(self._port.wall(), *(it.at + 0.001 for it in seen))
-        return Authorship(asked.author, asked.why, at, len(checked.answers), asked.never_take_back)
+        return Authorship(request.author, request.why, at, len(validation.replies), request.never_take_back)
 
-    def _limit(self, data: Any, before: Any, what: str) -> None:
+    def _check_size(self, data: Any, before: Any, what: str) -> None:
         """Refuse `data` if it exceeds `release_bytes_max`, unless it is no larger than `before`."""
         size, limit = len(_encoded(data)), self._replica.settings.release_bytes_max
         if size > limit and size > len(_encoded(before)):
@@ -483,8 +496,8 @@ def release_row(release: StoredRelease) -> dict[str, Any]:
     return row | {"evidence": release.evidence, "changes": release.changes, "conflicts": release.conflicts}
 
 
-def _key(number: int) -> str:
-    return f"{ROWS}releases/{number:010}"
+def _release_key(number: int) -> str:
+    return f"{CONFIG_PREFIX}releases/{number:010}"
 
 
 def _encoded(data: Any) -> bytes:
@@ -494,13 +507,13 @@ def _encoded(data: Any) -> bytes:
         raise BadRequest(f"a value is not JSON data: {error}") from None
 
 
-def _changes(asked: ConfigWrite) -> dict[str, Any]:
+def _changes(request: ConfigWrite) -> dict[str, Any]:
     """Return the values of a request by key, with `UNSET` for each path to unset."""
-    if both := sorted(asked.values.keys() & {*asked.unset}):
+    if both := sorted(request.values.keys() & {*request.unset}):
         raise BadRequest(f"{both[0]} is both set and unset")
-    if not asked.values and not asked.unset:
+    if not request.values and not request.unset:
         raise BadRequest("the change is empty", hint="give at least one path with its value")
-    return {asked.key(path): value for path, value in (asked.values | dict.fromkeys(asked.unset, UNSET)).items()}
+    return {request.key(path): value for path, value in (request.values | dict.fromkeys(request.unset, UNSET)).items()}
 
 
 def _at_next_start(keys: Collection[str]) -> list[str]:
@@ -508,7 +521,7 @@ def _at_next_start(keys: Collection[str]) -> list[str]:
     return [key for key in keys if key.startswith("fdn.") and path_of(key) != LOG_LEVEL]
 
 
-def _without_learning(head: ConfigHead, keys: Collection[str], is_staged: bool) -> Step:
+def _displace_automation(head: ConfigHead, keys: Collection[str], is_staged: bool) -> HeadUpdate:
     """End the automatic activity that an operator's change of `keys` displaces.
 
     A change of the tuned path stops learning, and an operator's trial displaces an experiment. Any change displaces the
@@ -517,7 +530,11 @@ def _without_learning(head: ConfigHead, keys: Collection[str], is_staged: bool) 
     if head.learning is not None and head.learning.path in keys:
         head = replace(head, learning=None)
     trial = head.trial
-    if trial is not None and trial.experiment is not None and (is_staged or head.learning is None or trial.is_healers):
+    if (
+        trial is not None
+        and trial.experiment is not None
+        and (is_staged or head.learning is None or trial.is_by_healer)
+    ):
         return end_trial(head, False, _DISPLACED)
     return head, []
 
@@ -527,7 +544,11 @@ def _refuse_overlap(base: StoredRelease, current: StoredRelease, release: Stored
     for change in release.changes:
         now = current.values.get(change.path)
         if now != base.values.get(change.path) and change.before != change.after:
-            how = f"release {now.release} by {now.by.author} set it to {shown(change.before)}" if now else "it is unset"
+            how = (
+                f"release {now.release} by {now.by.author} set it to {masked_text(change.before)}"
+                if now
+                else "it is unset"
+            )
             raise Conflict(
                 f"{change.path} has changed since release {base.number}: {how}",
                 hint="edit the current release",

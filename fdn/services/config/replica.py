@@ -14,28 +14,28 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.coordination.key_value.desired import DesiredRow, DesiredRows
+from fdn.coordination.key_value.metadata_store import MetadataRecord, MetadataStore
 from fdn.errors import ConfigError
-from fdn.keys.sealed import ROWS, masked
-from fdn.services.config.comparison import Samples, since
+from fdn.keys.sealed_secrets import CONFIG_PREFIX, masked
+from fdn.services.config.canary_analysis import Samples, samples_since
+from fdn.services.config.config_tree import ConfigTree
 from fdn.services.config.model import HEALER, ConfigHead, ConfigState, StoredRelease
 from fdn.services.config.port import ConfigPort
-from fdn.services.config.requests import MemberQuestion
+from fdn.services.config.requests import ConfigMemberRequest
 from fdn.services.config.settings import ConfigSettings
-from fdn.services.config.tree import ConfigTree
 
-__all__ = ("RECORD", "ConfigReplica", "NodeMeasurement", "shown")
+__all__ = ("RECORD", "ConfigReplica", "NodeMeasurement", "masked_text")
 
 # The gossip record: the head's version, a digest of overrides and edits, the running release, a digest of its values.
 RECORD: Final = struct.Struct(">Q8sI8s")
 _STATE_BYTES: Final = 16  # the prefix of a record that identifies a `ConfigState`
-_READS_S: Final = 60.0
+_COLLECT_READS_S: Final = 60.0
 _SAVE_READS_S: Final = 3600.0
 _BLOCKED_S_MAX: Final = 15.0
 # After the observation period, a canary waits this long for the verdict. It then returns to the stable release.
-_VERDICT_S: Final = 30.0
+_VERDICT_GRACE_S: Final = 30.0
 # The wait for the store's watch, which usually delivers a release first and saves a pull from its author.
-_STORE_FIRST_S: Final = 0.02
+_STORE_WAIT_S: Final = 0.02
 _METHODS_MAX: Final = 128
 
 
@@ -59,7 +59,7 @@ class ConfigReplica:
     """Keeps a `ConfigTree` at the newest state that this node can learn, and serves the requests of members.
 
     Attributes:
-        row: The head's metadata record in the store.
+        stored_head: The head's metadata record in the store.
         record: This node's gossip record.
         is_confirmed: Whether the store has replied since this node started.
     """
@@ -69,12 +69,12 @@ class ConfigReplica:
         self.tree = tree
         self.settings = settings
         self.name = tree.saved.node
-        self.rows = DesiredRows(port.kv, port.sleep)
-        self.row = DesiredRow(self.rows, f"{ROWS}head", ConfigHead)
+        self.store = MetadataStore(port.kv, port.sleep)
+        self.stored_head = MetadataRecord(self.store, f"{CONFIG_PREFIX}head", ConfigHead)
         self.is_confirmed = False
         self.record = b""
         self._saved = tree.saved.state
-        self._copied: set[bytes] = set()
+        self._pulled: set[bytes] = set()
         # the current trial's number, and the time and call totals at its start
         self._trial: tuple[int, float, Samples] = (0, 0.0, {})
         self._problems: dict[str, str] = {}
@@ -84,24 +84,24 @@ class ConfigReplica:
         """The newest known state."""
         return self.tree.saved.state
 
-    def take(self, other: ConfigState) -> None:
+    def merge(self, other: ConfigState) -> None:
         """Merge a state into this node's state, and apply the result."""
-        joined = self.state.joined(other, self.port.wall() - self.settings.offer_s)
-        state = joined.within(self.settings.release_bytes_max, self.port.wall())
+        joined = self.state.merged_with(other, self.port.wall() - self.settings.offer_s)
+        state = joined.trimmed_to(self.settings.release_bytes_max, self.port.wall())
         for key, it in self.state.overrides.items():
             if key in joined.overrides and key not in state.overrides and not it.dropped:
-                text = f"the ended override {it.path} = {shown(it.value)} is forgotten"
+                text = f"the ended override {it.path} = {masked_text(it.value)} is forgotten"
                 self.port.journal(it.path, text, cause="config.release_bytes_max", key=f"forget {key}")
         if state != self.state:
-            self.run(state)
+            self.apply(state)
 
-    def run(self, state: ConfigState) -> None:
+    def apply(self, state: ConfigState) -> None:
         """Apply a state to the tree, and gossip the resulting record."""
         tree, trial = self.tree, state.head.trial
         if (number := trial.release.number if trial else 0) != self._trial[0]:
             self._trial = number, self.port.now(), self.port.samples() if trial else {}
-        if trial is not None and self.port.now() - self._trial[1] > trial.watch_s + _VERDICT_S:
-            tree.abandoned = number
+        if trial is not None and self.port.now() - self._trial[1] > trial.watch_s + _VERDICT_GRACE_S:
+            tree.abandoned_trial = number
         tree.apply(state)
         problems = {name: it.problem for name, it in tree.sections.items() if it.problem}
         for name, problem in problems.items():
@@ -120,58 +120,62 @@ class ConfigReplica:
 
     def is_current(self) -> bool:
         """Return whether this node has the newest state that it can expect to get."""
-        return not self._ahead() and bool(self.is_confirmed or self.state.head.version or not self.port.has_store())
+        return not self._members_ahead() and bool(
+            self.is_confirmed or self.state.head.version or not self.port.has_store()
+        )
 
-    async def ask(
+    async def request_members(
         self, op: Any, members: Collection[str] | None = None, **fields: Any
     ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
         """Send the operation `op` to `members`, or to all. Return the replies, and the reason for each missing one."""
-        question = MemberQuestion(op, self.name, self.record, **fields)
-        return await self.port.ask(question, members, self.settings.check_timeout_s)
+        request = ConfigMemberRequest(op, self.name, self.record, **fields)
+        return await self.port.request_members(request, members, self.settings.check_timeout_s)
 
     async def measure(
         self, members: Collection[str], **fields: Any
     ) -> tuple[dict[str, NodeMeasurement], Mapping[str, str]]:
         """Fetch the members' call samples: since the start of `trial`, or all calls of the service `path`."""
-        answers, missing = await self.ask("measure", members, **fields)
-        return {name: msgspec.convert(it, NodeMeasurement) for name, it in answers.items() if it}, missing
+        replies, missing = await self.request_members("measure", members, **fields)
+        return {name: msgspec.convert(it, NodeMeasurement) for name, it in replies.items() if it}, missing
 
-    async def answer(self, asked: MemberQuestion) -> Any:
-        """Serve a `MemberQuestion`, whose docstring lists the operations."""
+    async def handle_request(self, request: ConfigMemberRequest) -> Any:
+        """Serve a `ConfigMemberRequest`, whose docstring lists the operations."""
         tree = self.tree
-        if asked.op == "state":
+        if request.op == "state":
             return self.state
-        if asked.op == "check":
+        if request.op == "check":
             try:
-                known = tree.check(asked.state or self.state, asked.values, asked.unset, is_stored=asked.is_stored)
+                known = tree.check(
+                    request.state or self.state, request.values, request.unset, is_stored=request.is_stored
+                )
             except ConfigError as error:
                 return {"misfit": error.message, "hint": error.hint}
-            return {"known": known, "boot": self.port.boot, "busy": bool(asked.trial and self.port.samples())}
-        if asked.op == "drift":
+            return {"known": known, "boot": self.port.boot, "busy": bool(request.trial and self.port.samples())}
+        if request.op == "drift":
             tree.collect_reads()
             unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}
             rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
-            drift = tree.drift(self.state.joined(asked.state or self.state, 0.0))
+            drift = tree.drift(self.state.merged_with(request.state or self.state, 0.0))
             return {"drift": drift, "values": rows, "undeclared": tree.undeclared()}
-        await self.port.until(lambda: asked.record[:8] <= self.record[:8], _STORE_FIRST_S)
-        if self._is_news(asked.sender, asked.record):
-            await self._copy(asked.sender, asked.record)
-        if asked.op == "describe":
-            return tree.describe(asked.path)
-        if asked.op == "measure":
-            return self._measurement(asked)
-        if asked.op == "mend":
+        await self.port.wait_until(lambda: request.record[:8] <= self.record[:8], _STORE_WAIT_S)
+        if self._is_ahead(request.sender, request.record):
+            await self._pull_state(request.sender, request.record)
+        if request.op == "describe":
+            return tree.describe(request.path)
+        if request.op == "measure":
+            return self._measurement(request)
+        if request.op == "mend":
             tree.reload()
-            self.run(self.state)
-        late = "has not received the change" if self._is_news(asked.sender, asked.record, is_trusted=True) else ""
+            self.apply(self.state)
+        late = "has not received the change" if self._is_ahead(request.sender, request.record, is_trusted=True) else ""
         return [it for it in (late, await self.port.save(), *self._problems.values()) if it]
 
-    def note_release(self, release: StoredRelease) -> None:
+    def journal_release(self, release: StoredRelease) -> None:
         """Write a release and its conflicts to the journal."""
         subject, by, state = f"release {release.number}", release.by, release.state
-        changes = ", ".join(f"{it.path} = {shown(it.after)}" for it in release.changes[:5]) or "no change"
+        changes = ", ".join(f"{it.path} = {masked_text(it.after)}" for it in release.changes[:5]) or "no change"
         changes += f" and {len(release.changes) - 5} more" if release.changes[5:] else ""
-        verb = {"trial": "is on trial", "reverted": "is reverted", "stable": "is in force"}[state]
+        outcome = {"trial": "is on trial", "reverted": "is reverted", "stable": "is in force"}[state]
         level = "warning" if state == "reverted" or release.evidence.startswith("not measured") else "info"
         if by.author == HEALER:
             event = "undone" if state == "stable" else ""
@@ -179,9 +183,10 @@ class ConfigReplica:
             event = "undone" if state == "reverted" or release.is_rollback else "set"
         paths = [it.path for it in release.changes]
         details = {"cause": release.evidence or by.why, "actor": by.author, "event": event, "paths": paths}
-        self.port.journal(subject, f"{subject} {verb}: {changes}", key=f"{state} {by.at}", level=level, **details)
+        self.port.journal(subject, f"{subject} {outcome}: {changes}", key=f"{state} {by.at}", level=level, **details)
         for it in release.conflicts:
-            text = f"{it.path}: {shown(it.ours)} met the cut-off edit {shown(it.theirs)}; kept {shown(it.kept)}"
+            ours, theirs = masked_text(it.ours), masked_text(it.theirs)
+            text = f"{it.path}: {ours} met the cut-off edit {theirs}; kept {masked_text(it.kept)}"
             self.port.journal(it.path, text, cause=f"policy {it.policy}, {subject}", level="warning")
 
     # -- loops that run as long as the node
@@ -189,21 +194,22 @@ class ConfigReplica:
     async def follow_store(self) -> None:
         """Apply each head that the store commits."""
 
-        def take(head: ConfigHead | None) -> None:
+        def on_head(head: ConfigHead | None) -> None:
             if head is not None:
-                self.take(ConfigState(head))
+                self.merge(ConfigState(head))
             if not self.is_confirmed:
                 self.is_confirmed = True
-                self.run(self.state)
+                self.apply(self.state)
 
-        await self.port.until(self.port.has_store, None)  # a mere reader must not trigger the bootstrap of consensus
-        await self.row.follow(take)
+        # a mere reader must not trigger the bootstrap of consensus
+        await self.port.wait_until(self.port.has_store, None)
+        await self.stored_head.follow(on_head)
 
     async def follow_members(self) -> None:
         """Pull from members with a newer state. This brings overrides and edits, and releases without a majority."""
         while True:
-            await self.port.until(self._ahead, None)
-            if (ahead := self._ahead()) and not await self._copy(*self.port.rng.choice(ahead)):
+            await self.port.wait_until(self._members_ahead, None)
+            if (ahead := self._members_ahead()) and not await self._pull_state(*self.port.rng.choice(ahead)):
                 await self.port.sleep(self.settings.check_timeout_s / 2)
 
     def _drop_outlived(self, seen_at: Mapping[str, float]) -> None:
@@ -216,7 +222,7 @@ class ConfigReplica:
             has_passed = self.port.now() - seen_at[key] >= it.ends_at - it.by.at
             if has_passed and not it.dropped and it.by.at > self.port.wall():
                 dropped = {key: msgspec.structs.replace(it, dropped=True)}
-                self.run(msgspec.structs.replace(self.state, overrides=self.state.overrides | dropped))
+                self.apply(msgspec.structs.replace(self.state, overrides=self.state.overrides | dropped))
 
     async def follow_clock(self) -> None:
         """Expire overrides, abandon an overdue trial, and record which paths were read."""
@@ -227,79 +233,79 @@ class ConfigReplica:
             self._drop_outlived(seen_at)
             overrides = self.state.overrides
             active = [it for it in overrides.values() if it.ends_at > port.wall() and not it.dropped]
-            self.run(self.state.joined(self.state, port.wall() - self.settings.offer_s))
-            wait_s = max(0.001, min([_READS_S, *(it.ends_at - port.wall() for it in active)]))
-            await port.until(lambda: self.state.overrides != overrides, wait_s)  # noqa: B023
+            self.apply(self.state.merged_with(self.state, port.wall() - self.settings.offer_s))
+            wait_s = max(0.001, min([_COLLECT_READS_S, *(it.ends_at - port.wall() for it in active)]))
+            await port.wait_until(lambda: self.state.overrides != overrides, wait_s)  # noqa: B023
             for it in active:
                 if it.ends_at <= port.wall() and self.name in it.nodes:
                     hint = f"`fdn config keep {it.path}` releases its value"
                     text = f"the override of {it.path} has ended"
                     port.journal(it.path, text, cause=hint, key=f"end {it.by.at}", event="undone", paths=[it.path])
-            if port.now() - collected_at >= _READS_S / 2:
+            if port.now() - collected_at >= _COLLECT_READS_S / 2:
                 collected_at = port.now()
                 self.tree.collect_reads()
 
-    async def keep_saved(self) -> None:
+    async def persist_changes(self) -> None:
         """Write each new state to the disk, and the times of reads once an hour."""
         while True:
-            await self.port.until(lambda: self.state != self._saved, _SAVE_READS_S)
+            await self.port.wait_until(lambda: self.state != self._saved, _SAVE_READS_S)
             state = self.state
             if await self.port.save():
                 await self.port.sleep(10 * self.settings.check_timeout_s)
             else:
                 self._saved = state
 
-    def _ahead(self) -> list[tuple[str, bytes]]:
+    def _members_ahead(self) -> list[tuple[str, bytes]]:
         """Return the name and record of each trusted member whose state is worth pulling."""
-        return [(name, record) for name, record in self.records().items() if self._is_news(name, record)]
+        return [(name, record) for name, record in self.records().items() if self._is_ahead(name, record)]
 
-    def _is_news(self, member: str, record: bytes, *, is_trusted: bool = False) -> bool:
+    def _is_ahead(self, member: str, record: bytes, *, is_trusted: bool = False) -> bool:
         """Return whether a member's record shows a newer head, or other overrides or edits, not yet pulled."""
         differs = record[:8] > self.record[:8] or record[8:_STATE_BYTES] != self.record[8:_STATE_BYTES]
-        if not differs or member in ("", self.name) or record[:_STATE_BYTES] in self._copied:
+        if not differs or member in ("", self.name) or record[:_STATE_BYTES] in self._pulled:
             return False
         return is_trusted or self.port.trusts(member)
 
-    async def _copy(self, member: str, record: bytes) -> bool:
+    async def _pull_state(self, member: str, record: bytes) -> bool:
         """Fetch and merge a member's state. Return whether it was as new as `record` announced."""
-        answers, _ = await self.ask("state", [member])
-        if member not in answers:
+        replies, _ = await self.request_members("state", [member])
+        if member not in replies:
             return False
-        state = msgspec.convert(answers[member], ConfigState)
+        state = msgspec.convert(replies[member], ConfigState)
         before = self.state
-        self.take(state)
+        self.merge(state)
         for key, it in self.state.overrides.items():
             if key not in before.overrides and self.name not in it.nodes and not it.dropped:
-                text = f"{', '.join(it.nodes)} got the override {it.path} = {shown(it.value)}"
+                text = f"{', '.join(it.nodes)} got the override {it.path} = {masked_text(it.value)}"
                 hint = f"`fdn config keep {it.path}` releases it, `fdn config drop {it.path}` discards it"
                 self.port.journal(it.path, text, cause=hint, actor=it.by.author, key=f"offer {key}", level="warning")
         if state.head.version < int.from_bytes(record[:8]):
             return False  # the member has restarted with an older state than its record shows
-        self._copied &= {it[:_STATE_BYTES] for it in self.records().values()}
-        self._copied.add(record[:_STATE_BYTES])
-        self.run(self.state)
+        self._pulled &= {it[:_STATE_BYTES] for it in self.records().values()}
+        self._pulled.add(record[:_STATE_BYTES])
+        self.apply(self.state)
         return True
 
-    def _measurement(self, asked: MemberQuestion) -> NodeMeasurement | None:
+    def _measurement(self, request: ConfigMemberRequest) -> NodeMeasurement | None:
         """Return this node's samples for a "measure" request, or None if it does not know that trial."""
-        number, began, before = self._trial if asked.trial else (0, 0.0, {})
-        if number != asked.trial:
+        number, began, before = self._trial if request.trial else (0, 0.0, {})
+        if number != request.trial:
             return None
-        samples = since(self.port.samples(), before)
-        names = [it for it in samples if not asked.path or f".in {asked.path}." in f"{it}."]
+        samples = samples_since(self.port.samples(), before)
+        names = [it for it in samples if not request.path or f".in {request.path}." in f"{it}."]
         names.sort(key=lambda it: (-samples[it].errors, -samples[it].seconds.count))
         trial = self.state.head.trial
         sections = {it.path.partition(".")[0] for it in trial.release.changes} if trial else set()
         problem = next((it for name, it in self._problems.items() if name in sections), "")
         if trial and self.port.blocked_s() > min(_BLOCKED_S_MAX, max(1.0, trial.watch_s / 2)):
             problem = "has a blocked event loop"  # so it completes no call to compare
-        if number and number == self.tree.abandoned:
+        if number and number == self.tree.abandoned_trial:
             problem = "has restarted, or has waited too long for the verdict"
         busiest = {it: samples[it] for it in names[:_METHODS_MAX]}
         return NodeMeasurement(self.port.boot, self.port.now() - began, busiest, problem)
 
 
-def shown(value: Any) -> str:
+def masked_text(value: Any) -> str:
     """Return a stored value as short text, with its secrets masked."""
     text = "(unset)" if value is msgspec.UNSET else msgspec.json.encode(masked(value)).decode()
     return text if len(text) <= 60 else f"{text[:57]}..."

@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.errors import UNANSWERED, NotFound, Unreachable
-from fdn.keys.sealed import MASK, is_sealed, unseal
-from fdn.services.config.layers import nearest
+from fdn.keys.sealed_secrets import MASK, is_sealed, unseal
+from fdn.services.config.layers import unknown_path_hint
 from fdn.services.config.model import ConfigState, MergeConflict, ValueChange, changes_between, path_of
 from fdn.services.config.releases import Releaser, release_row
 from fdn.services.config.replica import RECORD, ConfigReplica
@@ -33,48 +33,50 @@ class ConfigReports:
         self._replica = replica
         self._releaser = releaser
 
-    async def get(self, asked: ConfigQuery) -> dict[str, Any]:
+    async def get(self, request: ConfigQuery) -> dict[str, Any]:
         """Return the running values under a path with their layers. With `after`, first wait for a change."""
-        replica, path = self._replica, asked.path
-        await replica.port.until(lambda: replica.record.hex() != asked.after, asked.timeout_s / 2)
+        replica, path = self._replica, request.path
+        await replica.port.wait_until(lambda: replica.record.hex() != request.after, request.timeout_s / 2)
         token, release = replica.record.hex(), replica.state.head.stable.number
         # Members with equal digests run equal values, so one of them replies for all.
-        kinds = {record[-8:]: name for name, record in {**replica.port.peers(), replica.name: replica.record}.items()}
-        groups: list[list[str] | None] = [[replica.name], list(kinds.values()), None]
-        for members in [[asked.node]] if asked.node else groups if path else groups[1:2]:
-            answers, missing = await replica.ask("describe", members, path=path)
-            names = sorted(answers, key=lambda name: name == replica.name)
-            if rows := {row["path"]: row for name in names for row in answers[name]}:
+        by_digest = {
+            record[-8:]: name for name, record in {**replica.port.peers(), replica.name: replica.record}.items()
+        }
+        groups: list[list[str] | None] = [[replica.name], list(by_digest.values()), None]
+        for members in [[request.node]] if request.node else groups if path else groups[1:2]:
+            replies, missing = await replica.request_members("describe", members, path=path)
+            names = sorted(replies, key=lambda name: name == replica.name)
+            if rows := {row["path"]: row for name in names for row in replies[name]}:
                 break
-        if asked.node and (reason := missing.get(asked.node)):
+        if request.node and (reason := missing.get(request.node)):
             kind = NotFound if reason == "unknown" else Unreachable
-            raise kind(f"node {asked.node} does not answer: {reason}", hint="`fdn members` lists the nodes")
+            raise kind(f"node {request.node} does not answer: {reason}", hint="`fdn members` lists the nodes")
         if path and not rows:
-            known = [*(await self.get(ConfigQuery(node=asked.node)))["values"], *replica.tree.describe("fdn")]
-            hint = nearest(path, (it["path"] for it in known))
+            known = [*(await self.get(ConfigQuery(node=request.node)))["values"], *replica.tree.describe("fdn")]
+            hint = unknown_path_hint(path, (it["path"] for it in known))
             raise NotFound(f"no node that answered declares {path}", hint=hint, unoffered=GetConfig.NAME)
         values = [rows[key] for key in sorted(rows)]
         return {"release": release, "values": values, "silent": _silent(missing), "token": token}
 
-    async def explain(self, asked: ConfigQuery) -> dict[str, Any]:
+    async def explain(self, request: ConfigQuery) -> dict[str, Any]:
         """Return the row of exactly one path."""
-        rows: list[dict[str, Any]] = (await self.get(asked))["values"]
-        if not rows or rows[0]["path"] != asked.path:
-            raise NotFound(f"{asked.path!r} is not the path of one value", hint="`fdn config get` lists the paths")
+        rows: list[dict[str, Any]] = (await self.get(request))["values"]
+        if not rows or rows[0]["path"] != request.path:
+            raise NotFound(f"{request.path!r} is not the path of one value", hint="`fdn config get` lists the paths")
         return rows[0]
 
-    async def reveal(self, asked: ConfigQuery) -> Any:
+    async def reveal(self, request: ConfigQuery) -> Any:
         """Return the value of one path, unmasked."""
-        return unseal((await self.explain(asked))["value"])
+        return unseal((await self.explain(request))["value"])
 
-    async def status(self, asked: ConfigQuery) -> dict[str, Any]:
+    async def status(self, request: ConfigQuery) -> dict[str, Any]:
         """Return the release, the trial, the overrides and what each node runs, from gossip alone."""
         replica, state = self._replica, self._replica.state
         records = {name: RECORD.unpack(it) for name, it in {**replica.records(), replica.name: replica.record}.items()}
         trial = None
         if (it := state.head.trial) is not None:
             trial = {"release": it.release.number, "nodes": list(it.nodes), "watch_s": it.watch_s}
-            trial |= self.guarded_row(release_row(it.release))
+            trial |= self.masked_row(release_row(it.release))
         return {
             "release": state.head.stable.number,
             "trial": trial,
@@ -93,42 +95,46 @@ class ConfigReports:
             "learning": state.head.learning.path if state.head.learning else "",
         }
 
-    async def history(self, asked: ConfigQuery) -> list[dict[str, Any]]:
+    async def history(self, request: ConfigQuery) -> list[dict[str, Any]]:
         """Return the releases that touch a path, newest first. `new` is the number to start from."""
         consistency, rows = await self._refresh(), list[dict[str, Any]]()
         last = self._replica.state.head.last
         oldest = max(0, last - self._replica.settings.releases_max)
-        for number in range(min(last, last if asked.new is None else asked.new), oldest, -1):
+        for number in range(min(last, last if request.new is None else request.new), oldest, -1):
             with contextlib.suppress(NotFound):
-                release = await self._releaser.stored(number, asked.timeout_s / 2, consistency)
+                release = await self._releaser.read_release(number, request.timeout_s / 2, consistency)
                 keys = [it.path for it in release.changes] + [it.path for it in release.conflicts]
-                if not asked.path or any(_is_under(key, asked.path) for key in keys):
-                    rows.append(self.guarded_row(release_row(release)))
-            if len(rows) == asked.limit:
+                if not request.path or any(_is_under(key, request.path) for key in keys):
+                    rows.append(self.masked_row(release_row(release)))
+            if len(rows) == request.limit:
                 break
         return rows
 
-    async def diff(self, asked: ConfigQuery) -> list[ValueChange]:
+    async def diff(self, request: ConfigQuery) -> list[ValueChange]:
         """Return the changes from `old` to `new`. They default to the parent of `new`, and to the stable release."""
-        consistency, stored = await self._refresh(), self._releaser.stored
-        number = self._replica.state.head.stable.number if asked.new is None else asked.new
-        new = await stored(number, asked.timeout_s / 2, consistency)
-        old = await stored(new.parent if asked.old is None else asked.old, asked.timeout_s / 2, consistency)
-        return [self._guarded(it) for it in changes_between(old.values, new.values) if _is_under(it.path, asked.path)]
+        consistency, stored = await self._refresh(), self._releaser.read_release
+        number = self._replica.state.head.stable.number if request.new is None else request.new
+        new = await stored(number, request.timeout_s / 2, consistency)
+        old = await stored(new.parent if request.old is None else request.old, request.timeout_s / 2, consistency)
+        return [
+            self._masked_change(it)
+            for it in changes_between(old.values, new.values)
+            if _is_under(it.path, request.path)
+        ]
 
-    async def drift(self, asked: ConfigQuery) -> dict[str, Any]:
+    async def drift(self, request: ConfigQuery) -> dict[str, Any]:
         """Return each node and path that differs from the desired value or from the other nodes, and unread paths."""
         replica = self._replica
         await self._refresh()
-        answers, missing = await replica.ask("drift", state=replica.state, path=asked.path)
+        replies, missing = await replica.request_members("drift", state=replica.state, path=request.path)
         by_path = collections.defaultdict(list)
-        for answer in answers.values():
-            for row in answer["values"]:
+        for reply in replies.values():
+            for row in reply["values"]:
                 by_path[row["path"]].append(row)
         found = [it for rows in by_path.values() for it in _outliers(rows)]
-        found += [it for answer in answers.values() for it in answer["drift"]]
-        drift = {(it["node"], it["path"]): it for it in found if _is_under(it["path"], asked.path)}
-        limit_s = replica.settings.unread_s if asked.unread_s is None else asked.unread_s
+        found += [it for reply in replies.values() for it in reply["drift"]]
+        drift = {(it["node"], it["path"]): it for it in found if _is_under(it["path"], request.path)}
+        limit_s = replica.settings.unread_s if request.unread_s is None else request.unread_s
         unread = [
             {"path": path, "unread_s": idle_s, "reason": "no program has read it"}
             for path, rows in sorted(by_path.items())
@@ -137,56 +143,56 @@ class ConfigReports:
         unread += [
             {"path": key, "unread_s": None, "reason": "no node that answered declares it"}
             for key in sorted(replica.state.head.stable.values)
-            if path_of(key) not in by_path and not replica.tree.own.knows(path_of(key))
+            if path_of(key) not in by_path and not replica.tree.own_settings.knows(path_of(key))
         ]
         declared = {path.partition(".")[0] for path in by_path}  # several apps may share one file
         undeclared = {
             name: f"{source} sets it on {node}, but no node that answered declares this section"
-            for node, answer in answers.items()
-            for name, source in answer.get("undeclared", {}).items()
+            for node, reply in replies.items()
+            for name, source in reply.get("undeclared", {}).items()
             if name not in declared
         }
         unread += [{"path": name, "unread_s": None, "reason": why} for name, why in sorted(undeclared.items())]
-        unread = [it for it in unread if _is_under(it["path"], asked.path)]
+        unread = [it for it in unread if _is_under(it["path"], request.path)]
         return {"drift": [drift[key] for key in sorted(drift)], "unread": unread, "silent": _silent(missing)}
 
-    async def fix(self, asked: ConfigWrite) -> dict[str, Any]:
+    async def fix(self, request: ConfigWrite) -> dict[str, Any]:
         """Let drifting nodes reload, and release the majority's value where local layers still differ."""
-        query = ConfigQuery(path=asked.path)
+        query = ConfigQuery(path=request.path)
         report = before = await self.drift(query)
         if before["drift"]:
-            await self._replica.ask("mend", sorted({it["node"] for it in before["drift"]}))
+            await self._replica.request_members("mend", sorted({it["node"] for it in before["drift"]}))
             report = await self.drift(query)
         if values := {it["path"]: it["expected"] for it in report["drift"] if it.get("majority")}:
-            why, base = asked.why or "mend drift with the value of most nodes", self._replica.state.head.stable.number
-            await self._releaser.set(replace(asked, values=values, why=why, base=base))
+            why, base = request.why or "mend drift with the value of most nodes", self._replica.state.head.stable.number
+            await self._releaser.set(replace(request, values=values, why=why, base=base))
             report = await self.drift(query)
-        left = {(it["node"], it["path"]) for it in report["drift"]}
-        fixed = [it for it in before["drift"] if (it["node"], it["path"]) not in left]
+        remaining = {(it["node"], it["path"]) for it in report["drift"]}
+        fixed = [it for it in before["drift"] if (it["node"], it["path"]) not in remaining]
         if fixed:
             text = "drift is mended: " + ", ".join(f"{it['path']} on {it['node']}" for it in fixed[:10])
-            self._replica.port.journal("drift", text, cause=asked.why, actor=asked.author)
+            self._replica.port.journal("drift", text, cause=request.why, actor=request.author)
         return report | {"fixed": fixed}
 
-    def guarded_row(self, row: dict[str, Any]) -> dict[str, Any]:
+    def masked_row(self, row: dict[str, Any]) -> dict[str, Any]:
         """Return a release's row with the values masked whose paths have become secrets since."""
-        return row | {key: list(map(self._guarded, row[key])) for key in ("changes", "conflicts") if key in row}
+        return row | {key: list(map(self._masked_change, row[key])) for key in ("changes", "conflicts") if key in row}
 
     async def _refresh(self) -> str:
         """Read the head if a majority replies. Return the consistency level that further reads can have."""
         replica = self._replica
         if replica.port.has_store():
             with contextlib.suppress(*UNANSWERED):
-                head, _ = await replica.row.read(replica.settings.check_timeout_s)
-                replica.take(ConfigState(head or replica.state.head))
+                head, _ = await replica.stored_head.read(replica.settings.check_timeout_s)
+                replica.merge(ConfigState(head or replica.state.head))
                 return "linearizable"
         return "local"
 
-    def _guarded(self, change: _Change) -> _Change:
+    def _masked_change(self, change: _Change) -> _Change:
         """Mask the old values of a path that has become a secret."""
         path, current = path_of(change.path), self._replica.state.head.stable.values.get(change.path)
         fields = (it.schema.fields[path] for it in self._replica.tree.sections.values() if path in it.schema.fields)
-        if not (current and is_sealed(current.value)) and not any(it.facts["secret"] for it in fields):
+        if not (current and is_sealed(current.value)) and not any(it.metadata["secret"] for it in fields):
             return change
         sides = (name for name in change.__struct_fields__ if name not in ("path", "policy"))
         return replace(change, **{side: MASK for side in sides if getattr(change, side) is not msgspec.UNSET})

@@ -5,13 +5,14 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import A, Request, request
 from fdn.services.config.model import ConfigState, MergeConflict, ValueChange
+from fdn.system_requests.typed import A, Request, request
 from fdn.values.durations import NO_LIMIT_S
 
 __all__ = (
     "ConfigDrift",
     "ConfigHistory",
+    "ConfigMemberRequest",
     "ConfigQuery",
     "ConfigRelease",
     "ConfigStatus",
@@ -23,7 +24,6 @@ __all__ = (
     "GetConfig",
     "KeepConfig",
     "LearnConfig",
-    "MemberQuestion",
     "OverrideConfig",
     "PromoteConfig",
     "RevealConfig",
@@ -216,7 +216,7 @@ class DropConfig(ConfigWrite[_Report]):
 
 
 @request("fdn.config.member", Permission("admin", "secrets.>"), "never")
-class MemberQuestion(Request[Any]):
+class ConfigMemberRequest(Request[Any]):
     """A request from one member to another. `op` selects the operation.
 
     - "state": return the `ConfigState`.

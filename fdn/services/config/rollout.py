@@ -11,29 +11,29 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fdn.errors import BadRequest, ConfigError, Conflict, Error
-from fdn.services.config.comparison import GroupComparison, Samples, compare, pooled, since
-from fdn.services.config.learning import best_values, load_class, next_value
+from fdn.services.config.canary_analysis import GroupComparison, Samples, compare, pooled, samples_since
+from fdn.services.config.hill_climbing import best_values, load_class, next_value
 from fdn.services.config.model import ConfigHead, ConfigTrial, Experiment, LearningPlan, end_trial
-from fdn.services.config.releases import FIRST, WATCH_S, Releaser, Step
+from fdn.services.config.releases import DEFAULT_CANARY_SHARE, DEFAULT_WATCH_S, HeadUpdate, Releaser
 from fdn.services.config.replica import ConfigReplica, NodeMeasurement
 from fdn.services.config.reports import ConfigReports
 from fdn.services.config.requests import ConfigQuery, ConfigWrite
 
-__all__ = ("RolloutJudge",)
+__all__ = ("RolloutController",)
 
 _log = logging.getLogger(__name__)
-_LOOKS: Final = 20  # evaluations in one observation period
-_LOOK_S_MIN: Final = 0.1
-_LOOK_S_MAX: Final = 5.0
+_POLLS_PER_WATCH: Final = 20  # evaluations in one observation period
+_POLL_S_MIN: Final = 0.1
+_POLL_S_MAX: Final = 5.0
 _LATE: Final = 0.8  # share of the observation period after which weaker evidence counts
-_STORE_S: Final = 4.0
+_STORE_TIMEOUT_S: Final = 4.0
 _RETRY_S: Final = 1.0
 _EXPERIMENTS_MAX: Final = 128
 _SAMPLED_NODES_MAX: Final = 16
 
 
-class RolloutJudge:
-    """Runs on every node, and acts only while `ConfigPort.decides` is true.
+class RolloutController:
+    """Runs on every node, and acts only while `ConfigPort.is_controller` is true.
 
     All its state is in the head, so any node can take over.
     """
@@ -50,46 +50,50 @@ class RolloutJudge:
 
         def has_work() -> bool:
             state = replica.state
-            return bool(state.edits or state.head.trial or state.head.learning) and port.decides()
+            return bool(state.edits or state.head.trial or state.head.learning) and port.is_controller()
 
         while True:
-            await port.until(has_work, None)
+            await port.wait_until(has_work, None)
             try:
-                head, _ = await self._releaser.change(self._judge, _STORE_S)
-                wait_s = _look_s(head.trial.watch_s) if head.trial else _RETRY_S
+                head, _ = await self._releaser.update_head(self._judge, _STORE_TIMEOUT_S)
+                wait_s = _poll_interval_s(head.trial.watch_s) if head.trial else _RETRY_S
                 if head.learning is not None and head.trial is None:
-                    await self._experiment(head.learning)
+                    await self._start_experiment(head.learning)
                     wait_s = max(_RETRY_S, head.learning.watch_s)
-                await port.until(lambda: replica.state.edits or replica.state.head != head, wait_s)  # noqa: B023
+                await port.wait_until(lambda: replica.state.edits or replica.state.head != head, wait_s)  # noqa: B023
             except Error as error:
                 _log.debug("the rollout waits: %s", error)
                 await port.sleep(_RETRY_S)
 
-    async def learn(self, asked: ConfigWrite) -> dict[str, Any]:
+    async def learn(self, request: ConfigWrite) -> dict[str, Any]:
         """Start learning a path. An empty path stops learning."""
-        plan = LearningPlan(asked.path, asked.first or FIRST, asked.watch_s or WATCH_S) if asked.path else None
+        plan = (
+            LearningPlan(request.path, request.first or DEFAULT_CANARY_SHARE, request.watch_s or DEFAULT_WATCH_S)
+            if request.path
+            else None
+        )
         if plan is not None:
             next_value(await self._reports.explain(ConfigQuery(path=plan.path)), 0, ())
 
-        async def step(head: ConfigHead) -> Step:
+        async def step(head: ConfigHead) -> HeadUpdate:
             if plan and head.learning and head.learning.path != plan.path:
                 raise Conflict(f"{head.learning.path} is being learned", hint="run `fdn config learn --stop` first")
             head = replace(head, learning=plan)
             if plan is None and head.trial is not None and head.trial.experiment is not None:
-                return end_trial(head, False, f"learning was stopped by {asked.author}")
+                return end_trial(head, False, f"learning was stopped by {request.author}")
             return head, []
 
-        await self._releaser.change(step, asked.timeout_s)
+        await self._releaser.update_head(step, request.timeout_s)
         text = f"learning of {plan.path} begins" if plan else "learning is stopped"
-        self._port.journal("learning", text, cause=asked.why, actor=asked.author)
-        return {"learning": asked.path}
+        self._port.journal("learning", text, cause=request.why, actor=request.author)
+        return {"learning": request.path}
 
-    async def suggest(self, asked: ConfigQuery, sample_s: float = 1.0) -> dict[str, Any]:
+    async def suggest(self, request: ConfigQuery, sample_s: float = 1.0) -> dict[str, Any]:
         """Return the value that learning would try at the current load, and the evidence so far."""
         replica = self._replica
-        field = await self._reports.explain(asked)
+        field = await self._reports.explain(request)
         shared = (it for it in (field, *field["below"]) if it["layer"] not in ("node", "override"))
-        stable = replica.state.head.stable.values.get(asked.path)
+        stable = replica.state.head.stable.values.get(request.path)
         field["value"] = stable.value if stable else next(it["value"] for it in shared if it["layer"] != "cluster")
         before, _ = await replica.measure(
             [field["node"], *sorted(replica.records())[:_SAMPLED_NODES_MAX], replica.name]
@@ -102,9 +106,9 @@ class RolloutJudge:
             if (calls := sum(it.seconds.count for method, it in samples.items() if ".in " in method))
         ]
         rate = sum(rates) / max(1, len(rates))
-        experiments = [it for it in replica.state.head.experiments if it.path == asked.path]
+        experiments = [it for it in replica.state.head.experiments if it.path == request.path]
         return {
-            "path": asked.path,
+            "path": request.path,
             "value": field["value"],
             "calls_per_s": round(rate, 1),
             "load": load_class(rate),
@@ -121,7 +125,7 @@ class RolloutJudge:
         calls: dict[str, Samples] = {}  # a replaced instance still counts with its last figures
         result = GroupComparison("unknown", "no instance of another version has answered")
         while result.outcome != "worse" and port.now() - began < watch_s:
-            await port.sleep(_look_s(watch_s))  # the first interval also lets the new code warm up
+            await port.sleep(_poll_interval_s(watch_s))  # the first interval also lets the new code warm up
             now, _ = await replica.measure([replica.name, *sorted(others)[:_SAMPLED_NODES_MAX]], path=service)
             first = now | first
             calls |= _between(first, now)
@@ -130,13 +134,13 @@ class RolloutJudge:
             result = compare(calls.get(replica.name, {}), theirs, replica.settings, is_late=is_late)
         return result
 
-    async def _judge(self, head: ConfigHead) -> Step:
+    async def _judge(self, head: ConfigHead) -> HeadUpdate:
         """Return the head after the trial's verdict, or unchanged while there is none.
 
         An experiment is kept only if it is better. An operator's trial is kept unless it is worse.
         """
         trial = head.trial
-        if trial is None or (result := await self._examine(trial)) is None:
+        if trial is None or (result := await self._evaluate(trial)) is None:
             return head, []
         keep = result.outcome == "better" if trial.experiment else result.outcome != "worse"
         words = {"same": "no better" if trial.experiment else "no worse", "unknown": "not measured"}
@@ -144,10 +148,10 @@ class RolloutJudge:
             f"{words.get(result.outcome, result.outcome)} on {', '.join(list(trial.nodes)[:5])}: {result.evidence}"
         )
         if trial.experiment is not None and result.outcome != "unknown":
-            head = _remember(head, replace(trial.experiment, kept=keep, evidence=evidence))
+            head = _with_experiment(head, replace(trial.experiment, kept=keep, evidence=evidence))
         return end_trial(head, keep, evidence)
 
-    async def _examine(self, trial: ConfigTrial) -> GroupComparison | None:
+    async def _evaluate(self, trial: ConfigTrial) -> GroupComparison | None:
         """Return the result of a trial, or None while it has to go on.
 
         A canary that has restarted, is dead or reports a problem makes the result "worse" at once.
@@ -155,7 +159,7 @@ class RolloutJudge:
         replica = self._replica
         found, missing = await replica.measure([*trial.nodes, *trial.others, replica.name], trial=trial.release.number)
         progress = max((it.elapsed_s for it in found.values()), default=0.0) / trial.watch_s
-        if trial.is_healers:
+        if trial.is_by_healer:
             is_over = progress >= 1 or trial.release.parent != replica.state.head.stable.number
             return GroupComparison("unknown", "the healer has given no verdict") if is_over else None
         for name, boot in trial.nodes.items():
@@ -167,35 +171,39 @@ class RolloutJudge:
         result = compare(ours, theirs, replica.settings, is_late=progress >= _LATE)
         return result if result.outcome == "worse" or progress >= 1 else None
 
-    async def _experiment(self, plan: LearningPlan) -> None:
+    async def _start_experiment(self, plan: LearningPlan) -> None:
         """Start a trial of the next value, unless there is no load or no value left to try."""
         try:
-            found = await self.suggest(ConfigQuery(path=plan.path), max(1.0, _look_s(plan.watch_s)))
+            found = await self.suggest(ConfigQuery(path=plan.path), max(1.0, _poll_interval_s(plan.watch_s)))
             if found["next"] is None or not found["load"]:
                 return
             experiment = Experiment(plan.path, found["load"], found["value"], found["next"])
             why = f"learning at about {experiment.load} calls a second and node"
-            asked = ConfigWrite({plan.path: experiment.tried}, why=why, author="fdn", first=plan.first)
-            await self._releaser.set(replace(asked, watch_s=plan.watch_s), experiment)
+            request = ConfigWrite({plan.path: experiment.tried}, why=why, author="fdn", first=plan.first)
+            await self._releaser.set(replace(request, watch_s=plan.watch_s), experiment)
         except BadRequest as error:
             await self.learn(ConfigWrite(author="fdn", why=error.message))
         except ConfigError as error:
             refused = replace(experiment, evidence=error.message)
 
-            async def step(head: ConfigHead) -> Step:
-                return _remember(head, refused), []
+            async def step(head: ConfigHead) -> HeadUpdate:
+                return _with_experiment(head, refused), []
 
-            await self._releaser.change(step, _STORE_S)
+            await self._releaser.update_head(step, _STORE_TIMEOUT_S)
 
 
-def _remember(head: ConfigHead, experiment: Experiment) -> ConfigHead:
+def _with_experiment(head: ConfigHead, experiment: Experiment) -> ConfigHead:
     return replace(head, experiments=(*head.experiments, experiment)[-_EXPERIMENTS_MAX:])
 
 
-def _look_s(watch_s: float) -> float:
-    return max(_LOOK_S_MIN, min(_LOOK_S_MAX, watch_s / _LOOKS))
+def _poll_interval_s(watch_s: float) -> float:
+    return max(_POLL_S_MIN, min(_POLL_S_MAX, watch_s / _POLLS_PER_WATCH))
 
 
 def _between(before: Mapping[str, NodeMeasurement], after: Mapping[str, NodeMeasurement]) -> dict[str, Samples]:
     """Return each node's calls between two measurements. A node that has restarted is left out."""
-    return {name: since(it.samples, before[name].samples) for name, it in after.items() if it.boot == before[name].boot}
+    return {
+        name: samples_since(it.samples, before[name].samples)
+        for name, it in after.items()
+        if it.boot == before[name].boot
+    }

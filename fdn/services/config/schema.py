@@ -21,8 +21,8 @@ import msgspec
 import msgspec.inspect
 
 from fdn.errors import ConfigError, Denied
-from fdn.keys.sealed import MASK, is_sealed, seal, unseal
-from fdn.services.config.declaring import Config, Secret, declared_subclasses, frozen
+from fdn.keys.sealed_secrets import MASK, is_sealed, seal, unseal
+from fdn.services.config.declaration import Config, Secret, declared_subclasses, frozen
 from fdn.values import annotations
 from fdn.values.text import split_list, unquote
 from fdn.values.units import parse_duration, parse_long_duration, parse_number, parse_share, parse_size
@@ -33,17 +33,19 @@ _log = logging.getLogger(__name__)
 _BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 _COMMENT: Final = re.compile(r"""\s#\s[^"'#]*$""")
 # Words in a field's name that decide whether "6M" may mean months.
-_LONG: Final = re.compile(r"keep|retain|retention|expir|history|lifetime|valid|trial|period|(\b|_)(age|ttl)(\b|_)")
-_SHORT: Final = re.compile(r"timeout|deadline|delay|wait|pause|backoff|poll|retry|latency")
+_LONG_DURATION_WORDS: Final = re.compile(
+    r"keep|retain|retention|expir|history|lifetime|valid|trial|period|(\b|_)(age|ttl)(\b|_)"
+)
+_SHORT_DURATION_WORDS: Final = re.compile(r"timeout|deadline|delay|wait|pause|backoff|poll|retry|latency")
 _OPTIONS: Final = ("unit", "eventual", "per_node", "never_take_back", "description")
-_MISFITS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
+_CONVERSION_ERRORS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
 
 
 class ConfigField:
     """The type of one path, with the parsing and validation of its values.
 
     Attributes:
-        facts: The type, bounds and options, as `fdn config explain` shows them.
+        metadata: The type, bounds and options, as `fdn config explain` shows them.
     """
 
     def __init__(self, path: str, annotation: Any) -> None:
@@ -53,7 +55,7 @@ class ConfigField:
         is_duration = name.endswith("_s") and not name.endswith("_per_s")
         unit = "s" if is_duration else "bytes" if "bytes" in name.split("_") else ""
         info = msgspec.inspect.type_info(annotation)
-        self.facts: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
+        self.metadata: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
         self._is_optional = False
         while isinstance(info, msgspec.inspect.Metadata | msgspec.inspect.UnionType):
             if isinstance(info, msgspec.inspect.UnionType):
@@ -61,18 +63,20 @@ class ConfigField:
                 info = next(each for each in info.types if not isinstance(each, msgspec.inspect.NoneType))
                 continue
             given = (info.extra or {}) | (info.extra_json_schema or {})
-            self.facts |= {key: given[key] for key in _OPTIONS if given.get(key)}
+            self.metadata |= {key: given[key] for key in _OPTIONS if given.get(key)}
             info = info.type
-        self.facts["type"] = getattr(info, "cls", type(info)).__name__.removesuffix("Type").removeprefix("Var").lower()
-        self.facts |= {key: it for key in ("gt", "ge", "lt", "le") if (it := getattr(info, key, None)) is not None}
+        self.metadata["type"] = (
+            getattr(info, "cls", type(info)).__name__.removesuffix("Type").removeprefix("Var").lower()
+        )
+        self.metadata |= {key: it for key in ("gt", "ge", "lt", "le") if (it := getattr(info, key, None)) is not None}
         if isinstance(info, msgspec.inspect.LiteralType):
-            self.facts["choices"] = list(info.values)
+            self.metadata["choices"] = list(info.values)
         elif isinstance(info, msgspec.inspect.EnumType):
-            self.facts["choices"] = [each.value for each in info.cls]
-        if unit and self.facts["type"] in ("int", "float"):
-            self.facts.setdefault("unit", unit)
+            self.metadata["choices"] = [each.value for each in info.cls]
+        if unit and self.metadata["type"] in ("int", "float"):
+            self.metadata.setdefault("unit", unit)
 
-    def stored(self, written: Any, *, is_default: bool = False, is_lenient: bool = False) -> Any:
+    def to_stored(self, written: Any, *, is_default: bool = False, is_lenient: bool = False) -> Any:
         """Validate a written value, and return its stored form. Text is parsed if the type does not accept it as it is.
 
         With `is_lenient`, the value may be meant for another version of the class: unknown fields are only logged.
@@ -80,18 +84,22 @@ class ConfigField:
         Raises:
             ConfigError: The value does not fit the type.
         """
-        is_secret = self.facts["secret"] or is_sealed(written)
+        is_secret = self.metadata["secret"] or is_sealed(written)
         try:
             value = unseal(written)
             if is_secret and value == MASK:
                 raise ConfigError(f"{self._path}: {MASK} is the mask of a secret", hint="give the secret itself")
-            if written == "null" and self._is_optional and not (is_default or "null" in self.facts.get("choices", ())):
+            if (
+                written == "null"
+                and self._is_optional
+                and not (is_default or "null" in self.metadata.get("choices", ()))
+            ):
                 value = None
             try:
                 typed = self._convert(value)
             except msgspec.ValidationError:
                 # a timedelta also accepts a number of seconds
-                if not isinstance(value, str) and self.facts["type"] != "timedelta":
+                if not isinstance(value, str) and self.metadata["type"] != "timedelta":
                     raise
                 value = self._parse(unquote(str(value) if is_secret else _COMMENT.sub("", str(value))))
                 typed = self._convert(value)
@@ -102,8 +110,8 @@ class ConfigField:
             value = plain(typed)
             if not is_default and msgspec.json.decode(msgspec.json.encode(value)) != value:
                 raise ValueError("expected a finite number")
-        except _MISFITS as error:
-            raise self._misfit(written, error) from None
+        except _CONVERSION_ERRORS as error:
+            raise self._validation_error(written, error) from None
         return seal(value) if is_secret else value
 
     def patched(self, stored: Any, names: Sequence[str], written: Any) -> Any:
@@ -119,28 +127,28 @@ class ConfigField:
         hints = annotations.hints_of(record) if record else {}
         name = {each.lower(): each for each in hints}[names[0].lower()]
         inner, fields = ConfigField(f"{self._path}.{name}", hints[name]), dict(unseal(stored) or {})
-        value = inner.patched(fields.get(name), names[1:], written) if names[1:] else inner.stored(written)
+        value = inner.patched(fields.get(name), names[1:], written) if names[1:] else inner.to_stored(written)
         return fields | {name: unseal(value)}
 
-    def typed(self, stored: Any) -> Any:
+    def to_typed(self, stored: Any) -> Any:
         """Return the immutable value that a snapshot holds.
 
         Raises:
             ConfigError: The value does not fit the type.
         """
-        if stored == MASK and self.facts["secret"]:
+        if stored == MASK and self.metadata["secret"]:
             return Secret(MASK)
         try:
             return frozen(self._convert(unseal(stored)))
-        except _MISFITS as error:
-            raise self._misfit(stored, error) from None
+        except _CONVERSION_ERRORS as error:
+            raise self._validation_error(stored, error) from None
 
     def _convert(self, value: Any) -> Any:
         return msgspec.convert(value, self._annotation, dec_hook=_decode, str_keys=True)
 
     def _parse(self, text: str) -> Any:
         """Parse text by the field's type and unit, such as "on", "250ms", "8MiB", "20%" or JSON."""
-        kind, unit = self.facts["type"], self.facts.get("unit")
+        kind, unit = self.metadata["type"], self.metadata.get("unit")
         if text.lower() in ("null", "none"):
             return None
         if kind == "bool":
@@ -157,7 +165,7 @@ class ConfigField:
             if re.fullmatch(r"[+-]?[0-9]+(_[0-9]+)*", text):  # parsing through a float would round a large integer
                 return int(text)
             number = self._seconds(text) if unit else self._percent(text) if "%" in text else parse_number(text)
-            return self.facts.get("le", number) if number == math.inf else int(number) if number % 1 == 0 else number
+            return self.metadata.get("le", number) if number == math.inf else int(number) if number % 1 == 0 else number
         if text.startswith(("[", "{")):
             raise ValueError("expected JSON, with double quotes around strings")
         if kind in ("list", "tuple", "set", "frozenset"):
@@ -166,23 +174,27 @@ class ConfigField:
 
     def _seconds(self, text: str) -> float:
         name = self._path.rpartition(".")[2]
-        is_long = not _SHORT.search(name) and (self.facts["type"] == "timedelta" or _LONG.search(name))
-        may_be_months = is_long and self.facts.get("le", self.facts.get("lt", math.inf)) >= 28 * 86_400
+        is_long = not _SHORT_DURATION_WORDS.search(name) and (
+            self.metadata["type"] == "timedelta" or _LONG_DURATION_WORDS.search(name)
+        )
+        may_be_months = is_long and self.metadata.get("le", self.metadata.get("lt", math.inf)) >= 28 * 86_400
         return parse_long_duration(text) if may_be_months else parse_duration(text)
 
     def _percent(self, text: str) -> float:
         """Read 20% as 20 or as 0.2, by the field's name and upper bound."""
-        high = self.facts.get("le", self.facts.get("lt"))
+        high = self.metadata.get("le", self.metadata.get("lt"))
         if high == 100 or (high != 1 and re.search(r"[._](percent|percentage|pct)(_\w*)?$", self._path)):
             return parse_number(text.removesuffix("%"))
-        if self.facts["type"] == "float" and (high is None or high <= 1):
+        if self.metadata["type"] == "float" and (high is None or high <= 1):
             return parse_share(text)
         raise ValueError("expected a number without %, because the field is neither a share nor a percentage")
 
-    def _misfit(self, value: Any, error: Exception) -> ConfigError:
-        if self.facts["secret"] or is_sealed(value):  # the error's own text may quote the value
-            return ConfigError(f"{self._path} = {MASK}: expected a valid {self.facts['type']}", key=self._path)
-        why = f"expected one of {self.facts['choices']}" if "choices" in self.facts else str(error).replace("`", "")
+    def _validation_error(self, value: Any, error: Exception) -> ConfigError:
+        if self.metadata["secret"] or is_sealed(value):  # the error's own text may quote the value
+            return ConfigError(f"{self._path} = {MASK}: expected a valid {self.metadata['type']}", key=self._path)
+        why = (
+            f"expected one of {self.metadata['choices']}" if "choices" in self.metadata else str(error).replace("`", "")
+        )
         return ConfigError(f"{self._path} = {value!r:.100}: {why[:1].lower()}{why[1:200]}", key=self._path)
 
 
@@ -231,7 +243,7 @@ class ConfigSchema:
         """
         values = {**self.defaults, **values}
         is_masked = any(it == MASK and self._is_secret(path) for path, it in values.items())  # as on a client
-        typed = {path: field.typed(values[path]) for path, field in self.fields.items()}
+        typed = {path: field.to_typed(values[path]) for path, field in self.fields.items()}
         try:
             for path, kind in reversed(self.groups.items()):
                 typed[path] = object.__new__(kind)
@@ -249,13 +261,13 @@ class ConfigSchema:
         """Return whether a stored value has the type of its field. A path without a field fits."""
         try:
             if path in self.fields:
-                self.fields[path].typed(stored)
+                self.fields[path].to_typed(stored)
         except ConfigError:
             return False
         return True
 
     def _is_secret(self, path: str) -> bool:
-        return path in self.fields and bool(self.fields[path].facts["secret"])
+        return path in self.fields and bool(self.fields[path].metadata["secret"])
 
     def _add(self, kind: type[Config], prefix: str, defaults: Config | None) -> None:
         """Add the fields of `kind` under `prefix`, recursively.
@@ -277,7 +289,7 @@ class ConfigSchema:
                 advice = f"write {each.name}: Annotated[TYPE, fdn.option(...)] = DEFAULT"
                 raise ConfigError(f"{path} has an option in place of its default", hint=advice)
             field = self.fields[path] = ConfigField(path, hint)
-            self.defaults[path] = field.stored(
+            self.defaults[path] = field.to_stored(
                 "" if default is dataclasses.MISSING else plain(default), is_default=True
             )
 

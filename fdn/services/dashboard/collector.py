@@ -18,27 +18,27 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from fdn.background import cancel_all, start_task
 from fdn.errors import BadRequest, Overloaded
-from fdn.problems import ProblemList
 from fdn.registry.directory import RegistryDirectory
 from fdn.runtime.control.ask_all import ClusterAnswers, MissingAnswer
 from fdn.runtime.diagnostics.journal import JournalEntry
 from fdn.runtime.membership.view import Member, View
-from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, add_traffic, joined, most_moved
-from fdn.services.dashboard.retention import RetainedSteps
-from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
-from fdn.services.dashboard.settings import DashboardSettings
-from fdn.services.dashboard.verdicts import (
+from fdn.scopes.background import cancel_all, start_task
+from fdn.services.dashboard.problem_summary import (
     LEVELS,
     ProblemMarks,
+    attention_items,
+    cluster_status,
     lost_instances,
-    needs_of,
     node_row,
     service_row,
-    status_of,
 )
+from fdn.services.dashboard.retained_steps import RetainedSteps
+from fdn.services.dashboard.sample_aggregation import PeriodFigures, TimeAxis, add_traffic, largest_changes, merge_usage
+from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
+from fdn.services.dashboard.settings import DashboardSettings
 from fdn.services.journal.merging import merge_journals
+from fdn.warnings.problems import ProblemList
 
 __all__ = ("OverviewCollector", "SampledCluster")
 
@@ -48,7 +48,7 @@ _SMALL_CLUSTER: Final = 50
 _MEMBERS_PER_S: Final = 200  # bounds the request rate: a larger cluster is sampled less often
 _BATCH: Final = 50
 _BATCHES_AT_ONCE: Final = 4
-_PATIENCE_S: Final = 0.4  # a request's default wait for a round, if the cached result is stale
+_ROUND_WAIT_S: Final = 0.4  # a request's default wait for a round, if the cached result is stale
 _CHANGES_MAX: Final = 200
 _SERVICES_MAX: Final = 500
 _WITNESSES: Final = 5
@@ -81,10 +81,10 @@ class _OverviewQuery(msgspec.Struct, frozen=True):
     end: _Time | None = msgspec.field(name="to", default=None)
     service: str = ""
     node: str = ""
-    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = _PATIENCE_S
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = _ROUND_WAIT_S
 
 
-class _Rounds:
+class _CachedCollection:
     """A cached value that is refreshed on demand, with at most one round of collection in flight.
 
     `collect` receives the previous value, and returns the next one.
@@ -113,7 +113,7 @@ class _Rounds:
             self.task, self._ended_at = None, asyncio.get_running_loop().time()
 
 
-class _Recent(msgspec.Struct):
+class _RecentRound(msgspec.Struct):
     """The result of a round for the recent figures.
 
     Attributes:
@@ -155,8 +155,8 @@ class OverviewCollector:
         self._periods_max = settings.periods_max
         self._retained = RetainedSteps(settings.history_bytes_max)
         self._directory = RegistryDirectory()
-        self._recent = _Rounds(self._collect_recent, _Recent())
-        self._periods: dict[Hashable, _Rounds] = {}  # the most recently used last
+        self._recent = _CachedCollection(self._collect_recent, _RecentRound())
+        self._periods: dict[Hashable, _CachedCollection] = {}  # the most recently used last
         self._computing = asyncio.Lock()
 
     async def overview(self, payload: Any) -> dict[str, Any]:
@@ -169,19 +169,19 @@ class OverviewCollector:
         query = _read_query(payload)
         count = len(self._cluster.view().members)
         interval_s = max(1.0, count / _MEMBERS_PER_S)
-        late = self._recent.refresh(interval_s)
+        stale_rounds = self._recent.refresh(interval_s)
         empty = TimeAxis(query.last, 180 if query.node or count <= 4 * _SMALL_CLUSTER else 30)
         axis = self._period((query.last, query.node), functools.partial(self._collect_axis, query.node), empty)
-        late += axis.refresh(max(2 * interval_s, axis.value.step_s / 5))
+        stale_rounds += axis.refresh(max(2 * interval_s, axis.value.step_s / 5))
         selection = None
         if query.start is not None and query.end is not None:
             collect = functools.partial(self._collect_selection, query.start, query.end)
             selection = self._period((query.start, query.end), collect, _Selection())
-            late += selection.refresh(interval_s * (5 if query.end > self._wall() - 20 else 60))
+            stale_rounds += selection.refresh(interval_s * (5 if query.end > self._wall() - 20 else 60))
         ends_at = asyncio.get_running_loop().time() + query.wait_s
         problems = await self._cluster.problem_list(query.wait_s)
-        if late := [task for task in late if not task.done()]:
-            await asyncio.wait(late, timeout=ends_at - asyncio.get_running_loop().time())
+        if stale_rounds := [task for task in stale_rounds if not task.done()]:
+            await asyncio.wait(stale_rounds, timeout=ends_at - asyncio.get_running_loop().time())
             problems = await self._cluster.problem_list(0.0)  # refetch, so that the problems are as fresh as the view
         # Shielded: a cancelled caller must not release the lock while a thread is still building.
         selected = None if selection is None else selection.value
@@ -192,9 +192,11 @@ class OverviewCollector:
         await cancel_all(self._recent.task, *(each.task for each in self._periods.values()))
         await self._compute(lambda: None)  # waits for the overviews being built
 
-    def _period(self, key: Hashable, collect: Callable[[Any], Coroutine[Any, Any, Any]], first: Any) -> _Rounds:
+    def _period(
+        self, key: Hashable, collect: Callable[[Any], Coroutine[Any, Any, Any]], first: Any
+    ) -> _CachedCollection:
         """Return the cached collection of a time axis or range. When the cache is full, evict the LRU idle entry."""
-        rounds = self._periods.pop(key, None) or _Rounds(collect, first)
+        rounds = self._periods.pop(key, None) or _CachedCollection(collect, first)
         if len(self._periods) >= self._periods_max:
             idle = next((other for other, each in self._periods.items() if each.task is None), None)
             if idle is None:
@@ -209,8 +211,8 @@ class OverviewCollector:
 
     # -- rounds
 
-    async def _collect_recent(self, previous: _Recent) -> _Recent:
-        members, recent, usage = _by_name(self._cluster.view()), _Recent(), dict[str, NodeUsage]()
+    async def _collect_recent(self, previous: _RecentRound) -> _RecentRound:
+        members, recent, usage = _by_name(self._cluster.view()), _RecentRound(), dict[str, NodeUsage]()
         recent.journals = {name: held for name, held in previous.journals.items() if name in members}
         recent.cursors = {each.node: previous.cursors.get(each.node, 0) for each in members.values()}
         query = SampleQuery(_RECENT_S, cursors=recent.cursors, changes_max=_CHANGES_MAX)
@@ -220,8 +222,8 @@ class OverviewCollector:
             witnesses = [each.node for each in ordered if each.reachable][:_WITNESSES]
             query = msgspec.structs.replace(query, witnesses=witnesses)
 
-        def take(member: Member, sample: NodeSample) -> None:
-            usage[member.name] = joined(usage.get(member.name), sample.steps.get(0, NodeUsage()))
+        def on_sample(member: Member, sample: NodeSample) -> None:
+            usage[member.name] = merge_usage(usage.get(member.name), sample.steps.get(0, NodeUsage()))
             if member.status == "alive":
                 recent.versions[member.name] = sample.version
             if sample.changes:
@@ -236,7 +238,7 @@ class OverviewCollector:
                 recent.journals = {of: [it for it in held if it.hlc >= oldest] for of, held in recent.journals.items()}
 
         # The first round gets more time, because each member must import the dashboard's code.
-        recent.missing = await self._ask(query, take, 2.0 if previous.at else 3.0)
+        recent.missing = await self._fetch_samples(query, on_sample, 2.0 if previous.at else 3.0)
         await self._compute(merge)
         return recent
 
@@ -244,7 +246,7 @@ class OverviewCollector:
         """Add the members' new steps to a time axis. Retained steps stand in for members that did not reply."""
         absent = self._members_since(self._wall() - axis.last_s, node)
 
-        def take(member: Member, sample: NodeSample) -> None:
+        def on_sample(member: Member, sample: NodeSample) -> None:
             absent.pop(member.node, None)
             since = max(axis.cursors.get(member.node, 0), sample.at - axis.last_s)
             self._retained.add(member.node, sample, since, axis.step_s)
@@ -255,19 +257,22 @@ class OverviewCollector:
             axis.finish_round(now, (self._retained.recall(each, axis.starts(now, each), now) for each in absent))
             axis.incomplete = self._incomplete(absent, axis.starts(now), axis.cursors)
 
-        await self._ask(SampleQuery(axis.last_s, step_s=axis.step_s, cursors=axis.cursors), take, 5.0, node)
+        await self._fetch_samples(
+            SampleQuery(axis.last_s, step_s=axis.step_s, cursors=axis.cursors), on_sample, 5.0, node
+        )
         await self._compute(finish)
         return axis
 
     async def _collect_selection(self, start: float, end: float, previous: object) -> _Selection:
         """Collect the figures of a selected range, and of a preceding period of equal length but at least 60 s."""
+
         async def collect(since: int, until: int) -> tuple[PeriodFigures, dict[str, Member]]:
             usage, absent = dict[str, NodeUsage](), self._members_since(since)
 
-            def take(member: Member, sample: NodeSample) -> None:
+            def on_sample(member: Member, sample: NodeSample) -> None:
                 absent.pop(member.node, None)
                 if 0 in sample.steps:
-                    usage[member.name] = joined(usage.get(member.name), sample.steps[0])
+                    usage[member.name] = merge_usage(usage.get(member.name), sample.steps[0])
 
             def finish() -> PeriodFigures:
                 one_step = range(since, until, until - since)
@@ -277,7 +282,7 @@ class OverviewCollector:
                 return PeriodFigures(usage)
 
             # 2 s margins keep adjacent intervals out
-            await self._ask(SampleQuery(until - since - 4, max(1, until - 2)), take, 5.0)
+            await self._fetch_samples(SampleQuery(until - since - 4, max(1, until - 2)), on_sample, 5.0)
             return await self._compute(finish), absent
 
         first = int(round(start, -1))  # the metric history has intervals of 10 s
@@ -307,10 +312,10 @@ class OverviewCollector:
                 rows.append({"name": member.name, "status": member.status, **held})
         return {"nodes": rows[:_INCOMPLETE_MAX], "total": len(rows)} if rows else {}
 
-    async def _ask(
-        self, query: SampleQuery, take: Callable[[Member, NodeSample], None], timeout_s: float, only: str = ""
+    async def _fetch_samples(
+        self, query: SampleQuery, on_sample: Callable[[Member, NodeSample], None], timeout_s: float, only: str = ""
     ) -> dict[str, MissingAnswer]:
-        """Request a sample from each live member, or from the member `only`, and pass each sample to `take`.
+        """Request a sample from each live member, or from the member `only`, and pass each sample to `on_sample`.
 
         The requests go out in batches, which bounds the memory for replies.
 
@@ -323,28 +328,30 @@ class OverviewCollector:
         missing: dict[str, MissingAnswer] = {}
         window, known = asyncio.Semaphore(_BATCHES_AT_ONCE), self._cluster.view().members
 
-        def merge(batch: list[Member], answers: Mapping[str, Any]) -> None:
-            for member in (each for each in batch if each.name in answers):
+        def merge(batch: list[Member], replies: Mapping[str, Any]) -> None:
+            for member in (each for each in batch if each.name in replies):
                 try:
-                    sample = msgspec.msgpack.decode(answers[member.name], type=NodeSample)
+                    sample = msgspec.msgpack.decode(replies[member.name], type=NodeSample)
                 except (ValueError, TypeError, RecursionError) as error:
                     missing[member.name] = MissingAnswer("failed", f"the answer cannot be read: {error}")
                 else:
                     for node, steps in sample.departed.items() if not only else ():
                         gone = known.get(node) or Member(node, node.rpartition("-")[0], "left", (0, 0), {}, {})
                         if gone.status != "alive":
-                            take(gone, NodeSample(sample.version, sample.at, steps))
-                    take(member, sample)
+                            on_sample(gone, NodeSample(sample.version, sample.at, steps))
+                    on_sample(member, sample)
 
-        async def ask(batch: list[Member]) -> None:
+        async def fetch_batch(batch: list[Member]) -> None:
             cursors = {member.node: query.cursors.get(member.node, 0) for member in batch}
             async with window:
-                asked = msgspec.structs.replace(query, cursors=cursors)
-                result = await self._cluster.samples(asked, list(cursors), timeout_s)
+                batch_query = msgspec.structs.replace(query, cursors=cursors)
+                result = await self._cluster.samples(batch_query, list(cursors), timeout_s)
                 missing.update(result.missing)
                 await self._compute(lambda: merge(batch, result.answers))
 
-        await asyncio.gather(*(ask(members[index : index + _BATCH]) for index in range(0, len(members), _BATCH)))
+        await asyncio.gather(
+            *(fetch_batch(members[index : index + _BATCH]) for index in range(0, len(members), _BATCH))
+        )
         return missing
 
     # -- the reply
@@ -353,7 +360,7 @@ class OverviewCollector:
         self, query: _OverviewQuery, axis: TimeAxis, selected: _Selection | None, problems: ProblemList
     ) -> dict[str, Any]:
         """Assemble the overview from the cached rounds, the current view and the problems."""
-        recent: _Recent = self._recent.value
+        recent: _RecentRound = self._recent.value
         view, now = self._cluster.view(), self._wall()
         self._directory.on_view(view)
         me = next(member.name for member in view.members.values() if member.me)
@@ -366,9 +373,9 @@ class OverviewCollector:
         services = current if shown is recent.figures else self._services(shown, query.node, lost, marks)
         listed = [name for name in services if query.service in ("", name)][:_SERVICES_MAX]
         total = sum(row["status"] != "left" for row in nodes.values())
-        answered = sum(row["status"] == "alive" and name in recent.versions for name, row in nodes.items())
-        status = status_of(problems, nodes, current, recent.changes)
-        status |= {"coverage": f"{answered} of {total} nodes answered", "answered": answered, "total": total}
+        replied = sum(row["status"] == "alive" and name in recent.versions for name, row in nodes.items())
+        status = cluster_status(problems, nodes, current, recent.changes)
+        status |= {"coverage": f"{replied} of {total} nodes answered", "answered": replied, "total": total}
         start, before = now - query.last, selected.before if selected else None
         return {
             "cluster": self._name,
@@ -388,15 +395,15 @@ class OverviewCollector:
             "services": {name: services[name] | {"spark": axis.spark(name)} for name in listed},
             "services_total": len(services),
             "nodes": nodes,
-            "needs": needs_of(problems),
+            "needs": attention_items(problems),
             "needs_total": sum(not (each.silenced or each.under) for each in problems) + problems.omitted,
             "marks": marks.others(),
-            "moved": most_moved(before.narrowed(query.node), shown, query.service) if before else None,
+            "moved": largest_changes(before.narrowed(query.node), shown, query.service) if before else None,
             "range_incomplete": selected.incomplete if selected else {},
         }
 
     def _nodes(
-        self, view: View, recent: _Recent, period: PeriodFigures, detailed: str, marks: ProblemMarks
+        self, view: View, recent: _RecentRound, period: PeriodFigures, detailed: str, marks: ProblemMarks
     ) -> dict[str, dict[str, Any]]:
         """Return a row for each member. In a large cluster, only the node `detailed` gets its figures."""
         offered = collections.defaultdict(list)

@@ -14,15 +14,15 @@ import urllib.parse
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from fdn.background import TaskSet, start_task
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
 from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, Error, NotFound, Overloaded
 from fdn.runtime.diagnostics.redaction import redacted, redacted_tree
-from fdn.runtime.loops.pausing import pause
+from fdn.runtime.loops.loop_sleep import sleep_on
+from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.context import scope_var
-from fdn.services.dashboard.pages import FEEDS
-from fdn.services.dashboard.sources import DashboardSource
+from fdn.services.dashboard.cluster_access import DashboardSource
+from fdn.services.dashboard.feed_registry import FEEDS
 
 __all__ = ("FeedHub", "LiveFeed", "as_error", "merge_patch")
 
@@ -31,9 +31,9 @@ _OVERVIEW_S: Final = 0.5
 _DETAIL_S: Final = 2.0
 _HISTORY_S: Final = 5.0
 # Operators edit the values of these feeds, so they are redacted only for a saved page, which passes `redacted=1`.
-_STORED: Final = ("key", "keys", "config", "releases", "drift")
+_EDITABLE_FEEDS: Final = ("key", "keys", "config", "releases", "drift")
 # These fields need no redaction here: they hold figures, or source lines that the nodes have redacted.
-_AS_SENT: Final = ("timeline", "charts", "nodes", "stacks", "spans", "failures", "groups")
+_UNREDACTED_FIELDS: Final = ("timeline", "charts", "nodes", "stacks", "spans", "failures", "groups")
 _EVENTS_MAX: Final = 200
 _EVENTS_PER_UPDATE: Final = 25
 _PAYLOAD_CHARACTERS: Final = 500
@@ -70,24 +70,24 @@ class LiveFeed:
         viewers: One event for each viewer, which is set on each new state.
     """
 
-    def __init__(self, source: DashboardSource, spelled: str) -> None:
+    def __init__(self, source: DashboardSource, feed_key: str) -> None:
         self._source = source
-        self._name, _, query = spelled.partition("?")
+        self._name, _, query = feed_key.partition("?")
         self._parameters = dict(urllib.parse.parse_qsl(query))
         self.state: dict[str, Any] | Error | None = None
         self.viewers: set[asyncio.Event] = set()
         self.task = start_task(self._run(), name="fdn-dashboard-feed")
 
     async def _run(self) -> None:
-        name, ask = self._name, self._source.ask
+        name, send_request = self._name, self._source.ask
         while self.viewers:
             try:
                 if name == "events":
                     await self._follow_events()
                 elif name == "overview":
-                    self._publish(await ask("fdn.dashboard.overview", self._parameters))
+                    self._publish(await send_request("fdn.dashboard.overview", self._parameters))
                 elif name in FEEDS:
-                    self._publish(await FEEDS[name](ask, self._parameters))
+                    self._publish(await FEEDS[name](send_request, self._parameters))
                 else:
                     self._publish(
                         NotFound(f"there is no feed {name!r}", hint=f"use overview, events, {', '.join(FEEDS)}")
@@ -96,7 +96,7 @@ class LiveFeed:
                 self._publish(DeadlineExceeded(error.message, hint="the page asks again"))
             except Exception as error:
                 self._publish(as_error(error))
-            await pause(
+            await sleep_on(
                 asyncio.get_running_loop(),
                 _OVERVIEW_S if name == "overview" else _HISTORY_S if name.endswith("_history") else _DETAIL_S,
             )
@@ -112,20 +112,20 @@ class LiveFeed:
             while self.viewers:
                 del rows[:-_EVENTS_MAX]
                 self._publish({"events": dict(rows), "skipped": skipped})
-                due_at, room = loop.time() + _OVERVIEW_S, len(rows) + _EVENTS_PER_UPDATE
+                due_at, rows_max = loop.time() + _OVERVIEW_S, len(rows) + _EVENTS_PER_UPDATE
                 while (left_s := due_at - loop.time()) > 0 and (event := await subscription.next(left_s)) is not None:
                     skipped += max(0, getattr(event, "missed", 0))
                     if not hasattr(event, "payload"):  # a node's `Gap`
                         skipped += event.count
-                    elif len(rows) < room:
+                    elif len(rows) < rows_max:
                         rows.append((str(next(numbers)), _event_row(event)))
                     else:
                         skipped += 1
-                await pause(loop, max(0.0, due_at - loop.time()))  # a closed subscription returns at once
+                await sleep_on(loop, max(0.0, due_at - loop.time()))  # a closed subscription returns at once
 
     def _publish(self, state: dict[str, Any] | Error) -> None:
-        if isinstance(state, dict) and (self._name not in _STORED or "redacted" in self._parameters):
-            state = {key: value if key in _AS_SENT else redacted_tree(value) for key, value in state.items()}
+        if isinstance(state, dict) and (self._name not in _EDITABLE_FEEDS or "redacted" in self._parameters):
+            state = {key: value if key in _UNREDACTED_FIELDS else redacted_tree(value) for key, value in state.items()}
         self.state = state
         for viewer in self.viewers:
             viewer.set()
@@ -141,17 +141,17 @@ class FeedHub:
         self._tasks = TaskSet()
 
     @contextlib.contextmanager
-    def watch(self, spelled: str, changed: asyncio.Event) -> Iterator[LiveFeed]:
+    def watch(self, feed_key: str, changed: asyncio.Event) -> Iterator[LiveFeed]:
         """Keep the feed `NAME?PARAMETERS` running, and set `changed` whenever it has a new state.
 
         Raises:
             Overloaded: Too many different feeds run.
         """
-        feed = self._feeds.get(spelled)
+        feed = self._feeds.get(feed_key)
         if feed is None:
             if len(self._feeds) >= self._feeds_max:
                 raise Overloaded(f"{self._feeds_max} feeds are running", hint="raise dashboard.viewers_max")
-            feed = self._feeds[spelled] = LiveFeed(self._source, spelled)
+            feed = self._feeds[feed_key] = LiveFeed(self._source, feed_key)
             self._tasks.keep(feed.task)
         elif feed.state is not None:
             changed.set()
@@ -161,7 +161,7 @@ class FeedHub:
         finally:
             feed.viewers.remove(changed)
             if not feed.viewers:
-                self._feeds.pop(spelled).task.cancel()
+                self._feeds.pop(feed_key).task.cancel()
 
     async def close(self) -> None:
         """End all feeds."""
@@ -184,5 +184,5 @@ def _event_row(event: Any) -> dict[str, Any]:
 def _trace_id(event: Any) -> str:
     if not isinstance(event, ClientEvent):
         return str(event.trace_id)
-    with handling(event._traced):
-        return scope.trace_id.hex() if event._traced and (scope := scope_var.get()) else ""
+    with handling(event._trace_meta):
+        return scope.trace_id.hex() if event._trace_meta and (scope := scope_var.get()) else ""

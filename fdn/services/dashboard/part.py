@@ -12,7 +12,6 @@ import msgspec
 from fdn import __version__
 from fdn.metrics.error_share import HANDLER_FAULTS
 from fdn.metrics.query import DEPARTED, MetricsQuery
-from fdn.problems import ProblemList
 from fdn.runtime.control.ask_all import ClusterAnswers
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.membership.view import View
@@ -21,6 +20,7 @@ from fdn.services.dashboard.collector import OverviewCollector
 from fdn.services.dashboard.samples import NodeSample, SampleQuery, usage_of
 from fdn.services.metrics.part import MetricsPart
 from fdn.transports.offload import offload
+from fdn.warnings.problems import ProblemList
 
 if TYPE_CHECKING:
     from fdn.services.dashboard.server import DashboardServer
@@ -63,7 +63,7 @@ class DashboardPart(Part):
             await self._on_user_loop(self.server.close())
         await self._collector.close()
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         if name == _SAMPLE:
             return await self._sample(read(payload, SampleQuery))
         if name == "fdn.dashboard.overview":
@@ -85,8 +85,8 @@ class DashboardPart(Part):
 
     async def problem_list(self, wait_s: float) -> ProblemList:
         """Return the cluster's problems. This also starts alert evaluation, so that a viewer can acknowledge alerts."""
-        asked = {"wait_s": wait_s, "evaluate": True}
-        found = await self.kernel.control.requests.answer_here("fdn.alerts.problems", asked)
+        request = {"wait_s": wait_s, "evaluate": True}
+        found = await self.kernel.control.requests.handle_locally("fdn.alerts.problems", request)
         return msgspec.convert(found, ProblemList)
 
     async def compute(self, work: Callable[[], _T]) -> _T:
@@ -97,14 +97,14 @@ class DashboardPart(Part):
         """Return this node's encoded `NodeSample`: its metrics and its new journal entries."""
         kernel, me, metrics = self.kernel, self.kernel.identity.node, await self.kernel.load(MetricsPart)
         now, cursor = kernel.wall(), query.cursors.get(me, 0)
-        asked = MetricsQuery(
+        metrics_query = MetricsQuery(
             _TRAFFIC + (_ALWAYS_STORED if query.step_s else _RESOURCES),
             by=["service", "kind", "direction", "error", DEPARTED],
             last_s=min(query.last_s, max(1.0, now - cursor)) if query.step_s else query.last_s,
             until=query.until,
             step_s=query.step_s or None,
         )
-        series = await metrics.read(asked)
+        series = await metrics.read(metrics_query)
 
         def encode() -> bytes:
             changes, limit = kernel.journal.entries(cursor) if query.changes_max else [], query.changes_max
@@ -121,7 +121,7 @@ class DashboardPart(Part):
     def _audit(self, done: _OperatorAction) -> None:
         """Record an operator's action in the audit log and, unless it was denied, in the journal."""
         kernel, text, is_allowed = self.kernel, f"{done.action} {done.detail}".strip(), done.outcome != "denied"
-        actor = self.signed(done.actor, is_forwarded=True)  # a client may claim any name
+        actor = self.requester_name(done.actor, is_forwarded=True)  # a client may claim any name
         if kernel.audit is not None:
             kernel.audit(f"dashboard action {done.outcome}", actor, text, always=is_allowed)
         if is_allowed:
@@ -130,13 +130,13 @@ class DashboardPart(Part):
             kernel.journal.write("operator", done.action, text, cause="dashboard", actor=actor, level=level)
 
     async def _serve(self) -> None:
-        from fdn.services.dashboard.admission import DashboardAdmission
+        from fdn.services.dashboard.authentication import DashboardAuthenticator
+        from fdn.services.dashboard.cluster_access import NodeSource
         from fdn.services.dashboard.server import DashboardServer
-        from fdn.services.dashboard.sources import NodeSource
 
         kernel, settings = self.kernel, self.kernel.settings.section("dashboard")
-        admission = DashboardAdmission.of(settings, has_keys=bool(kernel.settings.key_file), may_generate=False)
-        self.server = DashboardServer(NodeSource(kernel), admission, settings)
+        authenticator = DashboardAuthenticator.of(settings, has_keys=bool(kernel.settings.key_file), may_generate=False)
+        self.server = DashboardServer(NodeSource(kernel), authenticator, settings)
         await self.server.open()
         _log.info("node %s serves the dashboard at %s", kernel.identity.name, self.server.url)
 

@@ -91,7 +91,7 @@ class NodeUsage(msgspec.Struct, array_like=True):
     memory: _Amount | None = None
     seconds: _Amount = 0.0  # 0 if unknown
 
-    def over(self, seconds: float) -> "NodeUsage":
+    def averaged_over(self, seconds: float) -> "NodeUsage":
         """Return the usage with its rates averaged over a longer period, during part of which the node was down."""
         if not 0 < self.seconds < seconds:
             return self

@@ -19,11 +19,11 @@ from aiohttp import web
 
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded
 from fdn.runtime.diagnostics.redaction import redacted
-from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser, foreign_origin, is_cross_site
+from fdn.services.dashboard.authentication import DashboardAuthenticator, DashboardUser, foreign_origin, is_cross_site
+from fdn.services.dashboard.cluster_access import ClientSource, DashboardSource
+from fdn.services.dashboard.feed_registry import ACTIONS, browser_files
 from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
-from fdn.services.dashboard.pages import ACTIONS, browser_files
 from fdn.services.dashboard.settings import DashboardSettings
-from fdn.services.dashboard.sources import ClientSource, DashboardSource
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
 from fdn.services.http.ports import open_first_free
 
@@ -63,7 +63,7 @@ _AUDITED_FIELDS: Final = (
     "state",
     "error",
 )
-_TRANSFER_S: Final = 30.0  # timeout for reading a request's body, and for a write to a viewer
+_TRANSFER_TIMEOUT_S: Final = 30.0  # timeout for reading a request's body, and for a write to a viewer
 _HEADER_BYTES_MAX: Final = 65_536  # the cookies of every application under the proxy's host name arrive here
 _COOKIES_MAX: Final = 64
 _FORM_BYTES_MAX: Final = 4096
@@ -74,13 +74,15 @@ _encode = msgspec.json.Encoder(enc_hook=repr).encode
 class DashboardServer:
     """Serves the page, its feeds and its actions at `settings.listen`, on the current event loop."""
 
-    def __init__(self, source: DashboardSource, admission: DashboardAdmission, settings: DashboardSettings) -> None:
+    def __init__(
+        self, source: DashboardSource, authenticator: DashboardAuthenticator, settings: DashboardSettings
+    ) -> None:
         self._source = source
-        self._admission = admission
+        self._authenticator = authenticator
         self._settings = settings
         self._hub = FeedHub(source, _FEEDS_PER_VIEWER * settings.viewers_max)
         self._listener = HttpListener(
-            self._answer,
+            self._handle,
             "dashboard.listen",
             handler_cancellation=True,
             keepalive_timeout=15,
@@ -102,11 +104,11 @@ class DashboardServer:
 
     def link(self, role: str = "operator") -> str:
         """Return the page's address, with the generated token of a role if there is one."""
-        return self.url + "".join(f"?token={user.token}" for user in self._admission.generated if user.role == role)
+        return self.url + "".join(f"?token={user.token}" for user in self._authenticator.generated if user.role == role)
 
     def one_time_link(self) -> str:
         """Return an operator's link that works once, because other local users can read a browser's command line."""
-        self._tickets = {secrets.token_hex(24): user.token for user in self._admission.generated[:1]}
+        self._tickets = {secrets.token_hex(24): user.token for user in self._authenticator.generated[:1]}
         return self.url + "".join(f"?token={ticket}" for ticket in self._tickets)
 
     async def open(self) -> None:
@@ -122,9 +124,9 @@ class DashboardServer:
         await self._listener.close()
         await self._hub.close()
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle one HTTP request: sign in, or authenticate and route it."""
-        if self._admission.anonymous is not None and not is_this_machine(request.host):  # DNS rebinding
+        if self._authenticator.anonymous is not None and not is_this_machine(request.host):  # DNS rebinding
             why = "without tokens, the dashboard answers only to localhost or a loopback address"
             return _refusal(Denied(why, hint="behind a proxy, set dashboard.tokens_file"), 421)
         if request.path.endswith("/") and (token := await _offered_token(request)) is not None:
@@ -139,33 +141,36 @@ class DashboardServer:
     def _cookie_name(self, user: DashboardUser) -> str:
         """Name the cookie so that another dashboard under the same host name does not replace it."""
         name = f"fdn-dashboard-{self._listener.address.rpartition(':')[2]}"
-        if user.token not in {each.token for each in self._admission.generated} and self._admission.anonymous is None:
+        if (
+            user.token not in {each.token for each in self._authenticator.generated}
+            and self._authenticator.anonymous is None
+        ):
             name += f"-{hashlib.sha256(user.secret('cookie').encode()).hexdigest()[:8]}"
         return name
 
     def _sessions(self, request: web.BaseRequest) -> dict[str, DashboardUser]:
         """Return the request's valid cookies by name. Those with a longer path come first."""
         cookies = _COOKIE.findall(";".join(request.headers.getall("Cookie", ())))[:_COOKIES_MAX]
-        return {name: user for name, value in cookies if (user := self._admission.find("cookie", value))}
+        return {name: user for name, value in cookies if (user := self._authenticator.find("cookie", value))}
 
     def _user(self, request: web.BaseRequest) -> DashboardUser | None:
         """Return the user of the bearer token, or else of a cookie.
 
         A sign-on proxy may add a bearer token of its own, so an unknown token must not hide a valid cookie.
         """
-        return self._admission.find("token", _bearer(request)) or next(iter(self._sessions(request).values()), None)
+        return self._authenticator.find("token", _bearer(request)) or next(iter(self._sessions(request).values()), None)
 
     def _sign_in(self, request: web.BaseRequest, token: str) -> web.Response:
         """Exchange a token or one-time ticket for a session cookie, and redirect to the page."""
         token = token.strip().replace(" ", "+")
-        user = self._admission.find("token", self._tickets.pop(token, token))
+        user = self._authenticator.find("token", self._tickets.pop(token, token))
         if user is None:
             return _unauthorised(request)
         response = web.Response(status=303, headers={**_HEADERS, "Location": "./"})
         # Without `Path`, a browser limits the cookie to the folder that it sees, which includes a proxy's prefix.
         name, is_tls = self._cookie_name(user), request.headers.get("X-Forwarded-Proto", "").lower().startswith("https")
         cookies = [f"{name}={user.secret('cookie')}; HttpOnly; SameSite=Lax{'; Secure' * is_tls}"]
-        for earlier in () if self._admission.anonymous else self._sessions(request).keys() - {name}:
+        for earlier in () if self._authenticator.anonymous else self._sessions(request).keys() - {name}:
             cookies += f"{earlier}=; Max-Age=0", f"{earlier}=; Max-Age=0; Path=/"
         response.headers.extend([("Set-Cookie", cookie) for cookie in cookies])
         return response
@@ -209,12 +214,12 @@ class DashboardServer:
             entry = {"outcome": outcome, "actor": actor, "action": action, "detail": redacted(detail[:500])}
             await self._source.ask("fdn.dashboard.audit", entry)
 
-        if denied := _objection(request, user, has_tokens=self._admission.anonymous is None):
+        if denied := _action_denial(request, user, has_tokens=self._authenticator.anonymous is None):
             with contextlib.suppress(Error):
                 await audit("denied", denied.message)
             raise denied
         try:
-            async with asyncio.timeout(_TRANSFER_S):
+            async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                 fields = msgspec.json.decode(await request.read(), type=dict[str, Any])
         except (web.HTTPRequestEntityTooLarge, web.RequestPayloadError, TimeoutError, ConnectionError):
             raise BadRequest("the body is incomplete, or exceeds 1 MiB") from None
@@ -259,7 +264,7 @@ class DashboardServer:
                         else:
                             updates.append({"feed": name, "patch": merge_patch(sent.get(name, {}), state)})
                             sent[name] = state
-                    async with asyncio.timeout(_TRANSFER_S):
+                    async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                         await response.write(b"".join(b"data: %b\n\n" % _encode(update) for update in updates))
             except (ConnectionError, TimeoutError):
                 if request.transport is not None:
@@ -276,10 +281,10 @@ async def serve_as_client(
     """Serve the dashboard through a client, from a process that is not a member."""
     from fdn.client.client import Client
 
-    admission = DashboardAdmission.of(settings, has_keys=bool(key_file), may_generate=True)
+    authenticator = DashboardAuthenticator.of(settings, has_keys=bool(key_file), may_generate=True)
     client = Client(*seeds, cluster=cluster, key_file=key_file, timeout=timeout_s)
     async with contextlib.aclosing(ClientSource(client)) as source:
-        server = DashboardServer(source, admission, settings)
+        server = DashboardServer(source, authenticator, settings)
         try:
             await server.open()
             await client.connect()  # learns the other members, for a failover
@@ -299,12 +304,12 @@ async def _offered_token(request: web.BaseRequest) -> str | None:
         return request.query.get("token")
     if request.method == "POST" and 0 < (request.content_length or 0) <= _FORM_BYTES_MAX:
         with contextlib.suppress(web.RequestPayloadError, web.HTTPRequestEntityTooLarge, TimeoutError, ConnectionError):
-            async with asyncio.timeout(_TRANSFER_S):
+            async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                 return dict(urllib.parse.parse_qsl((await request.read()).decode(errors="replace"))).get("token")
     return None
 
 
-def _objection(request: web.BaseRequest, user: DashboardUser, *, has_tokens: bool) -> Denied | None:
+def _action_denial(request: web.BaseRequest, user: DashboardUser, *, has_tokens: bool) -> Denied | None:
     """Return the reason to deny an action, or None if the user's role and the CSRF checks allow it."""
     if user.role != "operator":
         return Denied(f"{user.name} is a {user.role}, and a change needs the role operator")
@@ -315,7 +320,9 @@ def _objection(request: web.BaseRequest, user: DashboardUser, *, has_tokens: boo
     if is_cross_site(request.headers) and not may_be_proxied:
         hint = f"Origin is {origin:.100} and Host is {request.host:.100}; behind a proxy, set dashboard.tokens_file"
         return Denied("the request comes from a page of another site", hint=origin and hint)
-    if not user.owns("token", _bearer(request)) and not user.owns("csrf", request.headers.get("X-CSRF-Token", "")):
+    if not user.has_secret("token", _bearer(request)) and not user.has_secret(
+        "csrf", request.headers.get("X-CSRF-Token", "")
+    ):
         return Denied("the header X-CSRF-Token is missing or out of date; reload the page")
     return None
 

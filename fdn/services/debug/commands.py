@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fdn.cli.completing import complete_members
-from fdn.cli.connection import ask, connected, members_of
+from fdn.cli.cluster_queries import echo, format_clock, note_missing, request_cluster
+from fdn.cli.completers import complete_members
+from fdn.cli.connection import connected, members_of, send_request
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_cluster, clock, echo, note_missing
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Output, Printer, note
-from fdn.cli.watching import persist
+from fdn.cli.watch_loop import retry_read
 from fdn.errors import NotFound, Unreachable
 
 if TYPE_CHECKING:
@@ -40,27 +40,27 @@ def command(invocation: Invocation, /, name: str, follow: bool, level: str, tail
 
     Each node holds its last lines in memory. A line that a handler logs has the service's name and the trace id.
     """
-    told: set[str] = set()
+    reported: set[str] = set()
     with connected(invocation, reconnect=follow) as client:
         query = {"level": _LEVELS[level], "trace_id": trace_id.strip().lower(), **_selection(client, name)}
-        answer = ask_cluster(client, "fdn.debug.logs", limit=tail, **query)
-        note_missing(answer, told)
+        reply = request_cluster(client, "fdn.debug.logs", limit=tail, **query)
+        note_missing(reply, reported)
         if not follow:
-            if not answer["answered"]:
+            if not reply["answered"]:
                 raise Unreachable(f"{name or 'no node'} did not answer", hint="`fdn why NODE` shows its last minutes")
-            (invocation.emit if invocation.is_json else _print)(answer["lines"])
+            (invocation.emit if invocation.is_json else _print)(reply["lines"])
             return
         emit = Printer(Output.NDJSON).emit if invocation.is_json else _print
         with contextlib.suppress(KeyboardInterrupt):
-            emit(answer["lines"])
+            emit(reply["lines"])
             while True:
                 time.sleep(_POLL_S)
-                query["cursor"] = answer["cursor"]
-                answer = persist(lambda: ask_cluster(client, "fdn.debug.logs", limit=_LINES_MAX, **query))
-                note_missing(answer, told)
-                if answer["skipped"]:
-                    note(f"note: up to {answer['skipped']} lines were skipped; raise debug.log_lines_max")
-                emit(answer["lines"])
+                query["cursor"] = reply["cursor"]
+                reply = retry_read(lambda: request_cluster(client, "fdn.debug.logs", limit=_LINES_MAX, **query))
+                note_missing(reply, reported)
+                if reply["skipped"]:
+                    note(f"note: up to {reply['skipped']} lines were skipped; raise debug.log_lines_max")
+                emit(reply["lines"])
 
 
 def _selection(client: "Client", name: str) -> dict[str, Any]:
@@ -69,7 +69,7 @@ def _selection(client: "Client", name: str) -> dict[str, Any]:
         return {}
     if any(name in (member["name"], member["node"]) for member in members_of(client)):
         return {"nodes": [name]}
-    if any(row["service"] == name for row in ask(client, "fdn.node.services")):
+    if any(row["service"] == name for row in send_request(client, "fdn.node.services")):
         return {"service": name}
     raise NotFound(f'no member or service is named "{name}"', hint="`fdn members` and `fdn service ls` list them")
 
@@ -79,5 +79,5 @@ def _print(lines: Sequence[Mapping[str, Any]]) -> None:
         first, *rest = line["message"].expandtabs().split("\n")
         source = "/".join(filter(None, (line["node"], line["service"])))
         trace = f"  trace={line['trace_id']}" if line["trace_id"] else ""
-        echo(f"{clock(line['at'])} {source} {line['level']:<7} {line['logger']}: {first}{trace}")
+        echo(f"{format_clock(line['at'])} {source} {line['level']:<7} {line['logger']}: {first}{trace}")
         echo(*(f"    {each}" for each in rest))

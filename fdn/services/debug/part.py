@@ -15,17 +15,17 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from fdn.background import cancel
 from fdn.errors import Conflict, Denied, Overloaded
-from fdn.runtime.control.gathering import ClusterQuery, gather
+from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
 from fdn.runtime.diagnostics.log_ring import LOG_RING, clipped
 from fdn.runtime.diagnostics.redaction import redacted, redacted_source
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import cancel
 from fdn.services.debug.profile import sample
 from fdn.services.debug.tap import CallTap
-from fdn.services.debug.values import CallCondition
+from fdn.services.debug.traced_values import CallCondition
 from fdn.transports.offload import offload
 
 __all__ = ("DebugPart",)
@@ -36,8 +36,8 @@ _STACKS_MAX: Final = 500
 _PROFILE_STACKS_MAX: Final = 4000
 _PROFILES_MAX: Final = 4
 _TAPS_MAX: Final = 16
-_UNREAD_S: Final = 15.0  # a tap that is not polled for this long is removed
-_INTERPRETER: Final = os.urandom(8).hex()
+_TAP_IDLE_TIMEOUT_S: Final = 15.0  # a tap that is not polled for this long is removed
+_INTERPRETER_ID: Final = os.urandom(8).hex()
 
 
 class _ProfileQuery(ClusterQuery):
@@ -96,7 +96,7 @@ class DebugPart(Part):
         for tap_id in list(self._taps):
             self._remove(tap_id)
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         match name.removeprefix("fdn.debug."):
             case "stacks":
                 return await self._stacks(name, read(payload, ClusterQuery))
@@ -107,15 +107,15 @@ class DebugPart(Part):
             case "values":
                 return await self._tap(name, read(payload, _ValuesQuery))
             case "tapped":
-                return await self._tapped(name, read(payload, _ReadQuery))
+                return await self._read_tap(name, read(payload, _ReadQuery))
         return await self._logs(name, read(payload, _LogsQuery))
 
     async def _stacks(self, name: str, query: ClusterQuery) -> Any:
         if query.local:
             return await offload(_stacks_with_code, self.kernel.loop, threading.get_ident())
-        answers, coverage = await gather(self, name, query, list[FoldedStack])
+        replies, coverage = await gather(self, name, query, list[FoldedStack])
         merged: dict[object, FoldedStack] = {}
-        for node, stacks in answers.items():
+        for node, stacks in replies.items():
             for stack in stacks:
                 key = stack.kind, *((it.function, it.file.rpartition("/")[2], it.line) for it in stack.frames)
                 first = merged.setdefault(key, FoldedStack(stack.kind, 0, stack.idle, stack.frames))
@@ -136,22 +136,22 @@ class DebugPart(Part):
         # `ask_all` may take half of its timeout to reach the last member of a large cluster.
         is_large = len(self.kernel.control.last_view.offers) > self.kernel.settings.calls.ask_all_concurrency
         query.timeout_s = min(3600, (query.for_s + query.timeout_s) * (2 if is_large else 1))
-        answers, coverage = await gather(self, name, query, dict[str, int])
+        replies, coverage = await gather(self, name, query, dict[str, int])
         merged: collections.Counter[str] = collections.Counter()
-        for profile in answers.values():
+        for profile in replies.values():
             merged.update(profile)
         stacks = dict(merged.most_common(_PROFILE_STACKS_MAX))
         if rest := merged.total() - sum(stacks.values()):
             stacks["other stacks"] = rest
-        return {"stacks": stacks, "samples": {node: sum(it.values()) for node, it in answers.items()}, **coverage}
+        return {"stacks": stacks, "samples": {node: sum(it.values()) for node, it in replies.items()}, **coverage}
 
     async def _tap(self, name: str, query: _TapQuery) -> Any:
         """Install a tap on the target method. A local query returns whether this node serves that method."""
         text, values = (query.condition, query.values) if isinstance(query, _ValuesQuery) else ("", False)
         condition = CallCondition(text)
         if not query.local:
-            answers, coverage = await gather(self, name, query, bool)
-            return {"tapped": [node for node, is_tapped in answers.items() if is_tapped], **coverage}
+            replies, coverage = await gather(self, name, query, bool)
+            return {"tapped": [node for node, is_tapped in replies.items() if is_tapped], **coverage}
         services = map(self.kernel.dispatcher.service, (query.target, query.target.rpartition(".")[0]))
         methods = [it.methods[query.target] for it in services if it and not it.system and query.target in it.methods]
         if not methods:
@@ -166,22 +166,22 @@ class DebugPart(Part):
             _log.warning("values of %s are traced for at most %g s", query.target, query.for_s)
         tap = CallTap(methods[0], condition, values, query.calls_max, self.kernel.wall)
         later = self.kernel.host.loop.call_later
-        unread_s = _UNREAD_S + query.timeout_s
+        unread_s = _TAP_IDLE_TIMEOUT_S + query.timeout_s
         self._taps[query.id] = tap, later(query.for_s, tap.stop), later(unread_s, self._remove, query.id)
         return True
 
-    async def _tapped(self, name: str, query: _ReadQuery) -> Any:
+    async def _read_tap(self, name: str, query: _ReadQuery) -> Any:
         """Return and drain the calls that a tap has recorded, with its counters, and postpone the tap's removal."""
         if not query.local:
-            answers, coverage = await gather(self, name, query, tuple[list[dict[str, Any]], int, int])
-            calls = [{**call, "node": node} for node, answer in answers.items() for call in answer[0]]
-            seen, incomparable = (sum(answer[index] for answer in answers.values()) for index in (1, 2))
+            replies, coverage = await gather(self, name, query, tuple[list[dict[str, Any]], int, int])
+            calls = [{**call, "node": node} for node, reply in replies.items() for call in reply[0]]
+            seen, incomparable = (sum(reply[index] for reply in replies.values()) for index in (1, 2))
             return {"calls": calls, "seen": seen, "incomparable": incomparable, **coverage}
         if query.id not in self._taps:
             return [], 0, 0
         tap, end, removal = self._taps[query.id]
         removal.cancel()
-        removal = self.kernel.host.loop.call_later(_UNREAD_S + query.timeout_s, self._remove, query.id)
+        removal = self.kernel.host.loop.call_later(_TAP_IDLE_TIMEOUT_S + query.timeout_s, self._remove, query.id)
         self._taps[query.id] = tap, end, removal
         if query.stop:
             self._remove(query.id)
@@ -195,9 +195,9 @@ class DebugPart(Part):
     async def _logs(self, name: str, query: _LogsQuery) -> Any:
         if query.local:
             return await self._own_logs(query)
-        answers, coverage = await gather(self, name, query, tuple[str, int, int, dict[int, _LogRow]])
+        replies, coverage = await gather(self, name, query, tuple[str, int, int, dict[int, _LogRow]])
         cursor, lost, rows = dict(query.cursor), {}, dict[tuple[str, int], _LogRow]()
-        for process, last, skipped, found in answers.values():  # nodes in one process share a log ring
+        for process, last, skipped, found in replies.values():  # nodes in one process share a log ring
             cursor[process], lost[process] = max(last, cursor.get(process, 0)), skipped
             rows |= {(process, n): row for n, row in found.items() if row.service or (process, n) not in rows}
         excess = max(0, len(rows) - query.limit)
@@ -210,7 +210,11 @@ class DebugPart(Part):
         Returns:
             The process's id, its last line number, the number of skipped lines, and the matching lines by number.
         """
-        process, dispatcher, node = f"{_INTERPRETER}-{os.getpid()}", self.kernel.dispatcher, self.kernel.identity.name
+        process, dispatcher, node = (
+            f"{_INTERPRETER_ID}-{os.getpid()}",
+            self.kernel.dispatcher,
+            self.kernel.identity.name,
+        )
         services = {id(it.callees): it.name for it in map(dispatcher.service, dispatcher.callees()) if it}
         after = query.cursor.get(process, 0)
         held = list(LOG_RING.lines) if self.kernel.settings.section("debug").log_lines_max else []

@@ -11,26 +11,26 @@ import zlib
 from collections.abc import Mapping
 from typing import Final
 
-from fdn.metrics.frames import current_frames
-from fdn.runtime.diagnostics.folded_stacks import Places, is_idle, places_of
+from fdn.metrics.thread_frames import current_frames
+from fdn.runtime.diagnostics.folded_stacks import StackLocations, is_idle, locations_of
 from fdn.runtime.diagnostics.log_ring import clipped
 
 __all__ = ("flame_graph", "sample")
 
 _STACKS_MAX: Final = 2000
-_OTHER: Final[Places] = (("other stacks", "", 0),)
+_OTHER: Final[StackLocations] = (("other stacks", "", 0),)
 _WIDTH, _ROW, _CHARACTER = 1400, 18, 6.7  # pixels
 
 
 def sample(seconds: float, rate: int, with_idle: bool, stop: threading.Event) -> dict[str, int]:
     """Sample all other threads `rate` times a second, until `seconds` have passed or `stop` is set."""
-    counts: collections.Counter[Places] = collections.Counter()
+    counts: collections.Counter[StackLocations] = collections.Counter()
     began, taken, total, me = time.monotonic(), 0, max(1, round(seconds * rate)), threading.get_ident()
     while taken < total and not stop.wait(began + (taken + 1) / rate - time.monotonic()):
         # C code that holds the GIL delays this thread. The missed samples are credited to the stacks seen next, which
         # include the caller of that code.
         due = min(total, max(taken + 1, int((time.monotonic() - began) * rate)))
-        for places in [places_of(frame) for ident, frame in current_frames().items() if ident != me]:
+        for places in [locations_of(frame) for ident, frame in current_frames().items() if ident != me]:
             if with_idle or not is_idle(places):
                 counts[places if places in counts or len(counts) < _STACKS_MAX else _OTHER] += due - taken
         taken = due

@@ -10,7 +10,7 @@ import msgspec
 
 from fdn.handlers.services import Method
 from fdn.scopes.context import scope_var
-from fdn.services.debug.values import CallCondition, shown
+from fdn.services.debug.traced_values import CallCondition, safe_preview
 
 __all__ = ("CallTap",)
 
@@ -39,7 +39,11 @@ class CallTap:
         self._slot = "function" if method.relay is None else "relay"
         self._function = getattr(method, self._slot)
         is_async = method.is_coroutine or method.relay is not None
-        setattr(method, self._slot, self._awaited if is_async else self._streamed if method.is_stream else self._called)
+        setattr(
+            method,
+            self._slot,
+            self._call_async if is_async else self._call_stream if method.is_stream else self._call_sync,
+        )
 
     def stop(self) -> None:
         """Restore the method's original function. Idempotent."""
@@ -47,17 +51,17 @@ class CallTap:
             setattr(self.method, self._slot, self._function)
             self.is_on = False
 
-    def _called(self, /, *values: Any, **keywords: Any) -> Any:
+    def _call_sync(self, /, *values: Any, **keywords: Any) -> Any:
         with self._recording(values) as results:
             results.append(self._function(*values, **keywords))
             return results[0]
 
-    async def _awaited(self, /, *values: Any, **keywords: Any) -> Any:
+    async def _call_async(self, /, *values: Any, **keywords: Any) -> Any:
         with self._recording(values) as results:
             results.append(await self._function(*values, **keywords))
             return results[0]
 
-    async def _streamed(self, /, *values: Any, **keywords: Any) -> AsyncIterator[Any]:
+    async def _call_stream(self, /, *values: Any, **keywords: Any) -> AsyncIterator[Any]:
         with self._recording(values):
             async with contextlib.aclosing(self._function(*values, **keywords)) as items:
                 async for item in items:
@@ -79,7 +83,7 @@ class CallTap:
                 row["duration_ms"] = round((self._wall() - row["at"]) * 1000, 3)
                 if self._values and results and self._slot == "function":
                     with contextlib.suppress(Exception):
-                        row["result"] = shown(results[0], self.method.target.rpartition(".")[2])
+                        row["result"] = safe_preview(results[0], self.method.target.rpartition(".")[2])
                 self.calls.append(row)
 
     def _begin(self, values: Sequence[Any]) -> dict[str, Any] | None:
@@ -89,11 +93,11 @@ class CallTap:
         if self._slot == "relay":  # a client or another cluster runs the handler: the node has only the message
             body = values[0].envelope.body
             arguments = {"payload": msgspec.msgpack.decode(body) if isinstance(body, msgspec.Raw) else body}
-        holds = self._condition.holds(arguments)
+        holds = self._condition.evaluate(arguments)
         self.incomparable += holds is None
         if not holds or (left := next(self._left)) < 0:
             return None
         if not left:
             self.stop()
-        scope, extra = scope_var.get(), {"arguments": shown(arguments)} if self._values else {}
+        scope, extra = scope_var.get(), {"arguments": safe_preview(arguments)} if self._values else {}
         return {"at": self._wall(), "trace_id": scope.trace_id.hex() if scope else "", "error": "", **extra}

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-__all__ = ("Dependencies", "service_of")
+__all__ = ("DependencyGraph", "service_of")
 
 _SEPARATOR: Final = "."
 
@@ -19,7 +19,7 @@ def service_of(target: str, services: Iterable[str]) -> str:
     return name.rpartition(_SEPARATOR)[0] or name
 
 
-class Dependencies:
+class DependencyGraph:
     """A directed graph of services. An edge leads from the caller to the callee.
 
     Args:
@@ -60,18 +60,18 @@ class Dependencies:
 
     def impact(self, name: str) -> dict[str, int]:
         """Return the callers that a service's failure affects, each with its distance in calls, the nearest first."""
-        hit: dict[str, int] = {}
-        wave, away = {name}, 0
-        while wave:
-            away += 1
-            wave = {caller for each in wave for caller in self._called_by[each]} - hit.keys() - {name}
-            hit |= dict.fromkeys(sorted(wave), away)
-        return hit
+        affected: dict[str, int] = {}
+        frontier, distance = {name}, 0
+        while frontier:
+            distance += 1
+            frontier = {caller for each in frontier for caller in self._called_by[each]} - affected.keys() - {name}
+            affected |= dict.fromkeys(sorted(frontier), distance)
+        return affected
 
     def critical(self) -> list[tuple[str, int]]:
         """Return each service that has dependants, with their number, direct or indirect. The highest comes first."""
-        hit = [(name, len(self.impact(name))) for name in self.names()]
-        return sorted(((name, count) for name, count in hit if count), key=lambda each: (-each[1], each[0]))
+        affected = [(name, len(self.impact(name))) for name in self.names()]
+        return sorted(((name, count) for name, count in affected if count), key=lambda each: (-each[1], each[0]))
 
     def cycles(self) -> list[list[str]]:
         """Return the dependency cycles: the strongly connected components with several services (Tarjan 1972), sorted.
@@ -80,14 +80,14 @@ class Dependencies:
         """
         found: list[list[str]] = []
         number: dict[str, int] = {}
-        lowest: dict[str, int] = {}
+        lowlink: dict[str, int] = {}
         path: list[str] = []
         on_path: set[str] = set()
         for start in self.names():
             if start in number:
                 continue
             stack = [(start, iter(self.calls(start)))]
-            number[start] = lowest[start] = len(number)
+            number[start] = lowlink[start] = len(number)
             path.append(start)
             on_path.add(start)
             while stack:
@@ -96,29 +96,29 @@ class Dependencies:
                 if callee is None:
                     stack.pop()
                     if stack:
-                        lowest[stack[-1][0]] = min(lowest[stack[-1][0]], lowest[name])
-                    if lowest[name] == number[name]:
+                        lowlink[stack[-1][0]] = min(lowlink[stack[-1][0]], lowlink[name])
+                    if lowlink[name] == number[name]:
                         at = path.index(name)
-                        part, path = path[at:], path[:at]
-                        on_path.difference_update(part)
-                        if len(part) > 1:
-                            found.append(sorted(part))
+                        component, path = path[at:], path[:at]
+                        on_path.difference_update(component)
+                        if len(component) > 1:
+                            found.append(sorted(component))
                 elif callee not in number:
-                    number[callee] = lowest[callee] = len(number)
+                    number[callee] = lowlink[callee] = len(number)
                     path.append(callee)
                     on_path.add(callee)
                     stack.append((callee, iter(self.calls(callee))))
                 elif callee in on_path:
-                    lowest[name] = min(lowest[name], number[callee])
+                    lowlink[name] = min(lowlink[name], number[callee])
         return sorted(found)
 
     def dot(self) -> Iterator[str]:
         """Yield the graph as lines of Graphviz DOT. The edges of cycles are red."""
-        circle = {name: at for at, names in enumerate(self.cycles()) for name in names}
+        cycle_of = {name: at for at, names in enumerate(self.cycles()) for name in names}
         yield "digraph services {"
         for name in self.names():
             yield f'  "{name}"{"" if name in self.services else " [shape=box]"};'
         for caller, callee in self.edges():
-            red = caller in circle and circle[caller] == circle.get(callee)
+            red = caller in cycle_of and cycle_of[caller] == cycle_of.get(callee)
             yield f'  "{caller}" -> "{callee}"{" [color=red]" if red else ""};'
         yield "}"

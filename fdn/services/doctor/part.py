@@ -12,17 +12,17 @@ import msgspec
 
 from fdn import __version__
 from fdn.errors import Error
-from fdn.keys.sealed import MASK
-from fdn.runtime.control.responding import answers
+from fdn.keys.sealed_secrets import MASK
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.diagnostics.log_ring import LOG_RING
 from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.part import Part
-from fdn.services.doctor.history import journal_row, log_row
+from fdn.services.doctor.bundle_redaction import journal_row, log_row
 from fdn.services.doctor.requests import ClusterCheckup, ExamineCluster, ExamineNode, KeyCheckup, NodeCheckup
 from fdn.services.metrics.process import process_readings
 from fdn.settings import Settings
 from fdn.settings.node import setting_fields, value_of
-from fdn.settings.paths import exposed_mode
+from fdn.settings.path_checks import exposed_mode
 from fdn.transports.offload import offload
 
 __all__ = ("DoctorPart",)
@@ -33,32 +33,32 @@ _HISTORY_MAX: Final = 200  # log lines, and journal entries
 class DoctorPart(Part):
     """Loaded by the first request. It has no task and stores nothing."""
 
-    @answers(ExamineNode)
+    @responds_to(ExamineNode)
     async def _examine(self, request: ExamineNode) -> NodeCheckup:
         kernel = self.kernel
-        standing = kernel.control.view().members[kernel.identity.node].standing
-        role = "stateless" if kernel.settings.stateless else standing.role if standing else ""
-        found = await offload(_machine, kernel.settings)
+        raft_status = kernel.control.view().members[kernel.identity.node].standing
+        role = "stateless" if kernel.settings.stateless else raft_status.role if raft_status else ""
+        found = await offload(_read_machine, kernel.settings)
         history = self._history() if request.with_history else {}
         return msgspec.structs.replace(found, role=role, keys=self._keys(), history=history)
 
-    @answers(ExamineCluster)
+    @responds_to(ExamineCluster)
     async def _examine_all(self, request: ExamineCluster) -> ClusterCheckup:
         """Gather all members' findings, and bound each member's clock offset by the round trip of one request."""
         wall, clocks = self.kernel.wall, dict[str, tuple[float, float]]()
 
         def read_clock(_: None, member: Member, info: Any) -> None:
             if isinstance(info, dict) and isinstance(theirs := info.get("time"), float):
-                clocks[member.name] = theirs - wall(), theirs - asked_at
+                clocks[member.name] = theirs - wall(), theirs - sent_at
 
-        asked_at = wall()
+        sent_at = wall()
         await self.ask_all("fdn.node.info", merge=read_clock, timeout_s=request.timeout_s / 3)
-        asked = await self.ask_all(ExamineNode(request.with_history), timeout_s=request.timeout_s * 2 / 3)
-        nodes, missing = {}, {name: str(why.reason) for name, why in asked.missing.items() if why.reason != "left"}
+        gathered = await self.ask_all(ExamineNode(request.with_history), timeout_s=request.timeout_s * 2 / 3)
+        nodes, missing = {}, {name: str(why.reason) for name, why in gathered.missing.items() if why.reason != "left"}
         missing |= {name: "outdated" for name, why in missing.items() if why == "failed" and self._is_older(name)}
-        for name, answer in asked.answers.items():
+        for name, reply in gathered.answers.items():
             try:
-                nodes[name] = ExamineNode().read_answer(answer)
+                nodes[name] = ExamineNode().read_reply(reply)
             except Error:
                 missing[name] = "failed"
         return ClusterCheckup(nodes, clocks, missing)
@@ -71,10 +71,10 @@ class DoctorPart(Part):
         if self.kernel.access is None:
             return None
         keyring = self.kernel.access.keyring
-        held = keyring.authorized
-        digest = hashlib.sha256("\n".join(sorted(held.lines)).encode()).hexdigest()[:12]
-        own = held.owner(keyring.public)
-        return KeyCheckup(held.revision, digest, own.until if own else "")
+        authorized = keyring.authorized
+        digest = hashlib.sha256("\n".join(sorted(authorized.lines)).encode()).hexdigest()[:12]
+        own = authorized.owner(keyring.public)
+        return KeyCheckup(authorized.revision, digest, own.until if own else "")
 
     def _history(self) -> dict[str, list[dict[str, Any]]]:
         kernel = self.kernel
@@ -86,7 +86,7 @@ class DoctorPart(Part):
         }
 
 
-def _machine(settings: Settings) -> NodeCheckup:
+def _read_machine(settings: Settings) -> NodeCheckup:
     """Read this machine's versions, resource figures and changed settings. This blocks, so run it on a thread."""
     readings = {
         name.removeprefix("fdn_"): float(value)
@@ -103,10 +103,10 @@ def _machine(settings: Settings) -> NodeCheckup:
     with contextlib.suppress(ImportError):
         versions["libzmq"] = importlib.import_module("zmq").zmq_version()
         versions["SQLite"] = importlib.import_module("sqlite3").sqlite_version
-    return NodeCheckup(versions, readings, _changed(settings), data_mode=mode)
+    return NodeCheckup(versions, readings, _changed_settings(settings), data_mode=mode)
 
 
-def _changed(settings: Settings) -> dict[str, Any]:
+def _changed_settings(settings: Settings) -> dict[str, Any]:
     """Return the settings that differ from their defaults. Free text is masked, because it may be secret."""
     defaults, changed = Settings(), {}
     for key, field in setting_fields():

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = ("ClusterCheckup", "ExamineCluster", "ExamineNode", "KeyCheckup", "NodeCheckup")
 

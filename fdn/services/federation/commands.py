@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_members
-from fdn.cli.connection import ask, ask_each, connected, node_client
+from fdn.cli.completers import complete_members
+from fdn.cli.connection import connected, node_client, request_each_member, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
@@ -53,10 +53,10 @@ def command() -> None:
 def ls(invocation: Invocation, /) -> int:
     """List the links of all gateways. Exit status 9 when one is cut, or a node did not answer."""
     with connected(invocation) as client:
-        answers, silent = ask_each(client, "fdn.federation.ls")
+        replies, silent = request_each_member(client, "fdn.federation.ls")
     for line in silent:
         note(f"not asked: {line}")
-    rows = [{"node": name, **row} for name, links in answers for row in links]
+    rows = [{"node": name, **row} for name, links in replies for row in links]
     rows.sort(key=lambda row: (row["link"], row["node"]))
     invocation.emit(rows, *_COLUMNS)
     return ExitCode.DEGRADED if silent or any(row["state"] == "cut" for row in rows) else ExitCode.OK
@@ -129,7 +129,7 @@ def import_(invocation: Invocation, /, node: str | None, name: str, patterns: Se
 def unlink(invocation: Invocation, /, node: str | None, name: str) -> None:
     """End a gateway's link to the cluster NAME."""
     with node_client(invocation, node) as client:
-        ask(client, "fdn.federation.unlink", name)
+        send_request(client, "fdn.federation.unlink", name)
         invocation.emit({"node": client.node["name"], "link": name, "state": "ended"})
 
 
@@ -138,6 +138,6 @@ def _change(
 ) -> None:
     """Create or change a gateway's link, and print its state."""
     with node_client(invocation, node) as client:
-        ask(client, "fdn.federation.set", {"name": name, "new": not must_exist, **changes})
-        rows = [row for row in ask(client, "fdn.federation.ls") if row["link"] == name]
+        send_request(client, "fdn.federation.set", {"name": name, "new": not must_exist, **changes})
+        rows = [row for row in send_request(client, "fdn.federation.ls") if row["link"] == name]
         invocation.emit([{"node": client.node["name"], **row} for row in rows], *_COLUMNS)

@@ -7,121 +7,123 @@ from typing import Final
 
 import msgspec
 
-from fdn.metrics.forecast import DAY_S, forecast, history_needed_s, regular
+from fdn.metrics.forecast import DAY_S, forecast, history_needed_s, resample
 from fdn.metrics.query import MetricPoint
-from fdn.services.foresight.detectors import SeriesDetector, odd_siblings
-from fdn.services.foresight.requests import Anomaly, Outlook
-from fdn.services.foresight.signals import Track
+from fdn.services.foresight.detectors import SeriesDetector, sibling_outliers
+from fdn.services.foresight.requests import Anomaly, SeriesForecast
+from fdn.services.foresight.signals import SignalSeries
 
-__all__ = ("COARSE_S", "DETAIL_SPAN_S", "anomaly_of", "outlook_of", "period_for", "sibling_anomalies")
+__all__ = ("COARSE_STEP_S", "DETAIL_SPAN_S", "anomaly_of", "forecast_of", "period_for", "sibling_anomalies")
 
 DETAIL_SPAN_S: Final = 3600.0  # the history keeps steps of 10 s for this long
-COARSE_S: Final = 1800.0  # step of the older history
+COARSE_STEP_S: Final = 1800.0  # step of the older history
 
 _FUTURE_POINTS: Final = 8
 _PAST_POINTS: Final = 60
 _PAST_HORIZONS: Final = 3
-_LASTING: Final = 3  # steps needed after an outlier to call it a change of level
+_LEVEL_STEPS_MIN: Final = 3  # steps needed after an outlier to call it a change of level
 
 
 def period_for(ahead_s: float) -> tuple[float, float]:
     """Return the length and the step of the history that a forecast `ahead_s` into the future uses."""
-    if ahead_s < COARSE_S:
+    if ahead_s < COARSE_STEP_S:
         return DETAIL_SPAN_S, 10.0 if ahead_s < 600 else 30.0
-    return (15 if ahead_s <= DAY_S else 30) * DAY_S, COARSE_S
+    return (15 if ahead_s <= DAY_S else 30) * DAY_S, COARSE_STEP_S
 
 
-def outlook_of(track: Track, step_s: float, ahead_s: float, *, peak: bool) -> Outlook:
+def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bool) -> SeriesForecast:
     """Forecast a series at several steps up to the horizon."""
-    idle = next((at for at, it in enumerate(track.values) if it), len(track.values) - 1)
-    if idle and track.signal.unit == "per_s":
-        history_s = track.times[-1] - track.times[idle - 1]  # a counter reads 0 before its service exists
-        track = track._replace(times=track.times[idle:], values=track.values[idle:], history_s=history_s)
+    idle = next((at for at, it in enumerate(series.values) if it), len(series.values) - 1)
+    if idle and series.signal.unit == "per_s":
+        history_s = series.times[-1] - series.times[idle - 1]  # a counter reads 0 before its service exists
+        series = series._replace(times=series.times[idle:], values=series.values[idle:], history_s=history_s)
     steps = max(1, round(ahead_s / step_s))
-    past = list(zip(track.times, track.values, strict=True))[-max(_PAST_HORIZONS * steps, 12) :]
-    outlook = Outlook(
-        signal=track.signal.name,
-        subject=track.subject,
-        unit=track.signal.unit,
-        now=track.values[-1],
-        limit=track.limit,
+    past = list(zip(series.times, series.values, strict=True))[-max(_PAST_HORIZONS * steps, 12) :]
+    result = SeriesForecast(
+        signal=series.signal.name,
+        subject=series.subject,
+        unit=series.signal.unit,
+        now=series.values[-1],
+        limit=series.limit,
         ahead_s=ahead_s,
-        history_s=round(track.history_s),
+        history_s=round(series.history_s),
         needed_s=history_needed_s(ahead_s),
         past=past[:: -(1 + (len(past) - 1) // _PAST_POINTS)][::-1],
     )
-    values = regular((MetricPoint(at=at, value=it) for at, it in zip(track.times, track.values, strict=True)), step_s)
-    found = forecast(values, step_s, ahead_s, peak=peak) if track.history_s >= outlook.needed_s else None
+    values = resample(
+        (MetricPoint(at=at, value=it) for at, it in zip(series.times, series.values, strict=True)), step_s
+    )
+    found = forecast(values, step_s, ahead_s, peak=peak) if series.history_s >= result.needed_s else None
     if found is None:
-        return outlook
+        return result
     future = []
     count = max(_FUTURE_POINTS, round(2 * ahead_s / DAY_S))  # at least two points a day, to show day and night
     for step in sorted({max(1, round(steps * (it + 1) / count)) for it in range(count)}):
         nearer = found if step == steps else forecast(values, step_s, step * step_s, peak=peak) or found
-        future.append((track.times[-1] + step * step_s, max(0.0, nearer.median), max(0.0, nearer.high)))
+        future.append((series.times[-1] + step * step_s, max(0.0, nearer.median), max(0.0, nearer.high)))
     figures = msgspec.structs.asdict(found) | {"median": future[-1][1], "high": future[-1][2]}
-    return msgspec.structs.replace(outlook, future=future, **figures)
+    return msgspec.structs.replace(result, future=future, **figures)
 
 
-def anomaly_of(track: Track, step_s: float, since: float) -> Anomaly | None:
+def anomaly_of(series: SignalSeries, step_s: float, since: float) -> Anomaly | None:
     """Replay a series through a detector, and return its largest anomaly after the time `since`, if any."""
-    times, values = track.times, track.values
-    detector = SeriesDetector(step_s, track.signal.floor)
+    times, values = series.times, series.values
+    detector = SeriesDetector(step_s, series.signal.floor)
     # Date each step by its middle, so that an unfinished step gets the same time of day as a finished one.
-    departures = (
+    deviations = (
         detector.add((at - 0.001) // step_s * step_s + step_s / 2, it) for at, it in zip(times, values, strict=True)
     )
-    found = [(index, it) for index, it in enumerate(departures) if it and times[index] > since]
+    found = [(index, it) for index, it in enumerate(deviations) if it and times[index] > since]
     if not found:
         return None
     score = max(it.score for _, it in found)
     index, first = next(it for it in found if it[1].score >= score / 2)
     later, name = values[index + 1 :], first.detector
-    if name != "time_of_day" and len(later) >= _LASTING:
+    if name != "time_of_day" and len(later) >= _LEVEL_STEPS_MIN:
         share = (statistics.median(later) - first.usual) / (values[index] - first.usual or 1)
         name = "level" if share > 1 / 2 else name
     return Anomaly(
         score=round(score, 1),
-        signal=track.signal.name,
-        subject=track.subject,
-        unit=track.signal.unit,
+        signal=series.signal.name,
+        subject=series.subject,
+        unit=series.signal.unit,
         detector=name,
         at=times[index],
-        value=statistics.median(later) if name == "level" and len(later) >= _LASTING else values[index],
+        value=statistics.median(later) if name == "level" and len(later) >= _LEVEL_STEPS_MIN else values[index],
         usual=first.usual,
         past=values[-_PAST_POINTS:],
     )
 
 
-def sibling_anomalies(by_signal: Iterable[Sequence[Track]], now: float) -> Iterator[Anomaly]:
+def sibling_anomalies(by_signal: Iterable[Sequence[SignalSeries]], now: float) -> Iterator[Anomaly]:
     """Yield the outliers among each service's instances, and among the nodes that run the same services.
 
     Each series has exactly one value.
     """
-    found = [track for tracks in by_signal for track in tracks]
+    found = [series for tracks in by_signal for series in tracks]
     services = collections.defaultdict(set)
-    for track in found:
-        if "service" in track.labels:
-            services[track.labels["node"]].add(track.labels["service"])
-    groups: dict[object, dict[str, Track]] = collections.defaultdict(dict)
-    for track in found:
-        node = track.labels["node"]
-        if family := track.labels.get("service") or frozenset(services[node]):
-            groups[track.signal, family][node] = track
+    for series in found:
+        if "service" in series.labels:
+            services[series.labels["node"]].add(series.labels["service"])
+    groups: dict[object, dict[str, SignalSeries]] = collections.defaultdict(dict)
+    for series in found:
+        node = series.labels["node"]
+        if family := series.labels.get("service") or frozenset(services[node]):
+            groups[series.signal, family][node] = series
     for members in groups.values():
         first = next(iter(members.values()))
         values = {node: 0.0 for node, handled in services.items() if first.labels.get("service") in handled}
         values = (values if first.signal.name == "errors" else {}) | {
             node: it.values[0] for node, it in members.items()
         }
-        for node, departure in odd_siblings(values, first.signal.floor):
+        for node, deviation in sibling_outliers(values, first.signal.floor):
             yield Anomaly(
-                score=round(departure.score, 1),
+                score=round(deviation.score, 1),
                 signal=first.signal.name,
                 subject=f"{first.subject}@{node}" if "service" in first.labels else members[node].subject,
                 unit=first.signal.unit,
-                detector=departure.detector,
+                detector=deviation.detector,
                 at=now,
                 value=values[node],
-                usual=departure.usual,
+                usual=deviation.usual,
             )

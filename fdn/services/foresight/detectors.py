@@ -14,19 +14,21 @@ from typing import Final, Literal, NamedTuple
 
 from fdn.metrics.forecast import DAY_S, SortedWindow
 
-__all__ = ("MEMORY_S", "WARM_UP", "Departure", "SeriesDetector", "odd_siblings")
+__all__ = ("LOOKBACK_S", "WARM_UP", "SeriesDetector", "SeriesDeviation", "sibling_outliers")
 
-MEMORY_S: Final = 12 * DAY_S
+LOOKBACK_S: Final = 12 * DAY_S
 WARM_UP: Final = 6  # observations needed before the first result
 
 _WINDOW_MAX: Final = 2000  # observations
-_SETTLED: Final = 24  # the range of fewer observations than this is widened
+_SETTLED_COUNT: Final = 24  # the range of fewer observations than this is widened
 # this many extreme values a day, at each end, lie outside the usual range; more frequent spikes are normal
-_HABIT_A_DAY: Final = 2
-_OUTLIER: Final = 0.45  # distance from the usual range, in widths of that range, that makes a single value an outlier
+_TAIL_VALUES_PER_DAY: Final = 2
+# distance from the usual range, in widths of that range, that makes a single value an outlier
+_OUTLIER_WIDTHS: Final = 0.45
 _MILD_IQRS: Final = 2.5  # distance from the median, in interquartile ranges, that makes a mild outlier
 _RELATIVE_FLOOR: Final = 0.2  # least width of a range, as a share of the median
-_RECORD: Final = 0.15  # distance from the range, in widths of that range, that makes a smoothed value anomalous
+# distance from the range, in widths of that range, that makes a smoothed value anomalous
+_SMOOTHED_WIDTHS: Final = 0.15
 _FLAT_SHARE: Final = 1 / 16  # share of the full range that replaces an interquartile range of 0
 _LEVEL_GAIN: Final = 1 / 4
 _RESIDUAL_GAIN: Final = 1 / 2
@@ -36,7 +38,7 @@ _SCORE_MAX: Final = 1000.0
 _SIBLING_DEVIATIONS: Final = 5.0  # median absolute deviations
 
 
-class Departure(NamedTuple):
+class SeriesDeviation(NamedTuple):
     """A detector's result for an anomalous value.
 
     Attributes:
@@ -78,7 +80,7 @@ class _Range(SortedWindow):
         return self._in_widths(value, ordered[count // 2], width, floor)
 
     def _in_widths(self, value: float, origin: float, width: float, floor: float) -> float:
-        width *= max(1.0, _SETTLED / len(self.ordered))
+        width *= max(1.0, _SETTLED_COUNT / len(self.ordered))
         return abs(value - origin) / max(width, floor, 1e-5 * abs(origin), 1e-12)
 
 
@@ -92,17 +94,17 @@ class SeriesDetector:
 
     def __init__(self, step_s: float, floor: float = 0.0) -> None:
         self._floor = floor
-        size = max(_SETTLED, min(_WINDOW_MAX, int(MEMORY_S / step_s)))
-        self._values = _Range(size, min(1 / 4, _HABIT_A_DAY * step_s / DAY_S))
+        size = max(_SETTLED_COUNT, min(_WINDOW_MAX, int(LOOKBACK_S / step_s)))
+        self._values = _Range(size, min(1 / 4, _TAIL_VALUES_PER_DAY * step_s / DAY_S))
         self._levels = _Range(size)
         self._residuals = _Range(size)
         self._slot_s = max(step_s, DAY_S / _SLOTS_MAX)
         self._profile: dict[int, float] = {}  # the usual value at each time of day
         self._since: float | None = None
         self._level = self._residual = 0.0
-        self._restless_at = -math.inf
+        self._last_anomaly_at = -math.inf
 
-    def add(self, at: float, value: float) -> Departure | None:
+    def add(self, at: float, value: float) -> SeriesDeviation | None:
         """Record a value, and return its deviation if it is anomalous. A value that is not finite is skipped.
 
         `at` is in seconds since 1970.
@@ -115,7 +117,7 @@ class SeriesDetector:
         floor = max(self._floor, _RELATIVE_FLOOR * abs(median))
         outlier = self._outlier(at, value, floor)
         self._level += _LEVEL_GAIN * (value - self._level)
-        level = self._levels.excess(self._level, floor) / _RECORD
+        level = self._levels.excess(self._level, floor) / _SMOOTHED_WIDTHS
         self._levels.add(self._level)
         seasonal = 0.0
         slot = int(at % DAY_S / self._slot_s)
@@ -124,27 +126,27 @@ class SeriesDetector:
             self._profile[slot] = usual + _PROFILE_GAIN * (value - usual)
         if at - self._since >= DAY_S:
             self._residual += _RESIDUAL_GAIN * (value - usual - self._residual)
-            seasonal = self._residuals.excess(self._residual, floor) / _RECORD
+            seasonal = self._residuals.excess(self._residual, floor) / _SMOOTHED_WIDTHS
             self._residuals.add(self._residual)
         if (score := min(_SCORE_MAX, max(outlier, level, seasonal))) < 1:
             return None
-        self._restless_at = at
+        self._last_anomaly_at = at
         if outlier < 1 and seasonal > level:
-            return Departure(score, "time_of_day", usual)
-        return Departure(score, "level" if outlier < 1 else "outlier", median)
+            return SeriesDeviation(score, "time_of_day", usual)
+        return SeriesDeviation(score, "level" if outlier < 1 else "outlier", median)
 
     def _outlier(self, at: float, value: float, floor: float) -> float:
         """Record a value, and return its outlier score. After a calm day, a mild outlier counts too."""
-        score = self._values.excess(value, floor) / _OUTLIER
+        score = self._values.excess(value, floor) / _OUTLIER_WIDTHS
         if score and self._values.distance(value, floor / 2 / _MILD_IQRS) >= _MILD_IQRS:
-            if score < 1 and at - self._restless_at > DAY_S:
+            if score < 1 and at - self._last_anomaly_at > DAY_S:
                 score = 1.0
-            self._restless_at = at
+            self._last_anomaly_at = at
         self._values.add(value)
         return score
 
 
-def odd_siblings(values: Mapping[str, float], floor: float) -> Iterator[tuple[str, Departure]]:
+def sibling_outliers(values: Mapping[str, float], floor: float) -> Iterator[tuple[str, SeriesDeviation]]:
     """Yield each sibling whose value is at least twice the median, and far beyond the spread and `floor`."""
     if len(values) < 2:
         return
@@ -153,4 +155,4 @@ def odd_siblings(values: Mapping[str, float], floor: float) -> Iterator[tuple[st
     tolerated = max(usual, floor, _SIBLING_DEVIATIONS * statistics.median(abs(it - usual) for it in others))
     for name, value in values.items():
         if value - usual >= tolerated:
-            yield name, Departure(min(_SCORE_MAX, (value - usual) / tolerated), "siblings", usual)
+            yield name, SeriesDeviation(min(_SCORE_MAX, (value - usual) / tolerated), "siblings", usual)

@@ -4,9 +4,9 @@ import contextlib
 from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded
-from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, request_typed
 from fdn.services.foresight.requests import ForesightQuery, ListAdvice, ListAnomalies, ListForecasts
+from fdn.system_requests.typed import plain
 from fdn.values.units import parse_long_duration
 
 __all__ = ("ACTIONS", "FEEDS")
@@ -16,33 +16,33 @@ _TRIES: Final = 6
 _TIMEOUT_S: Final = 3.5  # timeout for the members; a slower one keeps computing, and replies to the next request
 
 
-async def forecast_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def forecast_history(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the forecasts at the horizon `ahead`, for the series that match the words of `match`."""
     ahead_s = parse_long_duration(parameters.get("ahead", "1h"))
-    return await _feed(ask, ListForecasts(_words(parameters), _CHARTS_MAX, _TIMEOUT_S, ahead_s=ahead_s))
+    return await _feed(send_request, ListForecasts(_words(parameters), _CHARTS_MAX, _TIMEOUT_S, ahead_s=ahead_s))
 
 
-async def anomaly_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def anomaly_history(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the anomalies of the period `last`."""
     last_s = parse_long_duration(parameters.get("last", "15m"))
-    return await _feed(ask, ListAnomalies(_words(parameters), timeout_s=_TIMEOUT_S, last_s=last_s))
+    return await _feed(send_request, ListAnomalies(_words(parameters), timeout_s=_TIMEOUT_S, last_s=last_s))
 
 
-async def advice_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def advice_history(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return the recommendations of `fdn advise`."""
-    return await _feed(ask, ListAdvice(_words(parameters), watch_s=1.0))
+    return await _feed(send_request, ListAdvice(_words(parameters), watch_s=1.0))
 
 
 def _words(parameters: Parameters) -> tuple[str, ...]:
     return tuple(f"*{word}*" for word in parameters.get("match", "").split())
 
 
-async def _feed(ask: SystemAsk, query: ForesightQuery[Any]) -> dict[str, Any]:
+async def _feed(send_request: SystemRequester, query: ForesightQuery[Any]) -> dict[str, Any]:
     """Send a query, and retry on timeout. The analysis outlives a request, and the retry waits for the same one."""
     for _ in range(_TRIES - 1):
         with contextlib.suppress(DeadlineExceeded):
-            return dict(plain(await ask_typed(ask, query)))
-    return dict(plain(await ask_typed(ask, query)))
+            return dict(plain(await request_typed(send_request, query)))
+    return dict(plain(await request_typed(send_request, query)))
 
 
 FEEDS: Final = {feed.__name__: feed for feed in (forecast_history, anomaly_history, advice_history)}

@@ -13,15 +13,16 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.background import cancel_all, start_task
 from fdn.errors import Error, Overloaded
 from fdn.metrics.query import MetricSeries, MetricsQuery
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import cancel_all, start_task
 from fdn.services.alerts.requests import ListProblems
-from fdn.services.foresight import analysis, rules, signals
-from fdn.services.foresight.detectors import MEMORY_S, WARM_UP
+from fdn.services.foresight import advice_rules, analysis, signals
+from fdn.services.foresight.detectors import LOOKBACK_S, WARM_UP
+from fdn.services.foresight.node_profiler import PROFILE_METRICS, NodeProfiler
 from fdn.services.foresight.requests import (
     Advice,
     Anomaly,
@@ -30,16 +31,15 @@ from fdn.services.foresight.requests import (
     ListAdvice,
     ListAnomalies,
     ListForecasts,
-    Outlook,
+    SeriesForecast,
 )
-from fdn.services.foresight.watch import WATCH_METRICS, NodeWatch
 from fdn.services.metrics.part import MetricsPart
 from fdn.transports.offload import offload
 
 __all__ = ("ForesightPart",)
 
 _T = TypeVar("_T")
-_Row = TypeVar("_Row", Outlook, Anomaly, Advice)
+_Row = TypeVar("_Row", SeriesForecast, Anomaly, Advice)
 _PROBLEMS_S: Final = 2.0
 _DETAIL_S: Final = 10.0
 _SIBLINGS_S: Final = 60.0
@@ -69,30 +69,30 @@ class ForesightPart(Part):
     async def close(self) -> None:
         await cancel_all(*(job.task for job in self._jobs.values()))
 
-    @answers(ListForecasts)
-    async def _forecasts(self, query: ListForecasts) -> Findings[Outlook]:
-        def work(is_own: bool) -> Awaitable[Findings[Outlook]]:
+    @responds_to(ListForecasts)
+    async def _forecasts(self, query: ListForecasts) -> Findings[SeriesForecast]:
+        def work(is_own: bool) -> Awaitable[Findings[SeriesForecast]]:
             make = functools.partial(self._forecast, query, is_own=is_own)
-            return self._shared(
+            return self._run_shared(
                 (query.NAME, query.ahead_s, query.peak, is_own), make, analysis.period_for(query.ahead_s)[1] / 6
             )
 
         return await self._gather(query, work, lambda it: (_ORDER.index(it.signal), -it.now, it.subject))
 
-    @answers(ListAnomalies)
+    @responds_to(ListAnomalies)
     async def _anomalies(self, query: ListAnomalies) -> Findings[Anomaly]:
         def work(is_own: bool) -> Awaitable[Findings[Anomaly]]:
-            return self._shared(
+            return self._run_shared(
                 (query.NAME, query.last_s, is_own), functools.partial(self._detect, query, is_own=is_own), _DETAIL_S
             )
 
         return await self._gather(query, work, lambda it: (-it.score, it.signal, it.subject))
 
-    @answers(ListAdvice)
+    @responds_to(ListAdvice)
     async def _advice(self, query: ListAdvice) -> Findings[Advice]:
         def work(is_own: bool) -> Awaitable[Findings[Advice]]:
             make = functools.partial(self._advise_node if is_own else self._advise_cluster, query)
-            return self._shared((query.NAME, query.watch_s, is_own), make, 0.0)
+            return self._run_shared((query.NAME, query.watch_s, is_own), make, 0.0)
 
         return await self._gather(query, work, lambda it: (it.rule, it.subject, it.node), extra_s=query.watch_s)
 
@@ -114,25 +114,25 @@ class ForesightPart(Part):
         if query.local:
             parts = [await work(True)]
         else:
-            passed_on = msgspec.structs.replace(query, local=True)
-            asked, of_cluster = await asyncio.gather(
-                self.ask_all(passed_on, timeout_s=query.timeout_s + extra_s), work(False)
+            forwarded = msgspec.structs.replace(query, local=True)
+            result, of_cluster = await asyncio.gather(
+                self.ask_all(forwarded, timeout_s=query.timeout_s + extra_s), work(False)
             )
-            parts, total.missing = [of_cluster], msgspec.to_builtins(dict(asked.missing))
-            for name, answer in asked.answers.items():
+            parts, total.missing = [of_cluster], msgspec.to_builtins(dict(result.missing))
+            for name, reply in result.answers.items():
                 try:
-                    parts.append(query.read_answer(answer))
+                    parts.append(query.read_reply(reply))
                 except Error as error:
                     total.missing[name] = {"reason": "failed", "detail": error.message}
         for part in parts:
-            total.rows += (row for row in part.rows if all(_fits(row, word) for word in query.match))
+            total.rows += (row for row in part.rows if all(_matches(row, word) for word in query.match))
             total.omitted, total.young = total.omitted + part.omitted, total.young + part.young
             total.missing = part.missing | total.missing
         total.omitted += max(0, len(total.rows) - query.limit)
         total.rows = sorted(total.rows, key=order)[: query.limit]
         return total
 
-    async def _shared(self, key: object, make: Callable[[], Any], reuse_max_s: float) -> Any:
+    async def _run_shared(self, key: object, make: Callable[[], Any], reuse_max_s: float) -> Any:
         """Return the result of `make`, sharing a running computation or a cached result with the same `key`.
 
         A result is cached in proportion to its cost, for at most `reuse_max_s`.
@@ -158,56 +158,69 @@ class ForesightPart(Part):
             job.task.add_done_callback(on_done)
         return await asyncio.shield(self._jobs[key].task)
 
-    async def _forecast(self, query: ListForecasts, *, is_own: bool) -> Findings[Outlook]:
-        found: Findings[Outlook] = Findings()
+    async def _forecast(self, query: ListForecasts, *, is_own: bool) -> Findings[SeriesForecast]:
+        found: Findings[SeriesForecast] = Findings()
         last_s, step_s = analysis.period_for(query.ahead_s)
-        chosen = [it for it in (signals.OF_NODE if is_own else signals.OF_CLUSTER) if it.is_forecast]
-        for track in await self._tracks(chosen, last_s, step_s, query, found, is_own=is_own):
-            work = functools.partial(analysis.outlook_of, track, step_s, query.ahead_s, peak=query.peak)
+        chosen = [it for it in (signals.NODE_SIGNALS if is_own else signals.CLUSTER_SIGNALS) if it.is_forecast]
+        for track in await self._read_signals(chosen, last_s, step_s, query, found, is_own=is_own):
+            work = functools.partial(analysis.forecast_of, track, step_s, query.ahead_s, peak=query.peak)
             found.rows.append(await self._compute(work))
         return found
 
     async def _detect(self, query: ListAnomalies, *, is_own: bool) -> Findings[Anomaly]:
-        """Search the last hour in fine steps, and the last `MEMORY_S` in the coarse steps that show the time of day."""
+        """Search the last hour in fine steps, and the last `LOOKBACK_S` in coarse steps that show the time of day."""
         found: Findings[Anomaly] = Findings()
-        chosen, now = signals.OF_NODE if is_own else signals.OF_CLUSTER, self.kernel.wall()
-        moved: dict[tuple[str, str], Anomaly] = {}
-        for last_s, step_s in ((MEMORY_S + query.last_s, analysis.COARSE_S), (analysis.DETAIL_SPAN_S, _DETAIL_S)):
+        chosen, now = signals.NODE_SIGNALS if is_own else signals.CLUSTER_SIGNALS, self.kernel.wall()
+        anomalies: dict[tuple[str, str], Anomaly] = {}
+        for last_s, step_s in (
+            (LOOKBACK_S + query.last_s, analysis.COARSE_STEP_S),
+            (analysis.DETAIL_SPAN_S, _DETAIL_S),
+        ):
             found.omitted = 0
-            tracks = await self._tracks(chosen, last_s, step_s, query, found, is_own=is_own)
+            tracks = await self._read_signals(chosen, last_s, step_s, query, found, is_own=is_own)
             found.young = sum(it.history_s <= WARM_UP * _DETAIL_S for it in tracks)
             for track in tracks:
                 if it := await self._compute(functools.partial(analysis.anomaly_of, track, step_s, now - query.last_s)):
-                    moved[it.signal, it.subject] = max(
-                        it, moved.get((it.signal, it.subject), it), key=lambda a: a.score
+                    anomalies[it.signal, it.subject] = max(
+                        it, anomalies.get((it.signal, it.subject), it), key=lambda a: a.score
                     )
-        found.rows += moved.values()
+        found.rows += anomalies.values()
         if not is_own:
-            asked = signals.query_of(signals.OF_INSTANCES, min(query.last_s, _SIBLINGS_S), None, by_node=True)
-            by_signal = signals.tracks(signals.OF_INSTANCES, await self._read(asked, query, found), 0.0, now)
+            metrics_query = signals.query_of(
+                signals.INSTANCE_SIGNALS, min(query.last_s, _SIBLINGS_S), None, by_node=True
+            )
+            by_signal = signals.signal_series(
+                signals.INSTANCE_SIGNALS, await self._read(metrics_query, query, found), 0.0, now
+            )
             found.rows += await self._compute(lambda: list(analysis.sibling_anomalies(by_signal, now)))
         return found
 
     async def _advise_node(self, query: ListAdvice) -> Findings[Advice]:
-        asked = MetricsQuery([*WATCH_METRICS], by=["service", "direction"], last_s=rules.PERIOD_S, step_s=_DETAIL_S)
-        history = await (await self.kernel.load(MetricsPart)).read(asked)
-        return Findings(_redacted(rules.advice_for_node(await NodeWatch(self.kernel, query.watch_s).run(history))))
+        metrics_query = MetricsQuery(
+            [*PROFILE_METRICS], by=["service", "direction"], last_s=advice_rules.PERIOD_S, step_s=_DETAIL_S
+        )
+        history = await (await self.kernel.load(MetricsPart)).read(metrics_query)
+        return Findings(
+            _redacted(advice_rules.advice_for_node(await NodeProfiler(self.kernel, query.watch_s).run(history)))
+        )
 
     async def _advise_cluster(self, query: ListAdvice) -> Findings[Advice]:
         found: Findings[Advice] = Findings()
         labels = ["node", "service", "direction", "kind", "lock", "task"]
         series = await self._read(
-            MetricsQuery([*rules.CLUSTER_METRICS], by=labels, last_s=rules.PERIOD_S), query, found
+            MetricsQuery([*advice_rules.CLUSTER_METRICS], by=labels, last_s=advice_rules.PERIOD_S), query, found
         )
         without_node = set()
         if any(it.name == "fdn_task_oldest_waiting_seconds" and it.value for it in series):
-            asked = ListProblems(_PROBLEMS_S)
-            problems = asked.read_answer(await self.kernel.control.requests.answer_here(asked.NAME, asked.to_payload()))
+            request = ListProblems(_PROBLEMS_S)
+            problems = request.read_reply(
+                await self.kernel.control.requests.handle_locally(request.NAME, request.to_payload())
+            )
             without_node = {it.subject for it in problems if it.kind == "task_without_node"}
-        found.rows = _redacted(await self._compute(lambda: rules.advice_for_cluster(series, without_node)))
+        found.rows = _redacted(await self._compute(lambda: advice_rules.advice_for_cluster(series, without_node)))
         return found
 
-    async def _tracks(
+    async def _read_signals(
         self,
         chosen: Sequence[signals.SignalSource],
         last_s: float,
@@ -216,22 +229,24 @@ class ForesightPart(Part):
         found: Findings[Any],
         *,
         is_own: bool,
-    ) -> list[signals.Track]:
+    ) -> list[signals.SignalSeries]:
         """Read the series of the `chosen` signals, at most `series_max` each. Count the rest in `found.omitted`."""
-        asked = signals.query_of(chosen, last_s, step_s, by_node=is_own)
+        metrics_query = signals.query_of(chosen, last_s, step_s, by_node=is_own)
         if is_own:
-            own = msgspec.structs.replace(asked, members=[self.kernel.identity.node])
+            own = msgspec.structs.replace(metrics_query, members=[self.kernel.identity.node])
             series = await (await self.kernel.load(MetricsPart)).read(own)
         else:
-            series = await self._read(asked, query, found)
-        by_signal = await self._compute(lambda: list(signals.tracks(chosen, series, step_s, self.kernel.wall())))
+            series = await self._read(metrics_query, query, found)
+        by_signal = await self._compute(lambda: list(signals.signal_series(chosen, series, step_s, self.kernel.wall())))
         found.omitted += sum(len(tracks[self._series_max :]) for tracks in by_signal)
         return [track for tracks in by_signal for track in tracks[: self._series_max]]
 
-    async def _read(self, asked: MetricsQuery, query: ForesightQuery[Any], found: Findings[Any]) -> list[MetricSeries]:
+    async def _read(
+        self, metrics_query: MetricsQuery, query: ForesightQuery[Any], found: Findings[Any]
+    ) -> list[MetricSeries]:
         """Query the metrics of the whole cluster, and add the members that did not reply to `found.missing`."""
         metrics = await self.kernel.load(MetricsPart)
-        result = await metrics.query(msgspec.structs.replace(asked, timeout_s=query.timeout_s))
+        result = await metrics.query(msgspec.structs.replace(metrics_query, timeout_s=query.timeout_s))
         for name, reason in result.missing.items():
             if reason not in {"dead", "left"}:  # `ask_all` already reports these, and a retry would not help
                 found.missing[name] = {"reason": reason, "detail": "the cluster's series lack its metrics"}
@@ -243,7 +258,7 @@ class ForesightPart(Part):
             return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)
 
 
-def _fits(row: Outlook | Anomaly | Advice, word: str) -> bool:
+def _matches(row: SeriesForecast | Anomaly | Advice, word: str) -> bool:
     """Return whether a word or pattern matches a row's rule, signal, subject or node."""
     kind = row.rule if isinstance(row, Advice) else row.signal
     names = [kind, row.subject, *row.subject.replace(":", "@").split("@"), getattr(row, "node", kind)]

@@ -5,7 +5,7 @@ from typing import Annotated, Generic, TypeVar
 import msgspec
 
 from fdn.parts import ADMIN
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
     "Advice",
@@ -15,13 +15,13 @@ __all__ = (
     "ListAdvice",
     "ListAnomalies",
     "ListForecasts",
-    "Outlook",
+    "SeriesForecast",
 )
 
 _Row = TypeVar("_Row")
 
 
-class Outlook(msgspec.Struct, frozen=True, kw_only=True):
+class SeriesForecast(msgspec.Struct, frozen=True, kw_only=True):
     """The forecast of one series at one horizon. With too little history, `median` and `high` are None.
 
     Attributes:
@@ -64,9 +64,9 @@ class Anomaly(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         score: The size of the deviation, in multiples of its detector's threshold.
-        signal: A signal of `Outlook`, or `errors`, `latency` or `loop_lag`.
+        signal: A signal of `SeriesForecast`, or `errors`, `latency` or `loop_lag`.
         subject: The service, node, queue or `SERVICE@NODE`.
-        unit: A unit of `Outlook`, or `seconds`.
+        unit: A unit of `SeriesForecast`, or `seconds`.
         detector: `outlier`, `level`, `time_of_day` or `siblings`.
         at: The time of `value`, in seconds since 1970.
         value: The anomalous value.
@@ -135,7 +135,7 @@ class ForesightQuery(Request[_Row]):
 
 
 @request("fdn.foresight.forecasts", ADMIN, "read")
-class ListForecasts(ForesightQuery[Findings[Outlook]]):
+class ListForecasts(ForesightQuery[Findings[SeriesForecast]]):
     """Requests each series' forecast value in `ahead_s`. With `peak`, it requests the largest value until then."""
 
     ahead_s: Annotated[float, msgspec.Meta(ge=10, le=7 * 86_400)] = 3600.0

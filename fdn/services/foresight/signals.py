@@ -9,7 +9,16 @@ from typing import Final, NamedTuple
 
 from fdn.metrics.query import MetricPoint, MetricSeries, MetricsQuery
 
-__all__ = ("OF_CLUSTER", "OF_INSTANCES", "OF_NODE", "SignalSource", "Track", "is_handled", "query_of", "tracks")
+__all__ = (
+    "CLUSTER_SIGNALS",
+    "INSTANCE_SIGNALS",
+    "NODE_SIGNALS",
+    "SignalSeries",
+    "SignalSource",
+    "is_handled",
+    "query_of",
+    "signal_series",
+)
 
 _MIB: Final = 2**20
 
@@ -33,7 +42,7 @@ class SignalSource(NamedTuple):
     limit: str = ""
 
 
-OF_NODE: Final = (
+NODE_SIGNALS: Final = (
     SignalSource("cpu", "fdn_process_cpu_seconds_total", "{node}", "cores", 0.2),
     SignalSource("memory", "fdn_process_rss_bytes", "{node}", "bytes", 32 * _MIB),
     SignalSource("disk", "fdn_disk_free_bytes", "{node}", "bytes", 256 * _MIB, limit="fdn_disk_size_bytes"),
@@ -42,22 +51,22 @@ OF_NODE: Final = (
     SignalSource("backlog", "fdn_events_pending", "events@{node}", "count", 20),
     SignalSource("loop_lag", "fdn_loop_lag_seconds", "{node}", "seconds", 0.05, is_forecast=False),
 )
-_OF_SERVICE: Final = (
+_SERVICE_SIGNALS: Final = (
     SignalSource("load", "fdn_messages_total", "{service}", "per_s", 2),
     SignalSource("errors", "fdn_message_errors_total", "{service}", "per_s", 0.2, is_forecast=False),
     SignalSource("latency", "fdn_message_duration_seconds", "{service}", "seconds", 0.005, is_forecast=False),
 )
-OF_CLUSTER: Final = (
-    *_OF_SERVICE,
+CLUSTER_SIGNALS: Final = (
+    *_SERVICE_SIGNALS,
     SignalSource("backlog", "fdn_queue_items", "queue:{queue}", "count", 20),
     SignalSource("backlog", "fdn_consumer_lag_events", "group:{stream}/{group}", "count", 20),
     SignalSource("backlog", "fdn_task_stored", "task:{task}", "count", 20),
 )
-OF_INSTANCES: Final = (*_OF_SERVICE, *(it for it in OF_NODE if it.name != "disk"))
+INSTANCE_SIGNALS: Final = (*_SERVICE_SIGNALS, *(it for it in NODE_SIGNALS if it.name != "disk"))
 _LABELS: Final = ("direction", "service", "queue", "stream", "group", "task", "state")
 
 
-class Track(NamedTuple):
+class SignalSeries(NamedTuple):
     """The history of one series of a signal: the end time and the value of each step, oldest first."""
 
     signal: SignalSource
@@ -70,7 +79,7 @@ class Track(NamedTuple):
 
 
 def query_of(signals: Iterable[SignalSource], last_s: float, step_s: float | None, *, by_node: bool) -> MetricsQuery:
-    """Return the query that `tracks` needs."""
+    """Return the query that `signal_series` needs."""
     names = [name for it in signals for name in (it.metric, it.limit) if name]
     return MetricsQuery(names, by=[*_LABELS, *["node"] * by_node], last_s=last_s, step_s=step_s)
 
@@ -80,9 +89,9 @@ def is_handled(series: MetricSeries) -> bool:
     return series.labels.get("direction") == "in" and not series.labels.get("service", "(").startswith(("fdn.", "("))
 
 
-def tracks(
+def signal_series(
     signals: Sequence[SignalSource], found: Iterable[MetricSeries], step_s: float, now: float
-) -> Iterator[list[Track]]:
+) -> Iterator[list[SignalSeries]]:
     """Yield the series of each signal, the largest first. A series without steps gives one value for its period."""
     by_name = collections.defaultdict(list)
     for series in found:
@@ -94,11 +103,13 @@ def tracks(
             by_name[series.name].append(series)
     for signal in signals:
         limit = next((it.value for it in by_name[signal.limit]), None)
-        made = (_track(signal, series, limit, step_s, now) for series in by_name[signal.metric])
+        made = (_to_signal_series(signal, series, limit, step_s, now) for series in by_name[signal.metric])
         yield sorted((it for it in made if it.values), key=lambda it: -max(it.values))
 
 
-def _track(signal: SignalSource, series: MetricSeries, limit: float | None, step_s: float, now: float) -> Track:
+def _to_signal_series(
+    signal: SignalSource, series: MetricSeries, limit: float | None, step_s: float, now: float
+) -> SignalSeries:
     points: list[MetricPoint] = series.points or [series]
     if series.kind != "gauge" and len(points) > 1 and now - points[-1].at < step_s / 3:
         points = points[:-1]  # the rate of a step that has just begun is mostly noise
@@ -112,4 +123,6 @@ def _track(signal: SignalSource, series: MetricSeries, limit: float | None, step
             times.append(min(now, point.at + step_s))
             values.append((limit or 0) - value if signal.name == "disk" else value)
     history_s = now - max(series.at, points[0].at)  # a gauge may be younger than the history
-    return Track(signal, signal.subject.format_map(series.labels), series.labels, times, values, history_s, limit)
+    return SignalSeries(
+        signal, signal.subject.format_map(series.labels), series.labels, times, values, history_s, limit
+    )

@@ -17,14 +17,23 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.messages.models import schemas_in
-from fdn.services.schema.json_schema import REF, Schema, needed
+from fdn.messages.pydantic_models import schemas_in
+from fdn.services.schema.json_schema import REF, Schema, referenced_definitions
 from fdn.values.arrays import is_array
 from fdn.values.json_numbers import WrittenNumber, read_number
 from fdn.warnings.kinds import Warn
 from fdn.warnings.values import NUMBER_BECOMES_NULL
 
-__all__ = ("has_secret", "input_of", "read_json", "shown", "typed", "with_decimals", "write_answer", "write_json")
+__all__ = (
+    "base64_as_text",
+    "from_json",
+    "has_secret",
+    "input_of",
+    "read_json",
+    "with_decimals",
+    "write_json",
+    "write_reply",
+)
 
 _NUMBERS: Final = ("number", "integer")
 _TYPE_NAMES: Final[dict[type, tuple[str, ...]]] = {
@@ -78,34 +87,34 @@ def input_of(signature: Schema, body: Any) -> Any:
     return schema
 
 
-def typed(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
+def from_json(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
     """Convert a JSON value to the message form of its schema's type. The receiver does all further validation.
 
     Raises:
         BadRequest: The value cannot be converted to that type.
     """
     try:
-        return _Reader(definitions).convert(value, schema, "$")
+        return _RequestConverter(definitions).convert(value, schema, "$")
     except RecursionError:
         raise BadRequest("the body does not fit: its schema refers to itself without end") from None
 
 
-def shown(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
+def base64_as_text(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
     """Return a result in which bytes that a pydantic model has already encoded as base64 are text.
 
     `write_json` would otherwise encode them a second time.
     """
-    return _Shower(definitions).convert(value, schema, "$")
+    return _Base64Converter(definitions).convert(value, schema, "$")
 
 
 def with_decimals(value: Any, schema: Any, definitions: Mapping[str, Schema]) -> Any:
     """Return a JSON value in which each number for a `Decimal` is text."""
-    return _Decimals(definitions).convert(value, schema, "$")
+    return _DecimalConverter(definitions).convert(value, schema, "$")
 
 
 def has_secret(schema: Any, definitions: Mapping[str, Schema]) -> bool:
     """Return whether a schema has a `SecretStr` or `SecretBytes`."""
-    return any(it.get("format") == "password" for it in _parts_of(schema, definitions))
+    return any(it.get("format") == "password" for it in _subschemas(schema, definitions))
 
 
 def _loses_number(value: Any) -> bool:
@@ -121,12 +130,12 @@ def _loses_number(value: Any) -> bool:
     return type(value) is float and not math.isfinite(value)
 
 
-def _parts_of(schema: Any, definitions: Mapping[str, Schema]) -> Iterator[Mapping[str, Any]]:
+def _subschemas(schema: Any, definitions: Mapping[str, Schema]) -> Iterator[Mapping[str, Any]]:
     """Yield every subschema of `schema`, and of the definitions that it refers to."""
-    return schemas_in([schema, *needed(schema, collections.defaultdict(dict, definitions)).values()])
+    return schemas_in([schema, *referenced_definitions(schema, collections.defaultdict(dict, definitions)).values()])
 
 
-def write_answer(value: Any, warn: Warn, place: str) -> bytes:
+def write_reply(value: Any, warn: Warn, place: str) -> bytes:
     """Return the JSON of a result, as `write_json` does, and warn if NaN or an infinity becomes null."""
     written = write_json(value)
     if b"null" in written and _loses_number(value):
@@ -171,7 +180,7 @@ def _with_text_keys(value: Any) -> Any:
     return found
 
 
-class _Walk:
+class _SchemaWalker:
     """The base of the converters: it walks a value and its schema together, and calls `_scalar` on each leaf.
 
     For a union it takes the member that fits best, as pydantic does.
@@ -257,7 +266,7 @@ class _Walk:
         return score
 
 
-class _Reader(_Walk):
+class _RequestConverter(_SchemaWalker):
     """Converts a request's JSON to the form that the receiver decodes."""
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
@@ -279,7 +288,7 @@ class _Reader(_Walk):
 
     def _converts_nothing(self, schema: Schema) -> bool:
         if id(schema) not in self._is_plain:
-            self._is_plain[id(schema)] = not any(map(self._converts, _parts_of(schema, self._definitions)))
+            self._is_plain[id(schema)] = not any(map(self._converts, _subschemas(schema, self._definitions)))
         return self._is_plain[id(schema)]
 
     def _converts(self, part: Any) -> bool:
@@ -337,14 +346,14 @@ class _Reader(_Walk):
         return value
 
 
-class _Shower(_Walk):
+class _Base64Converter(_SchemaWalker):
     """Turns a result's bytes into text where a model has already encoded them as base64."""
 
     def _scalar(self, value: Any, schema: Schema) -> Any:
         return value.decode() if type(value) is bytes and schema.get("format") in ("base64", "base64url") else value
 
 
-class _Decimals(_Walk):
+class _DecimalConverter(_SchemaWalker):
     """Turns each number for a `Decimal` into text."""
 
     def _scalar(self, value: Any, schema: Schema) -> Any:

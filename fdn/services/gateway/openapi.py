@@ -11,8 +11,8 @@ import msgspec
 
 import fdn
 from fdn.services.gateway.routes import ROUTES, GatewayRoute, RunFailure
-from fdn.services.schema.document import SECTIONS, merge, published
-from fdn.services.schema.json_schema import Schema, TypeDescriber, renamed
+from fdn.services.schema.json_schema import Schema, TypeDescriber, rename_references
+from fdn.services.schema.signature_document import SECTIONS, merge, published
 from fdn.services.tasks.requests import STATES
 
 __all__ = ("openapi_of",)
@@ -47,7 +47,7 @@ def _or_null(schema: Schema) -> Schema:
     return {"anyOf": [*choices, {"type": "null"}]}
 
 
-def _own(name: str) -> Schema:
+def _gateway_ref(name: str) -> Schema:
     """Return a reference to one of the gateway's own schemas."""
     return {"$ref": f"#/$defs/Fdn{name}"}
 
@@ -58,7 +58,7 @@ _RUN: Final[dict[str, Schema]] = {
     "attempt": {"type": "integer"},
     "headers": {"type": "object", "additionalProperties": _TEXT},
 }
-_OWN: Final = [
+_GATEWAY_SCHEMAS: Final = [
     _object("FdnTaskRun", **_RUN, id=_TEXT, args={"type": "array", "items": {}}, kwargs={"type": "object"}),
     _object("FdnEventRun", **_RUN, subject=_TEXT, payload={}, stream=_TEXT, sequence={"type": "integer"}, at=_NUMBER),
     _object("FdnError", code=_TEXT, message=_TEXT, hint=_TEXT, retryable=_FLAG),
@@ -69,7 +69,7 @@ _OWN: Final = [
     _object("FdnSignalled", id=_TEXT),
     _object("FdnPublished", duplicate=_FLAG),
 ]
-_ANSWERS: Final = {
+_RESPONSE_SCHEMAS: Final = {
     "submit": "Submitted",
     "signal": "Signalled",
     "publish": "Published",
@@ -86,28 +86,28 @@ _INPUTS: Final[dict[str, Schema]] = {
         "is_optional": True,
     },
     "succeed": {"input": {}, "is_optional": True},
-    "fail": {"input": _own("RunFailure")},
+    "fail": {"input": _gateway_ref("RunFailure")},
 }
 
 
 def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], *, has_tokens: bool) -> Schema:
     """Return the OpenAPI document for the cluster's signatures, limited to those that `may(section, name)` allows."""
-    shown = {
+    visible = {
         section: {name: it for name, it in document[section].items() if may(section, name)} for section in SECTIONS
     }
-    document = published(merge([document | shown]))
+    document = published(merge([document | visible]))
     paths: dict[str, Schema] = {}
     taken: set[str] = set()
     for route in ROUTES:
         for path, name, signature in _variants(route, document):
             operation_id = re.sub(r"\W+", "_", f"{route.name}_{name}", flags=re.ASCII).rstrip("_")
             while operation_id.lower() in taken:
-                operation_id += "_again"
+                operation_id += "_follow_up_at"
             taken.add(operation_id.lower())
             paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, operation_id, signature)
     (describer := TypeDescriber()).describe(RunFailure)
     failure = describer.definitions["RunFailure"] | {"title": "FdnRunFailure"}
-    schemas = document["$defs"] | {it["title"]: it for it in (*_OWN, failure)}
+    schemas = document["$defs"] | {it["title"]: it for it in (*_GATEWAY_SCHEMAS, failure)}
     found: Schema = {
         "openapi": "3.1.0",
         "info": {"title": cluster, "version": fdn.__version__},
@@ -115,7 +115,7 @@ def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], 
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{"token": []}] if has_tokens else [],
     }
-    return dict(renamed(found, {}, _COMPONENTS))
+    return dict(rename_references(found, {}, _COMPONENTS))
 
 
 def _variants(route: GatewayRoute, document: Schema) -> Iterator[tuple[str, str, Schema]]:
@@ -141,12 +141,16 @@ def _operation(route: GatewayRoute, path: str, operation_id: str, signature: Sch
     if route.is_idempotent:
         parameters.append({"name": "Idempotency-Key", "in": "header", "schema": _TEXT})
     content = (
-        {"text/event-stream": {"schema": _TEXT}} if route.streams else _json(_answer(route, operation_id, signature))
+        {"text/event-stream": {"schema": _TEXT}}
+        if route.streams
+        else _json(_response_schema(route, operation_id, signature))
     )
     responses: Schema = {str(route.status): {"description": "Success.", "content": content}}
     if route.polls:
         responses["204"] = {"description": "No run has come within `wait_s`."}
-    responses |= {status: {"description": text, "content": _json(_own("Error"))} for status, text in _ERRORS.items()}
+    responses |= {
+        status: {"description": text, "content": _json(_gateway_ref("Error"))} for status, text in _ERRORS.items()
+    }
     operation: Schema = {
         "operationId": operation_id,
         "summary": route.summary,
@@ -160,10 +164,10 @@ def _operation(route: GatewayRoute, path: str, operation_id: str, signature: Sch
     return operation
 
 
-def _answer(route: GatewayRoute, operation_id: str, signature: Schema) -> Schema:
+def _response_schema(route: GatewayRoute, operation_id: str, signature: Schema) -> Schema:
     """Return the schema of an operation's successful response."""
-    if route.name in _ANSWERS:
-        return _own(_ANSWERS[route.name])
+    if route.name in _RESPONSE_SCHEMAS:
+        return _gateway_ref(_RESPONSE_SCHEMAS[route.name])
     if route.name != "get":
         return dict(signature["result"])
     result = signature["result"]
@@ -171,9 +175,9 @@ def _answer(route: GatewayRoute, operation_id: str, signature: Schema) -> Schema
         f"{operation_id}_task",
         id=_TEXT,
         name=_TEXT,
-        state=_own("TaskState"),
+        state=_gateway_ref("TaskState"),
         attempts={"type": "integer"},
-        progress=_or_null(_own("Progress")),
+        progress=_or_null(_gateway_ref("Progress")),
         error=_TEXT,
         result=result and _or_null(result),
     )

@@ -16,21 +16,21 @@ from fdn.calls.client_workers import WorkerGone
 from fdn.errors import BadRequest, Denied, Error, from_wire
 from fdn.events.queue import Gap
 from fdn.handlers.services import valid_name
-from fdn.keys.acts import is_audited
+from fdn.keys.request_permissions import is_audited
 from fdn.messages.payloads import decode
 from fdn.messages.subjects import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
-from fdn.port import Request
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.bodies import has_secret, input_of, shown, typed, write_json
+from fdn.services.gateway.bodies import base64_as_text, from_json, has_secret, input_of, write_json
 from fdn.services.gateway.openapi import openapi_of
 from fdn.services.gateway.routes import RunFailure
 from fdn.services.gateway.workers import LeasedRun, PollingWorkers
-from fdn.services.schema.document import merge
 from fdn.services.schema.json_schema import Schema
 from fdn.services.schema.requests import DescribeCluster
+from fdn.services.schema.signature_document import merge
 from fdn.services.tasks.face.definition import valid_task_name
 from fdn.services.tasks.face.submission import new_task_id, valid_task_id
+from fdn.services.tasks.full_result import get_task_with_result
 from fdn.services.tasks.requests import (
     CancelTasks,
     GetTask,
@@ -40,13 +40,13 @@ from fdn.services.tasks.requests import (
     TaskInfo,
     TaskProgress,
 )
-from fdn.services.tasks.values import pack_arguments, pack_value
-from fdn.services.tasks.whole import whole_task
+from fdn.services.tasks.value_encoding import pack_arguments, pack_value
+from fdn.system_requests.typed import Request
 from fdn.transports.wire.handshake import Role
 from fdn.warnings.values import SECRET_IN_ANSWER
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("Events", "GatewayOperations", "GatewayRequest")
 
@@ -101,115 +101,122 @@ class GatewayOperations:
         # the node and generation of each member whose signatures were requested
         self._described: set[tuple[str, int]] = set()
         self._retry_at: float | None = None
-        self._describing = asyncio.Lock()
+        self._fetch_lock = asyncio.Lock()
 
-    def check(self, asked: GatewayRequest, *rules: tuple[str, str]) -> None:
+    def check(self, incoming: GatewayRequest, *rules: tuple[str, str]) -> None:
         """Add `rules` to the request's rules, and raise `Denied` unless its key has all of those permissions."""
-        asked.rules += [it for it in rules if it not in asked.rules]
+        incoming.rules += [it for it in rules if it not in incoming.rules]
         if (access := self._kernel.access) is not None:
-            if why := access.keyring.objection(None, asked.peer, Role.CLIENT):  # the key is revoked, or has expired
+            # the key is revoked, or has expired
+            if why := access.keyring.identity_refusal(None, incoming.peer, Role.CLIENT):
                 raise Denied(f"the token is refused: {why}", hint="`fdn keys ls` lists the keys")
-            for rule in asked.rules:
-                if denied := access.permissions.objection(asked.peer, *rule):
+            for rule in incoming.rules:
+                if denied := access.permissions.denial(incoming.peer, *rule):
                     raise denied
 
-    async def describe(self, asked: GatewayRequest) -> Schema:
-        self.check(asked)
+    async def describe(self, incoming: GatewayRequest) -> Schema:
+        self.check(incoming)
         document = await self._schema()
         allows = self._kernel.allows
 
         def may(section: str, name: str) -> bool:
             act = "publish" if section == "events" else "call"
-            return allows is None or allows(asked.peer, act, f"fdn.task.{name}" if section == "tasks" else name)
+            return allows is None or allows(incoming.peer, act, f"fdn.task.{name}" if section == "tasks" else name)
 
         return openapi_of(document, self._kernel.settings.cluster, may, has_tokens=self._has_tokens)
 
-    async def call(self, asked: GatewayRequest) -> Any:
-        target = self._target(asked)
+    async def call(self, incoming: GatewayRequest) -> Any:
+        target = self._target(incoming)
         name = target.partition("@")[0]
-        payload = await self._typed("services", name, asked.body)
+        payload = await self._convert_body("services", name, incoming.body)
         try:
-            return self._shown("services", name, await self._node.call(target, payload, timeout=asked.query.timeout_s))
+            return self._convert_result(
+                "services", name, await self._node.call(target, payload, timeout=incoming.query.timeout_s)
+            )
         except BadRequest as error:
             if name in self._document["streams"] and name not in self._document["services"]:
                 raise BadRequest(error.message, hint=f"read its stream with POST /v1/calls/{name}/items") from None
             raise
 
-    async def stream(self, asked: GatewayRequest) -> Events:
-        target = self._target(asked)
-        payload = await self._typed("streams", name := target.partition("@")[0], asked.body)
-        async with self._node.stream(target, payload, timeout=asked.query.timeout_s) as items:
+    async def stream(self, incoming: GatewayRequest) -> Events:
+        target = self._target(incoming)
+        payload = await self._convert_body("streams", name := target.partition("@")[0], incoming.body)
+        async with self._node.stream(target, payload, timeout=incoming.query.timeout_s) as items:
             async for item in items:
-                yield "item", self._shown("streams", name, item)
+                yield "item", self._convert_result("streams", name, item)
         yield "end", None
 
-    async def submit(self, asked: GatewayRequest) -> dict[str, str]:
-        name = asked.path["name"]
-        task = NewTask(asked.idempotency_key, **msgspec.structs.asdict(asked.query))
-        task.at = asked.query.at.timestamp() if asked.query.at else 0.0
-        task.unique = {"true": True, "false": False}.get(asked.query.unique, task.unique)
-        request = self._allowed(asked, SubmitTasks(name, [task]))
-        task.packed = pack_arguments(name, *_arguments(await self._typed("tasks", name, asked.body)))
+    async def submit(self, incoming: GatewayRequest) -> dict[str, str]:
+        name = incoming.path["name"]
+        task = NewTask(incoming.idempotency_key, **msgspec.structs.asdict(incoming.query))
+        task.at = incoming.query.at.timestamp() if incoming.query.at else 0.0
+        task.unique = {"true": True, "false": False}.get(incoming.query.unique, task.unique)
+        request = self._authorize(incoming, SubmitTasks(name, [task]))
+        task.packed = pack_arguments(name, *_arguments(await self._convert_body("tasks", name, incoming.body)))
         if (scope := current_scope()) is not None:
             task.trace = scope.trace_id + scope.span_id
         [task_id] = await self._kernel.parts.respond("tasks", request)
         return {"id": task_id, "name": name}
 
-    async def get(self, asked: GatewayRequest) -> TaskInfo:
-        return await self._task(asked, asked.query.wait_s)
+    async def get(self, incoming: GatewayRequest) -> TaskInfo:
+        return await self._task(incoming, incoming.query.wait_s)
 
-    async def _task(self, asked: GatewayRequest, wait_s: float) -> TaskInfo:
+    async def _task(self, incoming: GatewayRequest, wait_s: float) -> TaskInfo:
         """Read a task after waiting up to `wait_s` for its end, and return it in a form that JSON can hold."""
-        request = self._allowed(asked, GetTask(asked.path["id"], asked.path["name"], wait_s))
-        info = await whole_task(await self._kernel.load("tasks"), request)
-        self.check(asked)  # the rules may have changed during the wait
+        request = self._authorize(incoming, GetTask(incoming.path["id"], incoming.path["name"], wait_s))
+        info = await get_task_with_result(await self._kernel.load("tasks"), request)
+        self.check(incoming)  # the rules may have changed during the wait
         await self._schema()
-        result = self._shown("tasks", info.name, decode(info.result)) if info.state == "succeeded" else None
+        result = self._convert_result("tasks", info.name, decode(info.result)) if info.state == "succeeded" else None
         args = [_or_none(it) for it in info.args]
         kwargs = {key: _or_none(it) for key, it in info.kwargs.items()}
         return msgspec.structs.replace(info, result=result, args=args, kwargs=kwargs, traceback="")
 
-    async def cancel(self, asked: GatewayRequest) -> dict[str, bool]:
-        request = self._allowed(asked, CancelTasks(asked.path["name"], [valid_task_id(asked.path["id"])]))
+    async def cancel(self, incoming: GatewayRequest) -> dict[str, bool]:
+        request = self._authorize(incoming, CancelTasks(incoming.path["name"], [valid_task_id(incoming.path["id"])]))
         return {"cancelled": bool(await self._kernel.parts.respond("tasks", request))}
 
-    async def follow(self, asked: GatewayRequest) -> Events:
-        told = None
-        while not (info := await self._task(asked, _PROGRESS_S if told else 0.0)).is_finished:
-            if (news := {"state": info.state, "attempts": info.attempts, "progress": info.progress}) != told:
-                yield "progress", (told := news)
+    async def follow(self, incoming: GatewayRequest) -> Events:
+        last_update = None
+        while not (info := await self._task(incoming, _PROGRESS_S if last_update else 0.0)).is_finished:
+            if (update := {"state": info.state, "attempts": info.attempts, "progress": info.progress}) != last_update:
+                yield "progress", (last_update := update)
         yield "end", info
 
-    async def signal(self, asked: GatewayRequest) -> dict[str, str]:
-        path = asked.path
-        signal_id = asked.idempotency_key or new_task_id()
+    async def signal(self, incoming: GatewayRequest) -> dict[str, str]:
+        path = incoming.path
+        signal_id = incoming.idempotency_key or new_task_id()
         request = SignalWorkflow(
-            path["name"], path["id"], path["signal"], signal_id, pack_value("the signal", asked.body)
+            path["name"], path["id"], path["signal"], signal_id, pack_value("the signal", incoming.body)
         )
         await self._kernel.parts.respond(
-            "tasks", self._allowed(asked, SignalWorkflow.from_payload(request.to_payload()))
+            "tasks", self._authorize(incoming, SignalWorkflow.from_payload(request.to_payload()))
         )
         return {"id": signal_id}
 
-    async def actor(self, asked: GatewayRequest) -> Any:
-        name, method = asked.path["name"], asked.path["method"]
+    async def actor(self, incoming: GatewayRequest) -> Any:
+        name, method = incoming.path["name"], incoming.path["method"]
         if not method.isidentifier() or method.startswith("_"):
             raise BadRequest(f"{method!r:.100} is not a public method")
-        self.check(asked, ("call", target := valid_name(f"{name}.{method}")))
-        args, kwargs = _arguments(await self._typed("actors", target, asked.body))
-        actor = self._node.actor(name, asked.path["key"], timeout=asked.query.timeout_s, id=asked.idempotency_key)
-        return self._shown("actors", target, await getattr(actor, method)(*args, **kwargs))
+        self.check(incoming, ("call", target := valid_name(f"{name}.{method}")))
+        args, kwargs = _arguments(await self._convert_body("actors", target, incoming.body))
+        actor = self._node.actor(
+            name, incoming.path["key"], timeout=incoming.query.timeout_s, id=incoming.idempotency_key
+        )
+        return self._convert_result("actors", target, await getattr(actor, method)(*args, **kwargs))
 
-    async def publish(self, asked: GatewayRequest) -> dict[str, bool]:
-        subject = valid_subject(asked.path["name"])
-        self.check(asked, ("publish", subject))
+    async def publish(self, incoming: GatewayRequest) -> dict[str, bool]:
+        subject = valid_subject(incoming.path["name"])
+        self.check(incoming, ("publish", subject))
         pattern = next((it for it in (await self._schema())["events"] if _matches(it, subject)), "")
-        options = {"key": asked.query.key, "id": asked.idempotency_key or None, "durable": asked.query.durable}
-        published = await self._node.publish(subject, await self._typed("events", pattern, asked.body), **options)
+        options = {"key": incoming.query.key, "id": incoming.idempotency_key or None, "durable": incoming.query.durable}
+        published = await self._node.publish(
+            subject, await self._convert_body("events", pattern, incoming.body), **options
+        )
         return {"duplicate": getattr(published, "duplicate", False)}
 
-    async def subscribe(self, asked: GatewayRequest) -> Events:
-        self.check(asked, ("subscribe", pattern := valid_pattern(asked.path["name"])))
+    async def subscribe(self, incoming: GatewayRequest) -> Events:
+        self.check(incoming, ("subscribe", pattern := valid_pattern(incoming.path["name"])))
         async with await self._node.subscribe(pattern, policy="drop_oldest") as events:
             yield "ready", None
             async for event in events:
@@ -218,103 +225,103 @@ class GatewayOperations:
                 else:
                     yield "message", {"subject": event.subject, "payload": event.payload}
 
-    async def fetch_task(self, asked: GatewayRequest) -> dict[str, Any] | None:
-        name = TASK_PREFIX + valid_task_name(asked.path["name"])
-        self.check(asked, ("serve", name))
-        options = {"slots": _SLOTS, **_body_as(asked, dict[str, Any])}
+    async def fetch_task(self, incoming: GatewayRequest) -> dict[str, Any] | None:
+        name = TASK_PREFIX + valid_task_name(incoming.path["name"])
+        self.check(incoming, ("serve", name))
+        options = {"slots": _SLOTS, **_body_as(incoming, dict[str, Any])}
         if options.get("packed"):
             raise BadRequest("an HTTP worker has no option 'packed'")
-        return await self._fetch(asked, name, options)
+        return await self._fetch(incoming, name, options)
 
-    async def fetch_event(self, asked: GatewayRequest) -> dict[str, Any] | None:
-        options = _body_as(asked, dict[str, Any])
+    async def fetch_event(self, incoming: GatewayRequest) -> dict[str, Any] | None:
+        options = _body_as(incoming, dict[str, Any])
         if not isinstance(pattern := options.get("pattern"), str):
             raise BadRequest("the body has no pattern", hint='send one, such as {"pattern": "orders.>"}')
-        self.check(asked, ("subscribe", valid_pattern(pattern)))
-        return await self._fetch(asked, DURABLE_PREFIX + asked.path["group"], options)
+        self.check(incoming, ("subscribe", valid_pattern(pattern)))
+        return await self._fetch(incoming, DURABLE_PREFIX + incoming.path["group"], options)
 
-    async def _fetch(self, asked: GatewayRequest, name: str, options: dict[str, Any]) -> dict[str, Any] | None:
+    async def _fetch(self, incoming: GatewayRequest, name: str, options: dict[str, Any]) -> dict[str, Any] | None:
         """Long-poll for a run of `name`, and return the leased run's body, or None if no run came in time."""
-        worker = self.workers.worker(name, asked.peer, options)
-        if (leased := await worker.poll(asked.query.wait_s, asked.query.lease_s)) is None:
+        worker = self.workers.worker(name, incoming.peer, options)
+        if (leased := await worker.poll(incoming.query.wait_s, incoming.query.lease_s)) is None:
             return None
         try:
-            asked.requester = asked.identify()
-            self.check(asked)  # the token or the rules may have changed during the wait
+            incoming.requester = incoming.identify()
+            self.check(incoming)  # the token or the rules may have changed during the wait
         except Exception:
-            leased.end(WorkerGone(f"worker {asked.peer} is refused", is_crash=False, is_begun=False))
+            leased.end(WorkerGone(f"worker {incoming.peer} is refused", is_crash=False, is_begun=False))
             raise
-        return {"run": leased.id, "lease_s": leased.lease_s, **leased.shown}
+        return {"run": leased.id, "lease_s": leased.lease_s, **leased.body}
 
-    async def renew(self, asked: GatewayRequest) -> dict[str, bool]:
-        leased = self._leased(asked)
-        if asked.body:
-            progress = msgspec.Raw(pack_value("the progress", _body_as(asked, TaskProgress)))
+    async def renew(self, incoming: GatewayRequest) -> dict[str, bool]:
+        leased = self._leased(incoming)
+        if incoming.body:
+            progress = msgspec.Raw(pack_value("the progress", _body_as(incoming, TaskProgress)))
             if leased.run.on_progress is not None and not leased.is_cancelled:
                 leased.run.on_progress(progress)
         leased.renew()
         return {"cancelled": leased.is_cancelled}
 
-    async def succeed(self, asked: GatewayRequest) -> dict[str, bool]:
+    async def succeed(self, incoming: GatewayRequest) -> dict[str, bool]:
         document = await self._schema()
-        leased = self._leased(asked)
+        leased = self._leased(incoming)
         schema = document["tasks"].get(leased.worker.name.removeprefix(TASK_PREFIX), {}).get("result")
-        leased.end(pack_value("the result", typed(asked.body, schema, document["$defs"])))
+        leased.end(pack_value("the result", from_json(incoming.body, schema, document["$defs"])))
         return {"cancelled": leased.is_cancelled}
 
-    async def fail(self, asked: GatewayRequest) -> dict[str, bool]:
-        leased, failure = self._leased(asked), _body_as(asked, RunFailure)
+    async def fail(self, incoming: GatewayRequest) -> dict[str, bool]:
+        leased, failure = self._leased(incoming), _body_as(incoming, RunFailure)
         details = {"type": "Error", "no_retry": failure.no_retry, "retry_after_s": failure.retry_after_s}
         texts = {"message": failure.message[:_TEXT_MAX], "traceback": failure.traceback[-_TEXT_MAX:]}
         leased.end(from_wire({"code": "remote", **texts, "details": details}))
         return {"cancelled": leased.is_cancelled}
 
-    def _leased(self, asked: GatewayRequest) -> LeasedRun:
+    def _leased(self, incoming: GatewayRequest) -> LeasedRun:
         """Return the requester's leased run that the path names, if the key is still allowed to work on it."""
-        leased = self.workers.find(asked.path["run"], asked.peer)
-        self.check(asked, *filter(None, [leased.worker.rule]))
+        leased = self.workers.find(incoming.path["run"], incoming.peer)
+        self.check(incoming, *filter(None, [leased.worker.rule]))
         return leased
 
-    def _target(self, asked: GatewayRequest) -> str:
+    def _target(self, incoming: GatewayRequest) -> str:
         """Return the call target that the path names, after checking the permission to call it.
 
         fdn's internal service names are rejected, because they would run with the node's permissions.
         """
-        self.check(asked, ("call", valid_name(asked.path["name"].partition("@")[0])))
-        return asked.path["name"]
+        self.check(incoming, ("call", valid_name(incoming.path["name"].partition("@")[0])))
+        return incoming.path["name"]
 
-    def _allowed(self, asked: GatewayRequest, request: _R) -> _R:
+    def _authorize(self, incoming: GatewayRequest, request: _R) -> _R:
         """Check the permission that a task request needs, audit the request if required, and return it."""
         act, subject = request.PERMISSION
-        self.check(asked, (act, subject.format(name=valid_task_name(asked.path["name"]))))
+        self.check(incoming, (act, subject.format(name=valid_task_name(incoming.path["name"]))))
         if self._kernel.audit is not None and is_audited(request.NAME):
             self._kernel.audit(
-                "request allowed", asked.peer, f"{request.NAME}: {' '.join(asked.rules[-1])}", always=True
+                "request allowed", incoming.peer, f"{request.NAME}: {' '.join(incoming.rules[-1])}", always=True
             )
         return request
 
-    async def _typed(self, section: str, name: str, body: Any) -> Any:
+    async def _convert_body(self, section: str, name: str, body: Any) -> Any:
         """Convert a request's body to message form, by the signature of `name`."""
         document = await self._schema()
-        return typed(body, input_of(document[section].get(name, {}), body), document["$defs"])
+        return from_json(body, input_of(document[section].get(name, {}), body), document["$defs"])
 
-    def _shown(self, section: str, name: str, result: Any) -> Any:
+    def _convert_result(self, section: str, name: str, result: Any) -> Any:
         """Prepare a result for JSON, and warn if its signature contains a secret."""
         if (section, name) in self._secrets:
             self._kernel.warnings.warn(SECRET_IN_ANSWER, f"the result of {name}", "the gateway shows a secret's value")
         if not self._has_base64:
             return result
-        return shown(result, self._document[section].get(name, {}).get("result"), self._document["$defs"])
+        return base64_as_text(result, self._document[section].get(name, {}).get("result"), self._document["$defs"])
 
     async def _schema(self) -> Schema:
         """Return the cluster's signatures, and fetch them first if a member has started since the last fetch.
 
         If some signatures are missing, the fetch is retried periodically. A retry delays only the request that runs it.
         """
-        if self._is_stale() and not (self._retry_at is not None and self._describing.locked()):
-            async with self._describing:
+        if self._is_stale() and not (self._retry_at is not None and self._fetch_lock.locked()):
+            async with self._fetch_lock:
                 if self._is_stale():
-                    await self._describe()
+                    await self._fetch_signatures()
         return self._document
 
     def _members(self) -> set[tuple[str, int]]:
@@ -324,7 +331,7 @@ class GatewayOperations:
         is_due = self._retry_at is not None and self._retry_at <= self._kernel.loop.time()
         return is_due or not self._members() <= self._described
 
-    async def _describe(self) -> None:
+    async def _fetch_signatures(self) -> None:
         members = self._members()
         try:
             found = await self._kernel.parts.respond("schema", DescribeCluster())
@@ -347,9 +354,9 @@ class GatewayOperations:
         self._retry_at = self._kernel.loop.time() + _SCHEMA_RETRY_S if missing else None
 
 
-def _body_as(asked: GatewayRequest, kind: type[_B]) -> _B:
+def _body_as(incoming: GatewayRequest, kind: type[_B]) -> _B:
     try:
-        return msgspec.msgpack.decode(pack_value("the body", {} if asked.body is None else asked.body), type=kind)
+        return msgspec.msgpack.decode(pack_value("the body", {} if incoming.body is None else incoming.body), type=kind)
     except ValueError as error:
         raise BadRequest(f"the body does not fit: {error}") from None
 

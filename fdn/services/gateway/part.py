@@ -5,12 +5,12 @@ import logging
 from collections.abc import Iterator
 
 from fdn.errors import ConfigError
-from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
 from fdn.services.gateway.server import GatewayServer
 from fdn.services.gateway.tokens import GatewayTokens
 from fdn.services.http.ports import open_first_free
 from fdn.values.addresses import parse_listen
+from fdn.warnings.problems import Problem
 
 __all__ = ("GatewayPart", "GatewayStats")
 
@@ -73,7 +73,7 @@ class GatewayPart(Part):
     def stats(self) -> GatewayStats:
         if self._server is None:
             return GatewayStats("", 0, {})
-        answered = {str(status): count for status, count in sorted(self._server.answered.items())}
+        answered = {str(status): count for status, count in sorted(self._server.status_counts.items())}
         return GatewayStats(self._server.listener.address, self.unfinished(), answered)
 
     def problems(self) -> Iterator[Problem]:

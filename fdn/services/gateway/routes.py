@@ -13,24 +13,24 @@ from fdn.errors import BadRequest, NotFound
 __all__ = ("ROUTES", "GatewayRoute", "RunFailure", "find_route", "read_query")
 
 
-class _Nothing(msgspec.Struct):
+class _NoQuery(msgspec.Struct):
     pass
 
 
-class _Timed(msgspec.Struct):
+class _TimeoutQuery(msgspec.Struct):
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] | None = None
 
 
-class _Waiting(msgspec.Struct):
+class _WaitQuery(msgspec.Struct):
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
 
 
-class _Polling(msgspec.Struct):
+class _PollQuery(msgspec.Struct):
     wait_s: Annotated[float, msgspec.Meta(ge=0.1, le=60)] = 30.0
     lease_s: Annotated[float, msgspec.Meta(ge=0.1, le=3600)] = 30.0
 
 
-class _Publishing(msgspec.Struct):
+class _PublishQuery(msgspec.Struct):
     key: Annotated[str, msgspec.Meta(min_length=1, max_length=256)] | None = None
     durable: bool = False
 
@@ -38,7 +38,7 @@ class _Publishing(msgspec.Struct):
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 
 
-class _Submitting(msgspec.Struct):
+class _SubmitQuery(msgspec.Struct):
     """The query parameters of a task submission, which are fields of `NewTask`."""
 
     after_s: _Seconds = 0.0
@@ -80,7 +80,7 @@ class GatewayRoute(NamedTuple):
     path: str
     summary: str
     section: str = ""
-    query: type[msgspec.Struct] = _Nothing
+    query: type[msgspec.Struct] = _NoQuery
     status: int = 200
     is_idempotent: bool = False
     streams: bool = False
@@ -91,22 +91,32 @@ class GatewayRoute(NamedTuple):
 _TASK: Final = "/v1/tasks/{name}/{id}"
 ROUTES: Final = (
     GatewayRoute("describe", "GET", "/openapi.json", "Describe this gateway."),
-    GatewayRoute("call", "POST", "/v1/calls/{name}", "Call a service.", "services", _Timed),
-    GatewayRoute("stream", "POST", "/v1/calls/{name}/items", "Read a streamed reply.", "streams", _Timed, streams=True),
-    GatewayRoute("submit", "POST", "/v1/tasks/{name}", "Store a task.", "tasks", _Submitting, 202, is_idempotent=True),
-    GatewayRoute("get", "GET", _TASK, "Read a task with its result.", "tasks", _Waiting),
+    GatewayRoute("call", "POST", "/v1/calls/{name}", "Call a service.", "services", _TimeoutQuery),
+    GatewayRoute(
+        "stream", "POST", "/v1/calls/{name}/items", "Read a streamed reply.", "streams", _TimeoutQuery, streams=True
+    ),
+    GatewayRoute("submit", "POST", "/v1/tasks/{name}", "Store a task.", "tasks", _SubmitQuery, 202, is_idempotent=True),
+    GatewayRoute("get", "GET", _TASK, "Read a task with its result.", "tasks", _WaitQuery),
     GatewayRoute("cancel", "DELETE", _TASK, "Cancel a task."),
     GatewayRoute("follow", "GET", f"{_TASK}/events", "Follow a task's progress until its end.", streams=True),
     GatewayRoute("signal", "POST", f"{_TASK}/signals/{{signal}}", "Signal a workflow.", status=202, is_idempotent=True),
     GatewayRoute(
-        "actor", "POST", "/v1/actors/{name}/{key}/{method}", "Call an actor.", "actors", _Timed, is_idempotent=True
+        "actor",
+        "POST",
+        "/v1/actors/{name}/{key}/{method}",
+        "Call an actor.",
+        "actors",
+        _TimeoutQuery,
+        is_idempotent=True,
     ),
     GatewayRoute(
-        "publish", "POST", "/v1/events/{name}", "Publish an event.", "events", _Publishing, 202, is_idempotent=True
+        "publish", "POST", "/v1/events/{name}", "Publish an event.", "events", _PublishQuery, 202, is_idempotent=True
     ),
     GatewayRoute("subscribe", "GET", "/v1/events/{name}", "Read the events of a subject or pattern.", streams=True),
-    GatewayRoute("fetch_task", "POST", "/v1/workers/tasks/{name}", "Wait for a task.", query=_Polling, polls=True),
-    GatewayRoute("fetch_event", "POST", "/v1/workers/events/{group}", "Wait for an event.", query=_Polling, polls=True),
+    GatewayRoute("fetch_task", "POST", "/v1/workers/tasks/{name}", "Wait for a task.", query=_PollQuery, polls=True),
+    GatewayRoute(
+        "fetch_event", "POST", "/v1/workers/events/{group}", "Wait for an event.", query=_PollQuery, polls=True
+    ),
     GatewayRoute("renew", "POST", "/v1/runs/{run}/lease", "Renew a run's lease, and report progress.", reports=True),
     GatewayRoute("succeed", "POST", "/v1/runs/{run}/result", "End a run with its result.", reports=True),
     GatewayRoute("fail", "POST", "/v1/runs/{run}/error", "End a run with an error.", reports=True),

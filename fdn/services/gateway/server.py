@@ -13,10 +13,10 @@ import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from fdn.background import as_future, cancel_all
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
+from fdn.scopes.background import as_future, cancel_all
 from fdn.scopes.tracing import trace
-from fdn.services.gateway.bodies import read_json, write_answer, write_json
+from fdn.services.gateway.bodies import read_json, write_json, write_reply
 from fdn.services.gateway.operations import Events, GatewayOperations, GatewayRequest
 from fdn.services.gateway.routes import GatewayRoute, find_route, read_query
 from fdn.services.gateway.settings import GatewaySettings
@@ -24,7 +24,7 @@ from fdn.services.gateway.tokens import GatewayTokens
 from fdn.services.http.listener import HttpListener, is_this_machine
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("GatewayServer",)
 
@@ -61,13 +61,13 @@ class GatewayServer:
     """Serves the gateway's HTTP requests on the user's event loop.
 
     Attributes:
-        answered: The number of responses, by status.
+        status_counts: The number of responses, by status.
         open: The task of each request in flight, with its route.
     """
 
     def __init__(self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None) -> None:
         self.listener = HttpListener(
-            self._answer,
+            self._handle,
             "gateway.listen",
             connections_max=settings.connections_max,
             evicts_idle=True,
@@ -76,14 +76,14 @@ class GatewayServer:
             keepalive_timeout=_KEEPALIVE_S,
             lingering_time=settings.io_timeout_s,
         )
-        self.answered: dict[int, int] = {}
+        self.status_counts: dict[int, int] = {}
         self.open: dict[asyncio.Task[Any], GatewayRoute] = {}
         self._kernel = kernel
         self._settings = settings
         self._tokens = tokens
         self._operations = GatewayOperations(kernel, has_tokens=tokens is not None)
         # open requests by `is_long` and requester
-        self._held: collections.Counter[tuple[bool, str]] = collections.Counter()
+        self._open_counts: collections.Counter[tuple[bool, str]] = collections.Counter()
 
     async def drain(self) -> None:
         """Cancel the reads and polls, which clients can retry elsewhere, and wait for the other requests."""
@@ -98,7 +98,7 @@ class GatewayServer:
         await self.listener.close()
         await self._operations.workers.close()
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
         if request.transport is not None:
             request.transport.set_write_buffer_limits(0)  # `_send` then waits for the last byte
@@ -117,19 +117,19 @@ class GatewayServer:
         except Exception:
             _log.exception("the gateway has failed to answer a request")
             response = _failure(Error("the gateway has failed", hint="see the node's log"), headers, 500)
-        self.answered[response.status] = self.answered.get(response.status, 0) + 1
+        self.status_counts[response.status] = self.status_counts.get(response.status, 0) + 1
         await self._send(request, response)
         return response
 
-    async def _send(self, request: web.BaseRequest, response: web.StreamResponse, piece: bytes = b"") -> None:
-        """Write `piece` to a response, or finish the response if it is empty.
+    async def _send(self, request: web.BaseRequest, response: web.StreamResponse, chunk: bytes = b"") -> None:
+        """Write `chunk` to a response, or finish the response if it is empty.
 
         Drop a client that does not read in time.
         """
         try:
             async with asyncio.timeout(self._settings.io_timeout_s):
                 await response.prepare(request)
-                await (response.write(piece) if piece else response.write_eof())
+                await (response.write(chunk) if chunk else response.write_eof())
                 await request.writer.drain()
         except TimeoutError:
             if request.transport is not None:
@@ -168,19 +168,19 @@ class GatewayServer:
         query = read_query(route, request.query)
         key = _idempotency_key(request, route)
         is_long = route.streams or route.polls
-        self._check_room(route, is_long, requester)
+        self._check_capacity(route, is_long, requester)
         task = asyncio.current_task()
         assert task is not None
         self.open[task] = route
-        self._held[is_long, requester] += 1
+        self._open_counts[is_long, requester] += 1
         try:
             identify = functools.partial(self._requester, request)
-            asked = GatewayRequest(requester, path, query, await self._body(request), key, identify)
+            incoming = GatewayRequest(requester, path, query, await self._body(request), key, identify)
             parent = request.headers.get("traceparent")
             with trace(parent, request.headers.get("tracestate")) if parent else contextlib.nullcontext():
-                work = getattr(self._operations, route.name)(asked)
+                work = getattr(self._operations, route.name)(incoming)
                 if route.streams:
-                    return await self._send_events(request, asked, work, headers)
+                    return await self._send_events(request, incoming, work, headers)
                 result = await work
             if route.name == "submit":
                 headers["Location"] = f"/v1/tasks/{result['name']}/{urllib.parse.quote(result['id'], '')}"
@@ -188,15 +188,15 @@ class GatewayServer:
             response = (
                 web.Response(status=204, headers=headers)
                 if is_empty
-                else _json(route.status, self._written(asked, result), headers)
+                else _json(route.status, self._encode_result(incoming, result), headers)
             )
             await self._send(request, response)  # a large response counts as an open request until it is sent
             return response
         finally:
             del self.open[task]
-            self._held -= collections.Counter([(is_long, requester)])
+            self._open_counts -= collections.Counter([(is_long, requester)])
 
-    def _check_room(self, route: GatewayRoute, is_long: bool, requester: str) -> None:
+    def _check_capacity(self, route: GatewayRoute, is_long: bool, requester: str) -> None:
         """Refuse a request if the node is not ready, or the limit on open requests or streams is reached.
 
         One token may use the whole limit. Every other token then still gets its equal share, beyond the limit.
@@ -204,9 +204,9 @@ class GatewayServer:
         if not self._kernel.is_ready() and not route.reports:
             raise Unreachable("this node starts or drains", hint="ask another node")
         limit = self._settings.streams_max if is_long else self._settings.requests_max
-        count = sum(held for (kind, _), held in self._held.items() if kind == is_long)
+        count = sum(held for (kind, _), held in self._open_counts.items() if kind == is_long)
         share = math.ceil(limit / (1 if self._tokens is None else self._tokens.name_count))
-        if count >= limit and self._held[is_long, requester] >= share:
+        if count >= limit and self._open_counts[is_long, requester] >= share:
             if is_long:
                 raise Overloaded(f"{count} streams and polls are open (gateway.streams_max)")
             raise Overloaded(f"{count} requests are under way (gateway.requests_max)")
@@ -235,13 +235,13 @@ class GatewayServer:
             raise BadRequest("the body's framing is broken") from None
         return read_json(bytes(body), self._settings.nesting_max)
 
-    def _written(self, asked: GatewayRequest, value: Any) -> msgspec.Raw:
+    def _encode_result(self, incoming: GatewayRequest, value: Any) -> msgspec.Raw:
         """Encode a result as JSON, with a warning if a number is lost."""
-        name = asked.path.get("name", "a request")
-        return msgspec.Raw(write_answer(value, self._kernel.warnings.warn, f"the gateway's answer for {name}"))
+        name = incoming.path.get("name", "a request")
+        return msgspec.Raw(write_reply(value, self._kernel.warnings.warn, f"the gateway's answer for {name}"))
 
     async def _send_events(
-        self, request: web.BaseRequest, asked: GatewayRequest, events: Events, headers: dict[str, str]
+        self, request: web.BaseRequest, incoming: GatewayRequest, events: Events, headers: dict[str, str]
     ) -> web.StreamResponse:
         """Send `events` as server-sent events, with heartbeats, and recheck the token and permissions before each.
 
@@ -251,25 +251,25 @@ class GatewayServer:
             headers=headers | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         )
         write = functools.partial(self._send, request, response)
-        coming = as_future(anext(events, None))
+        next_event = as_future(anext(events, None))
         try:
             while True:
-                await asyncio.wait([coming], timeout=_HEARTBEAT_S)
-                asked.requester = asked.identify()
-                self._operations.check(asked)
-                if not coming.done():
+                await asyncio.wait([next_event], timeout=_HEARTBEAT_S)
+                incoming.requester = incoming.identify()
+                self._operations.check(incoming)
+                if not next_event.done():
                     await write(b": alive\n\n")
-                elif (event := coming.result()) is None:
+                elif (event := next_event.result()) is None:
                     return response
                 else:
-                    await write(_event(event[0], self._written(asked, event[1])))
-                    coming = as_future(anext(events, None))
+                    await write(_event(event[0], self._encode_result(incoming, event[1])))
+                    next_event = as_future(anext(events, None))
         except (Error, _Refused) as failure:
             if not response.prepared:
                 raise
             await write(_event("error", _fields(failure.error if isinstance(failure, _Refused) else failure)))
         finally:
-            await cancel_all(coming)
+            await cancel_all(next_event)
             await events.aclose()
         return response
 

@@ -4,8 +4,8 @@ import re
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
-from fdn.settings.checking import check_section
 from fdn.settings.fields import Seconds, duration, within
+from fdn.settings.validation import check_section
 from fdn.values.addresses import parse_listen
 
 __all__ = ("GatewaySettings",)

@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import TaskSet, cancel, cancel_all
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error, NotFound, Overloaded
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
+from fdn.scopes.background import TaskSet, cancel, cancel_all
 from fdn.scopes.context import current_scope
 from fdn.scopes.tracing import traceparent_of
-from fdn.services.gateway.bodies import write_answer
+from fdn.services.gateway.bodies import write_reply
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("LeasedRun", "PollingWorker", "PollingWorkers")
 
-_POLL_S: Final = 1.0  # how long a run waits for a poll before it is given back
+_OFFER_TIMEOUT_S: Final = 1.0  # how long a run waits for a poll before it is given back
 _IDLE_S: Final = 30.0  # a worker leaves after this long without a poll or a run
 
 
@@ -36,7 +36,7 @@ class LeasedRun:
     """One run of a polling worker.
 
     Attributes:
-        shown: The response body for the poll that takes the run.
+        body: The response body for the poll that takes the run.
         outcome: The result as MessagePack, or the error to raise.
         lease_s: The time within which the worker must renew the lease.
         is_cancelled: Whether the run was cancelled, so that its outcome is ignored.
@@ -45,7 +45,7 @@ class LeasedRun:
     id: str
     worker: "PollingWorker"
     run: WorkerRun
-    shown: dict[str, Any]
+    body: dict[str, Any]
     outcome: "asyncio.Future[bytes | Exception]" = dataclasses.field(default_factory=asyncio.Future)
     lease_s: float = 0.0
     is_cancelled: bool = False
@@ -86,7 +86,7 @@ class PollingWorker(RemoteWorker):
         self._changed = asyncio.Event()
         self._leaving: asyncio.TimerHandle | None = None
 
-    def room(self, slots: int) -> int:
+    def capacity(self, slots: int) -> int:
         return min(slots, self.running + max(0, self._polls - len(self._offered)))
 
     async def poll(self, wait_s: float, lease_s: float) -> LeasedRun | None:
@@ -121,7 +121,7 @@ class PollingWorker(RemoteWorker):
     async def run(self, run: WorkerRun) -> bytes:
         """Offer a run to the polls, and wait for the outcome that the HTTP worker reports."""
         try:
-            leased = LeasedRun(id=secrets.token_hex(16), worker=self, run=run, shown=self._shown(run))
+            leased = LeasedRun(id=secrets.token_hex(16), worker=self, run=run, body=self._response_body(run))
         except Error as error:
             run.settle(is_begun=True)
             raise BadRequest(f"an HTTP worker cannot get this run: {error.message}", no_retry=True) from None
@@ -129,14 +129,14 @@ class PollingWorker(RemoteWorker):
         self._workers.leased[leased.id] = leased
         self._offered.append(leased)
         self._changed.set()
-        leased.end_in(_POLL_S, WorkerGone(f"{self.title} does not poll", is_crash=False, is_begun=False))
+        leased.end_in(_OFFER_TIMEOUT_S, WorkerGone(f"{self.title} does not poll", is_crash=False, is_begun=False))
         try:
             outcome = await asyncio.shield(leased.outcome)
         except asyncio.CancelledError:
             if run.begun.done() and not leased.outcome.done():
                 leased.is_cancelled = True
                 self.abandoned[leased] = asyncio.get_running_loop().time()
-                ended = self.start(self._outlast(leased))
+                ended = self.start(self._hold_slot(leased))
                 if run.holding is not None:
                     run.holding.blocked = ended
             raise
@@ -161,7 +161,7 @@ class PollingWorker(RemoteWorker):
         self._workers.forget(self)
         self.on_change()
 
-    def _shown(self, run: WorkerRun) -> dict[str, Any]:
+    def _response_body(self, run: WorkerRun) -> dict[str, Any]:
         """Return the response body that describes a run to the HTTP worker."""
         body: dict[str, Any] = PLAIN.decode(encode_inline(run.body))
         names, args = self._options.get("parameters", ()), body.get("args", ())
@@ -170,9 +170,9 @@ class PollingWorker(RemoteWorker):
         if (scope := current_scope()) is not None and scope.trace_id:
             body["traceparent"] = traceparent_of(scope.trace_id.hex(), scope.span_id.hex(), scope.flags)
         body["headers"] = dict(scope.headers or {}) if scope is not None else {}
-        return {key: msgspec.Raw(write_answer(it, self._workers.warn, self.title)) for key, it in body.items()}
+        return {key: msgspec.Raw(write_reply(it, self._workers.warn, self.title)) for key, it in body.items()}
 
-    async def _outlast(self, leased: LeasedRun) -> None:
+    async def _hold_slot(self, leased: LeasedRun) -> None:
         """Keep a cancelled run's slot until the worker reports, or its lease ends."""
         try:
             await asyncio.shield(leased.outcome)

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-from fdn.handle import Handle
-from fdn.port import Port
 from fdn.services.healing.requests import (
     DisableHealing,
     EnableHealing,
@@ -13,11 +11,13 @@ from fdn.services.healing.requests import (
     ReadHealingHistory,
     ReadHealingPlan,
 )
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
 
 __all__ = ("Healing",)
 
-_PLAN_S: Final = 20.0  # without a majority, the plan waits for the store and for unresponsive members
+_PLAN_TIMEOUT_S: Final = 20.0  # without a majority, the plan waits for the store and for unresponsive members
 
 
 class Healing(Handle):
@@ -26,13 +26,13 @@ class Healing(Handle):
     def __init__(self, port: Port) -> None:
         self._port = port
 
-    async def plan(self, *, timeout: Duration = _PLAN_S) -> HealingPlan:
+    async def plan(self, *, timeout: Duration = _PLAN_TIMEOUT_S) -> HealingPlan:
         """Return what the healer would do now, why, and what should change by when."""
-        return await self._port.ask(ReadHealingPlan(watch=True), timeout)
+        return await self._port.send_request(ReadHealingPlan(watch=True), timeout)
 
     async def history(self, *kinds: str, limit: int = 50) -> HealingHistory:
         """Return what the remedies `kinds`, or all remedies, have done or would have done, the newest first."""
-        return await self._port.ask(ReadHealingHistory(kinds, limit, watch=True))
+        return await self._port.send_request(ReadHealingHistory(kinds, limit, watch=True))
 
     async def enable(self, *kinds: str, why: str = "") -> HealingPolicy:
         """Turn remedies on: `restart`, `rollback`, `repair`, `replace`, `eject`, `drift` or `all`.
@@ -43,7 +43,7 @@ class Healing(Handle):
             BadRequest: No remedy has one of the names.
             NoQuorum: There is no majority.
         """
-        return await self._port.ask(EnableHealing(kinds, why=why))
+        return await self._port.send_request(EnableHealing(kinds, why=why))
 
     async def disable(self, *kinds: str, why: str = "") -> HealingPolicy:
         """Turn remedies off. Without `kinds`, or with `all`, turn every remedy and the dry run off.
@@ -52,4 +52,4 @@ class Healing(Handle):
             BadRequest: No remedy has one of the names.
             NoQuorum: There is no majority.
         """
-        return await self._port.ask(DisableHealing(kinds, why=why))
+        return await self._port.send_request(DisableHealing(kinds, why=why))

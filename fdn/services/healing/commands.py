@@ -6,11 +6,10 @@ from typing import Final
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options, operator_name
 from fdn.cli.output import printable
-from fdn.port import plain
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.healing.requests import (
     DisableHealing,
@@ -21,10 +20,11 @@ from fdn.services.healing.requests import (
     ReadHealingPlan,
 )
 from fdn.services.healing.settings import REMEDY_KINDS, remedy_kinds
+from fdn.system_requests.typed import plain
 
 __all__ = ("command",)
 
-_PLAN_S: Final = 20.0
+_PLAN_TIMEOUT_S: Final = 20.0
 _kinds = click.argument(
     "kinds",
     metavar="[KIND]...",
@@ -50,7 +50,7 @@ def plan(invocation: Invocation, /) -> None:
     The first use starts the dry run, which `fdn heal history` reports. It changes nothing else.
     """
     with connected(invocation) as client:
-        found = ask(client, ReadHealingPlan(watch=True), timeout=max(_PLAN_S, invocation.timeout_s))
+        found = send_request(client, ReadHealingPlan(watch=True), timeout=max(_PLAN_TIMEOUT_S, invocation.timeout_s))
     if invocation.is_json:
         invocation.emit(plain(found))
         return
@@ -72,9 +72,9 @@ def plan(invocation: Invocation, /) -> None:
 @click.pass_obj
 def history(invocation: Invocation, /, limit: int, kinds: tuple[str, ...]) -> None:
     """Show what the healer has done, and what disabled remedies would have done."""
-    asked = ReadHealingHistory(remedy_kinds(kinds), limit, watch=True)
+    query = ReadHealingHistory(remedy_kinds(kinds), limit, watch=True)
     with connected(invocation) as client:
-        found = ask(client, asked)
+        found = send_request(client, query)
     if invocation.is_json:
         invocation.emit(plain(found))
         return
@@ -100,7 +100,7 @@ def enable(invocation: Invocation, /, why: str, kinds: tuple[str, ...]) -> None:
 
     KIND is restart, rollback, repair, replace, eject, drift or all. Without a KIND, only the dry run starts.
     """
-    _switch(invocation, EnableHealing(remedy_kinds(kinds), operator_name(), why))
+    _change_policy(invocation, EnableHealing(remedy_kinds(kinds), operator_name(), why))
 
 
 @examples("fdn heal disable", "fdn heal disable restart --why maintenance")
@@ -114,12 +114,12 @@ def disable(invocation: Invocation, /, why: str, kinds: tuple[str, ...]) -> None
 
     Ejected instances return at once. A restart that has begun goes on.
     """
-    _switch(invocation, DisableHealing(remedy_kinds(kinds), operator_name(), why))
+    _change_policy(invocation, DisableHealing(remedy_kinds(kinds), operator_name(), why))
 
 
-def _switch(invocation: Invocation, request: EnableHealing | DisableHealing) -> None:
+def _change_policy(invocation: Invocation, request: EnableHealing | DisableHealing) -> None:
     with connected(invocation) as client:
-        policy = ask(client, request)
+        policy = send_request(client, request)
     if invocation.is_json:
         invocation.emit(plain(policy))
     else:

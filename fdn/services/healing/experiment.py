@@ -14,7 +14,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from fdn.services.config.comparison import Samples, above, pooled, since
+from fdn.services.config.canary_analysis import Samples, count_above, pooled, samples_since
 from fdn.services.healing.requests import ComparedCalls
 from fdn.services.healing.settings import HealingSettings
 
@@ -22,15 +22,15 @@ __all__ = ("CallGauge", "Readings", "RemedyExperiment", "Unproven", "slow_limit_
 
 Readings: TypeAlias = Mapping[tuple[str, str], Samples]  # cumulative call counters, by a member's name and process
 _Span: TypeAlias = Mapping[str, Samples]  # the calls of each member between two readings
-_LOOK_S: Final = 0.5
-_HOLD_S: Final = (2.0, 4.0)  # range of the random minimum length of a span with the remedy
-_LAST_HOLD_S: Final = 10.0
-_PATIENCE_S: Final = 10.0
+_POLL_S: Final = 0.5
+_TREATMENT_S: Final = (2.0, 4.0)  # range of the random minimum length of a span with the remedy
+_FINAL_TREATMENT_S: Final = 10.0
+_SPAN_TIMEOUT_S: Final = 10.0
 _BASELINE_BAD: Final = 8
-_ENDED_CHANCE: Final = 0.01
+_ENDED_P_VALUE: Final = 0.01
 _CALLS_MIN: Final = 3
 _MORE_ERRORS: Final = 0.05
-_CONTROL_WORTH: Final = 3  # rounds that one recovery is worth if a control group kept failing
+_CONTROL_WEIGHT: Final = 3  # rounds that one recovery is worth if a control group kept failing
 
 
 class Unproven(Exception):
@@ -55,13 +55,13 @@ class CallGauge(NamedTuple):
         found = [(name, span[name]) for span in spans for name in self.nodes if name in nodes and name in span]
         totals = pooled(samples for _, samples in found)
         sides = [totals[key] for it in self.directions if (key := f"{it} {self.service}") in totals]
-        bad = max(((above(it.seconds, self.slow_s) if self.slow_s else it.errors) for it in sides), default=0)
+        bad = max(((count_above(it.seconds, self.slow_s) if self.slow_s else it.errors) for it in sides), default=0)
         calls = max((it.seconds.count - it.errors * bool(self.slow_s) for it in sides), default=0)
         return ComparedCalls(nodes=tuple(sorted({name for name, _ in found})), calls=max(bad, calls), bad=bad)
 
 
 class RemedyExperiment:
-    """One on/off experiment with a remedy. Call `finds_fault` first, and then `prove`.
+    """One on/off experiment with a remedy. Call `measure_baseline` first, and then `prove`.
 
     Args:
         gauges: The calls to measure. The gauge with the best evidence is kept.
@@ -91,40 +91,40 @@ class RemedyExperiment:
         self._treated: set[str] = set()
         self._spans: list[tuple[Sequence[int], _Span]] = []  # each with the suspects for which its nodes had the remedy
         self._limit_s = settings.check_s / 2  # the longest span
-        self._usual: dict[CallGauge, float] = {}  # the baseline: the share of bad calls without the remedy
+        self._baseline: dict[CallGauge, float] = {}  # the baseline: the share of bad calls without the remedy
         self._lag_s = 0.0
         self.suspects: list[int] = []
         self.recoveries = 0
 
-    def sides(self, gauge: CallGauge | None = None) -> tuple[ComparedCalls, ComparedCalls]:
+    def compared_calls(self, gauge: CallGauge | None = None) -> tuple[ComparedCalls, ComparedCalls]:
         """Return the calls with the remedy, and those without it."""
         gauge, wanted = gauge or self._gauges[0], set(self.suspects)
-        remedied = [span for taken, span in self._spans if taken and wanted.issubset(taken)]
-        others = [span for taken, span in self._spans if not (taken and wanted.issubset(taken))]
+        remedied = [span for applied, span in self._spans if applied and wanted.issubset(applied)]
+        others = [span for applied, span in self._spans if not (applied and wanted.issubset(applied))]
         return gauge.tally(remedied, gauge.nodes), gauge.tally(others, gauge.nodes)
 
-    async def finds_fault(self) -> bool:
+    async def measure_baseline(self) -> bool:
         """Measure the baseline without the remedy, choose the treated nodes, and return whether calls are bad."""
         ages_s: dict[int, float] = {}  # for each count of bad calls, the span's age when it was first seen
 
         def has_ended(bad: int, age_s: float) -> bool:
             """Return whether the bad calls all came so early that a lasting fault is improbable."""
-            return bad < _BASELINE_BAD and (ages_s.setdefault(bad, age_s) / age_s) ** bad < _ENDED_CHANCE
+            return bad < _BASELINE_BAD and (ages_s.setdefault(bad, age_s) / age_s) ** bad < _ENDED_P_VALUE
 
         def is_enough(span: _Span, age_s: float) -> bool:
             bad, calls = max((it.bad, it.calls) for it in self._counts(span))
             is_clear = bad >= _CALLS_MIN or (not bad and calls >= _BASELINE_BAD)
-            return has_ended(bad, age_s) or bad >= _BASELINE_BAD or (age_s >= _PATIENCE_S and is_clear)
+            return has_ended(bad, age_s) or bad >= _BASELINE_BAD or (age_s >= _SPAN_TIMEOUT_S and is_clear)
 
         if self._gauges[0].known.bad:  # callers may avoid a bad instance, so new bad calls can be rare
             self._treated.update(self._gauges[0].nodes)
             return True
         began = self._now()
-        span = await self._watch((), _HOLD_S[0], self._settings.check_s, is_enough)
+        span = await self._measure_span((), _TREATMENT_S[0], self._settings.check_s, is_enough)
         if has_ended(bad := max(it.bad for it in self._counts(span)), self._now() - began):
             return False
         gap_s = (self._now() - began) / max(1, bad)  # mean time between two bad calls
-        self._limit_s = min(self._settings.check_s, max(_PATIENCE_S, 2 * _BASELINE_BAD * gap_s))
+        self._limit_s = min(self._settings.check_s, max(_SPAN_TIMEOUT_S, 2 * _BASELINE_BAD * gap_s))
         failing = [gauge for gauge, it in zip(self._gauges, self._counts(span), strict=True) if it.bad >= _CALLS_MIN]
         self._gauges = [_on_failing_nodes(it, span) for it in failing] or self._gauges
         for gauge in sorted(self._gauges, key=lambda it: len(it.nodes)):
@@ -143,42 +143,44 @@ class RemedyExperiment:
             Unproven: No suspect is confirmed as a cause. The caller must switch the remedy off.
         """
         self.suspects = list(rounds)[:1]
-        if len(rounds) == 1 or not (worth := await self._recovers()):
+        if len(rounds) == 1 or not (weight := await self._recovers()):
             self.suspects += sorted(list(rounds)[1:], reverse=True)
-            if not (worth := await self._recovers(may_lag=True)):
-                raise Unproven(self._failure())
+            if not (weight := await self._recovers(may_lag=True)):
+                raise Unproven(self._failure_reason())
         if self._lag_s:  # either the program applies changes late, or an outage has just ended
             self._lag_s = 0.0
             self._lag_s = 0.0 if await self._fails_again(()) else self._settings.effect_s
-            if not (worth := await self._recovers(may_lag=not self._lag_s)):
-                raise Unproven(self._failure())
+            if not (weight := await self._recovers(may_lag=not self._lag_s)):
+                raise Unproven(self._failure_reason())
         proof = dict.fromkeys(self.suspects, -1.0 if self._lag_s else 0.0)  # a late effect is weak evidence
-        while doubted := [it for it in self.suspects if proof[it] < rounds[it]]:
-            tried = min(doubted, key=proof.__getitem__)
+        while unconfirmed := [it for it in self.suspects if proof[it] < rounds[it]]:
+            tried = min(unconfirmed, key=proof.__getitem__)
             rest = [it for it in self.suspects if it != tried]
             if not await self._fails_again(rest):
                 if not rest:
                     raise Unproven("the calls were good without the remedy too")
                 self.suspects = rest
                 continue
-            before, worth = worth, await self._recovers()
-            if not worth:
-                raise Unproven(self._failure())
+            before, weight = weight, await self._recovers()
+            if not weight:
+                raise Unproven(self._failure_reason())
             # with other suspects left, the control group may be failing because of them
-            proof[tried] += min(before, worth, 1.0 if rest else math.inf)
+            proof[tried] += min(before, weight, 1.0 if rest else math.inf)
         self._treated.update(self._gauges[0].nodes)
-        if await self._recovers(is_last=True) < (1.0 if worth in (1.0, _CONTROL_WORTH) else 0.5):
+        if await self._recovers(is_last=True) < (1.0 if weight in (1.0, _CONTROL_WEIGHT) else 0.5):
             raise Unproven("the bad calls did not end with the remedy on all nodes")
         errors = self._gauges[0]._replace(slow_s=0.0)
-        last, usual = errors.tally([self._spans[-1][1]], errors.nodes), self.sides(errors)[1]
+        last, usual = errors.tally([self._spans[-1][1]], errors.nodes), self.compared_calls(errors)[1]
         if self._gauges[0].slow_s and last.bad / last.calls > 2 * usual.bad / usual.calls + _MORE_ERRORS:
             raise Unproven("the calls were faster, and more of them failed")
 
     async def measure_without(self) -> None:
         """Switch the remedy off and count calls, unless the experiment has counted some without the remedy."""
-        if not self.sides()[1].calls:
+        if not self.compared_calls()[1].calls:
             await self._switch((), ())
-            await self._watch((), _HOLD_S[1], _PATIENCE_S, lambda span, age_s: self._counts(span)[0].calls)
+            await self._measure_span(
+                (), _TREATMENT_S[1], _SPAN_TIMEOUT_S, lambda span, age_s: self._counts(span)[0].calls
+            )
 
     async def _recovers(self, *, may_lag: bool = False, is_last: bool = False) -> float:
         """Apply the remedy, and return the weight of the recovery in rounds; 0 if the calls did not recover.
@@ -191,21 +193,21 @@ class RemedyExperiment:
         """
 
         def is_decided(span: _Span, age_s: float) -> bool:
-            states = [self._state(it, span, self._treated, "good") for it in self._gauges]
+            states = [self._classify(it, span, self._treated, "good") for it in self._gauges]
             return "good" in states or all(states)
 
         await self._apply(self.suspects, () if is_last else self._treated)
         due_at = self._now() + self._settings.effect_s
-        hold_s = _LAST_HOLD_S if is_last else self._rng.uniform(*_HOLD_S)
+        hold_s = _FINAL_TREATMENT_S if is_last else self._rng.uniform(*_TREATMENT_S)
         for is_late in (False, True)[: 1 + may_lag]:
             await asyncio.sleep(self._settle_s() + (max(0.0, due_at - self._now()) if is_late else 0.0))
-            span = await self._watch(self.suspects, hold_s, self._limit_s, is_decided)
-            best = max(self._gauges, key=lambda it: (self._worth(it, span), self._usual[it]))
-            if worth := self._worth(best, span):
+            span = await self._measure_span(self.suspects, hold_s, self._limit_s, is_decided)
+            best = max(self._gauges, key=lambda it: (self._weight(it, span), self._baseline[it]))
+            if weight := self._weight(best, span):
                 self._gauges = [best]
                 self.recoveries += 1
                 self._lag_s = self._settings.effect_s if is_late else self._lag_s
-                return worth
+                return weight
             if not is_decided(span, 0.0):
                 break
         return 0.0
@@ -214,72 +216,75 @@ class RemedyExperiment:
         """Apply the remedy only for `rest`, and return whether two spans in a row are bad. One might be a burst."""
 
         def state(span: _Span, age_s: float = 0.0) -> str:
-            return self._state(self._gauges[0], span, self._treated, "bad")
+            return self._classify(self._gauges[0], span, self._treated, "bad")
 
         await self._apply(rest, self._treated)
         await asyncio.sleep(self._settle_s() + self._rng.uniform(0.0, self._lag_s))
         for _ in range(2):
-            if state(await self._watch(rest, self._rng.uniform(_LOOK_S, 3 * _LOOK_S), self._limit_s, state)) != "bad":
+            if (
+                state(await self._measure_span(rest, self._rng.uniform(_POLL_S, 3 * _POLL_S), self._limit_s, state))
+                != "bad"
+            ):
                 return False
         return True
 
-    async def _watch(
-        self, taken: Sequence[int], min_s: float, max_s: float, is_enough: Callable[[_Span, float], object]
+    async def _measure_span(
+        self, applied: Sequence[int], min_s: float, max_s: float, is_enough: Callable[[_Span, float], object]
     ) -> _Span:
         """Measure and record one span. It lasts at least `min_s`, and ends at `max_s` or when `is_enough` holds.
 
-        `taken` are the suspects for which the treated nodes have the remedy meanwhile.
+        `applied` are the suspects for which the treated nodes have the remedy meanwhile.
         """
         before, began = await self._read(), self._now()
         await asyncio.sleep(min_s)
         while True:
-            span = {key[0]: since(it, before[key]) for key, it in (await self._read()).items() if key in before}
+            span = {key[0]: samples_since(it, before[key]) for key, it in (await self._read()).items() if key in before}
             if is_enough(span, self._now() - began) or self._now() - began >= max_s:
                 break
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         self._spans.append(((), {name: it for name, it in span.items() if name not in self._treated}))
-        self._spans.append((tuple(taken), {name: it for name, it in span.items() if name in self._treated}))
+        self._spans.append((tuple(applied), {name: it for name, it in span.items() if name in self._treated}))
         return span
 
     def _counts(self, span: _Span) -> list[ComparedCalls]:
         return [it.tally([span], it.nodes) for it in self._gauges]
 
-    def _state(self, gauge: CallGauge, span: _Span, nodes: Collection[str], expected: str) -> str:
+    def _classify(self, gauge: CallGauge, span: _Span, nodes: Collection[str], expected: str) -> str:
         """Classify a span as `good` or `bad`, or return "" if undecided. The unexpected result needs more calls."""
-        seen, usual = gauge.tally([span], nodes), self._usual[gauge]
+        seen, usual = gauge.tally([span], nodes), self._baseline[gauge]
         if seen.bad >= max(2 if expected == "bad" else 4, seen.calls * usual / 2):
             return "bad"
         is_rare = seen.calls >= _CALLS_MIN * (1 if expected == "good" else 2) and seen.bad <= seen.calls * usual / 3
-        return "good" if is_rare and _chance(seen, usual) < (0.02 if expected == "good" else 0.002) else ""
+        return "good" if is_rare and _chernoff_bound(seen, usual) < (0.02 if expected == "good" else 0.002) else ""
 
-    def _worth(self, gauge: CallGauge, span: _Span) -> float:
+    def _weight(self, gauge: CallGauge, span: _Span) -> float:
         """Return a span's weight in rounds: 0 unless the treated nodes recovered and the control group did not."""
-        control = self._state(gauge, span, set(gauge.nodes) - self._treated, "bad")
-        if control == "good" or self._state(gauge, span, self._treated, "good") != "good":
+        control = self._classify(gauge, span, set(gauge.nodes) - self._treated, "bad")
+        if control == "good" or self._classify(gauge, span, self._treated, "good") != "good":
             return 0.0
         seen = gauge.tally([span], self._treated)
-        is_clean = seen.bad <= seen.calls * self._usual[gauge] / 20
-        return (_CONTROL_WORTH if control else 1) * (1.0 if is_clean else 0.5)
+        is_clean = seen.bad <= seen.calls * self._baseline[gauge] / 20
+        return (_CONTROL_WEIGHT if control else 1) * (1.0 if is_clean else 0.5)
 
     async def _apply(self, suspects: Sequence[int], nodes: Collection[str]) -> None:
         """Update each gauge's baseline, and switch the remedy."""
         for gauge in self._gauges:
-            usual = gauge.tally((span for taken, span in self._spans if not taken), gauge.nodes)
-            self._usual[gauge] = (usual.bad + gauge.known.bad) / (usual.calls + gauge.known.calls)
+            usual = gauge.tally((span for applied, span in self._spans if not applied), gauge.nodes)
+            self._baseline[gauge] = (usual.bad + gauge.known.bad) / (usual.calls + gauge.known.calls)
         await self._switch(suspects, nodes)
 
     def _settle_s(self) -> float:
         """Return the time for a switch to propagate, and for the calls in flight to end."""
         totals = pooled(samples for _, span in self._spans for samples in span.values())
         longest_s = max(it.seconds.quantile(0.99) or 0.0 for it in totals.values()) if totals else 0.0
-        return self._lag_s + _LOOK_S / 2 + min(longest_s, self._settings.check_s / 2)
+        return self._lag_s + _POLL_S / 2 + min(longest_s, self._settings.check_s / 2)
 
-    def _failure(self) -> str:
+    def _failure_reason(self) -> str:
         """Return the reason why the last span did not count as a recovery."""
         gauge, span = self._gauges[0], self._spans[-1][1]
         if gauge.tally([span], self._treated).calls < _CALLS_MIN:
             return "too few calls were measured"
-        if self._state(gauge, span, self._treated, "good") == "good":
+        if self._classify(gauge, span, self._treated, "good") == "good":
             return "the other nodes recovered too"
         return "the calls did not recover in time"
 
@@ -298,7 +303,7 @@ def _on_failing_nodes(gauge: CallGauge, span: _Span) -> CallGauge:
     return gauge._replace(nodes=tuple(failing))
 
 
-def _chance(seen: ComparedCalls, share: float) -> float:
+def _chernoff_bound(seen: ComparedCalls, share: float) -> float:
     """Return the Chernoff bound on the probability of so few bad calls, if `share` of all calls are bad."""
     share, found = min(0.9, share), seen.bad / seen.calls
     surprise = (seen.calls - seen.bad) * math.log((1 - found) / (1 - share))

@@ -12,37 +12,37 @@ from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
-from fdn.background import start_task, stop_task
 from fdn.errors import Error
-from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.trends import rough_duration
+from fdn.scopes.background import start_task, stop_task
 from fdn.services.alerts.requests import ListProblems
-from fdn.services.healing.planning import VERBS, Situation, halt_problem, news_of, plan_of
+from fdn.services.healing.healing_store import HealingRecords, HealingStore
+from fdn.services.healing.planning import OUTCOME_TEXTS, Situation, action_reports, halt_problem, plan_of
 from fdn.services.healing.remedy import AUTHOR, Remedy
-from fdn.services.healing.requests import CarryOut, HealingAction, HealingPlan, HealingPolicy, HealingStep
+from fdn.services.healing.requests import ExecuteHealingAction, HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.sensors import DriftSensor, config_tree
-from fdn.services.healing.service_remedies import ComparingRemedy, RollbackRemedy
+from fdn.services.healing.service_remedies import ExperimentRemedy, RollbackRemedy
 from fdn.services.healing.settings import HealingSettings
-from fdn.services.healing.store import HealingRows, HealingStore
+from fdn.warnings.problems import Problem
 
 __all__ = ("HealingLoop",)
 
 _log = logging.getLogger(__name__)
 _STATUSES: Final = ("dead", "left", "suspect", "alive")  # among members with one name, the later status wins
-_LIST_S: Final = 3.0
-_ORDER_S: Final = 10.0
-_EVIDENCE_S: Final = 10.0  # a round that took longer than this decides nothing, because its evidence is stale
+_LIST_WAIT_S: Final = 3.0
+_DISPATCH_TIMEOUT_S: Final = 10.0
+_EVIDENCE_AGE_MAX_S: Final = 10.0  # a round that took longer than this decides nothing, because its evidence is stale
 _STEPS_MAX: Final = 50
-_WATCHED_MAX: Final = 10
+_DRY_RUNS_MAX: Final = 10
 _ATTEMPTS: Final = 3
 _TURNED_OFF: Final = "the remedy was turned off"
 # `healing_stopped` is reported for this much longer, so that the notifier sees a short stop
-_HALT_LASTS_S: Final = 15.0
+_HALT_LINGER_S: Final = 15.0
 
 
 class HealingLoop:
-    """The healer's logic. Any node can plan, but only the node for which `decides` returns true acts."""
+    """The healer's logic. Any node can plan, but only the node for which `is_healer` returns true acts."""
 
     def __init__(
         self,
@@ -50,15 +50,15 @@ class HealingLoop:
         settings: HealingSettings,
         store: HealingStore,
         remedies: Mapping[str, Remedy],
-        decides: Callable[[], bool],
+        is_healer: Callable[[], bool],
     ) -> None:
         self._part = part
         self._kernel = part.kernel
         self._settings = settings
         self._store = store
         self._remedies = remedies
-        self._decides = decides
-        self._ordered = (0, "")  # number and outcome of the last action that this node dispatched
+        self._is_healer = is_healer
+        self._dispatched = (0, "")  # number and outcome of the last action that this node dispatched
         self._experiment: asyncio.Task[HealingAction] | None = None  # the experiment of that action
         self._halt: tuple[Problem | None, float] = None, 0.0  # the `healing_stopped` problem, and when it was last seen
         self._actions: Sequence[HealingAction] = ()  # the ledger as this node last read or wrote it
@@ -67,16 +67,16 @@ class HealingLoop:
     def problems(self) -> Iterator[Problem]:
         """Yield `healing_stopped`, and the actions' recent state changes for the alert outputs."""
         (halt, seen_at), now = self._halt, self._kernel.wall()
-        if halt is not None and self._decides() and now - seen_at < _HALT_LASTS_S + self._settings.interval_s:
+        if halt is not None and self._is_healer() and now - seen_at < _HALT_LINGER_S + self._settings.interval_s:
             yield halt
         tree = config_tree(self._kernel)
         trial = None if tree is None else tree.saved.state.head.trial
-        yield from news_of(self._actions, now, has_trial=trial is not None and trial.is_healers)
+        yield from action_reports(self._actions, now, has_trial=trial is not None and trial.is_by_healer)
 
-    async def observe(self, rows: HealingRows, *, has_majority: bool = True) -> Situation:
+    async def observe(self, records: HealingRecords, *, has_majority: bool = True) -> Situation:
         """Read the list of problems, and combine it with the view and the stored state into a `Situation`."""
-        asked, control = ListProblems(_LIST_S, by_spell=True), self._kernel.control
-        found = asked.read_answer(await control.requests.answer_here(asked.NAME, asked.to_payload()))
+        query, control = ListProblems(_LIST_WAIT_S, by_spell=True), self._kernel.control
+        found = query.read_reply(await control.requests.handle_locally(query.NAME, query.to_payload()))
         tree = config_tree(self._kernel)
         members = {
             it.name: it for it in sorted(control.last_view.members.values(), key=lambda it: _STATUSES.index(it.status))
@@ -86,8 +86,8 @@ class HealingLoop:
             problems={it.id: it for it in found},
             missing=frozenset(found.missing if found.collected_at else members),
             members={name: it for name, it in members.items() if it.status != "left"},
-            policy=rows.policy or HealingPolicy(),
-            actions=rows.actions,
+            policy=records.policy or HealingPolicy(),
+            actions=records.actions,
             has_majority=has_majority,
             collected_at=found.collected_at,
             release=0 if tree is None else tree.saved.state.head.stable.number,
@@ -95,7 +95,7 @@ class HealingLoop:
 
     async def plan(self, situation: Situation) -> HealingPlan:
         """Collect each remedy's steps, and apply the shared limits."""
-        steps = [step for remedy in self._remedies.values() for step in await remedy.precondition(situation)]
+        steps = [step for remedy in self._remedies.values() for step in await remedy.propose_steps(situation)]
         return plan_of(steps[:_STEPS_MAX], situation, self._settings)
 
     async def round(self) -> None:
@@ -104,33 +104,35 @@ class HealingLoop:
         Raises:
             Error: There is no majority.
         """
-        rows = await self._store.read()
-        self._actions = rows.actions
-        await self.drift.measure(at_once=any(it.remedy == "drift" and it.outcome == "running" for it in rows.actions))
-        situation = await self.observe(rows)
-        actions = [it if it.ended_at else self._judged(it, situation) for it in rows.actions]
+        records = await self._store.read()
+        self._actions = records.actions
+        await self.drift.measure(
+            at_once=any(it.remedy == "drift" and it.outcome == "running" for it in records.actions)
+        )
+        situation = await self.observe(records)
+        actions = [it if it.ended_at else self._with_outcome(it, situation) for it in records.actions]
         for index, action in enumerate(actions):
-            if action.outcome in ("helped", "right") and action in rows.actions:
+            if action.outcome in ("helped", "right") and action in records.actions:
                 actions[index] = await self._revised(action, replace(situation, actions=actions))
         situation = replace(situation, actions=actions)
         plan = await self.plan(situation)
         if (halt := halt_problem(plan)) is not None:
             self._halt = halt, situation.now
         if situation.policy.watching:
-            actions = [*actions, *self._begun(plan, situation)]
-        if not self._decides() or self._kernel.wall() - situation.now > _EVIDENCE_S:
+            actions = [*actions, *self._new_actions(plan, situation)]
+        if not self._is_healer() or self._kernel.wall() - situation.now > _EVIDENCE_AGE_MAX_S:
             return
         running = next((it for it in actions if it.enabled and not it.ended_at), None)
-        is_due = running is not None and (running.number, running.outcome) != self._ordered
-        if (actions != list(rows.actions) or is_due) and await self._store.write(rows, actions):
+        is_due = running is not None and (running.number, running.outcome) != self._dispatched
+        if (actions != list(records.actions) or is_due) and await self._store.write(records, actions):
             self._actions = actions
             for action in actions:
-                if action not in rows.actions:
-                    self._note(action)
+                if action not in records.actions:
+                    self._log_action(action)
             if running is None or is_due:
                 await self.end_experiment()
             if running is not None and is_due:
-                await self._order(running, situation, is_repeat=running in rows.actions)
+                await self._dispatch(running, situation, is_retry=running in records.actions)
 
     async def stop_disabled(self) -> None:
         """End the open actions of the remedies that are disabled.
@@ -141,18 +143,18 @@ class HealingLoop:
             Error: There is no majority.
         """
         for _ in range(_ATTEMPTS):
-            rows = await self._store.read()
-            policy, now = rows.policy or HealingPolicy(), self._kernel.wall()
+            records = await self._store.read()
+            policy, now = records.policy or HealingPolicy(), self._kernel.wall()
             stopped = {
                 it.number: replace(it, outcome="stopped", result=_TURNED_OFF, ended_at=now)
-                for it in rows.actions
+                for it in records.actions
                 if not it.ended_at and _is_turned_off(it, policy)
             }
-            actions = [stopped.get(it.number, it) for it in rows.actions]
-            if not stopped or await self._store.write(rows, actions):
+            actions = [stopped.get(it.number, it) for it in records.actions]
+            if not stopped or await self._store.write(records, actions):
                 self._actions = actions
                 for action in stopped.values():
-                    self._note(action)
+                    self._log_action(action)
                     if action.enabled and isinstance(remedy := self._remedies.get(action.remedy), RollbackRemedy):
                         await remedy.end_trial(_TURNED_OFF)
                 return
@@ -162,7 +164,7 @@ class HealingLoop:
         task, self._experiment = self._experiment, None
         await stop_task(task)
 
-    def _begun(self, plan: HealingPlan, situation: Situation) -> list[HealingAction]:
+    def _new_actions(self, plan: HealingPlan, situation: Situation) -> list[HealingAction]:
         """Return the new actions: the first enabled step that may run, and the dry-run steps not yet recorded."""
 
         def is_recorded(step: HealingStep) -> bool:
@@ -170,9 +172,9 @@ class HealingLoop:
             return any(not it.enabled and (not it.ended_at or it.at >= step.since) for it in same)
 
         ready = [it for it in plan if not it.obstacle]
-        room = max(0, _WATCHED_MAX - sum(it.outcome == "watching" for it in situation.actions))
+        capacity = max(0, _DRY_RUNS_MAX - sum(it.outcome == "watching" for it in situation.actions))
         steps = [it for it in ready if it.enabled][:1] + [it for it in ready if not it.enabled and not is_recorded(it)][
-            :room
+            :capacity
         ]
         first, me = max((it.number for it in situation.actions), default=0) + 1, self._kernel.identity.name
         return [
@@ -182,7 +184,7 @@ class HealingLoop:
             for number, it in enumerate(steps, first)
         ]
 
-    def _judged(self, action: HealingAction, situation: Situation) -> HealingAction:
+    def _with_outcome(self, action: HealingAction, situation: Situation) -> HealingAction:
         """Return an open action with the outcome that the situation shows, or unchanged if it shows none yet."""
         age_s, remedy = situation.now - action.at, self._remedies.get(action.remedy)
 
@@ -200,16 +202,16 @@ class HealingLoop:
             is_right = age_s >= self._settings.right_after_s
             return ended("right", f"the problem was still there after {rough_duration(age_s)}") if is_right else action
         if action.outcome == "undoing":
-            return ended("undone", action.result) if self._ordered == (action.number, "undoing") else action
+            return ended("undone", action.result) if self._dispatched == (action.number, "undoing") else action
         if event := remedy.obsolete(action, situation):
             return ended("stopped", f"{event} after {rough_duration(age_s)}")
-        if isinstance(remedy, ComparingRemedy):
+        if isinstance(remedy, ExperimentRemedy):
             task = self._experiment
-            if task is None or not task.done() or self._ordered[0] != action.number:
+            if task is None or not task.done() or self._dispatched[0] != action.number:
                 return action
             return replace(task.result(), ended_at=0.0 if task.result().outcome == "undoing" else situation.now)
-        has_helped, limit_s = remedy.check(action, situation), self._settings.check_s
-        if has_helped and age_s > limit_s + self._settings.interval_s + _EVIDENCE_S:
+        has_helped, limit_s = remedy.has_helped(action, situation), self._settings.check_s
+        if has_helped and age_s > limit_s + self._settings.interval_s + _EVIDENCE_AGE_MAX_S:
             return ended("stopped", f"no healer looked in time, and the problem was gone after {rough_duration(age_s)}")
         if has_helped:
             return ended("helped", f"{action.expect}, confirmed after {rough_duration(age_s)}")
@@ -238,48 +240,48 @@ class HealingLoop:
             return replace(action, outcome="undoing", result=result, ended_at=0.0, revised_at=now)
         return replace(action, outcome="failed", result=result, revised_at=now)
 
-    async def _order(self, action: HealingAction, situation: Situation, *, is_repeat: bool) -> None:
-        """Start the action's experiment, or send `CarryOut` to the nodes that execute the action.
+    async def _dispatch(self, action: HealingAction, situation: Situation, *, is_retry: bool) -> None:
+        """Start the action's experiment, or send `ExecuteHealingAction` to the nodes that execute the action.
 
-        A refusal of the first request, or of an undo, fails the action. If a node does not reply, the remedy's `check`
-        decides later.
+        A refusal of the first request, or of an undo, fails the action. If a node does not reply, the remedy's
+        `has_helped` decides later.
 
         Args:
-            is_repeat: Whether the ledger already had the action in this state, so that it may have been sent before.
+            is_retry: Whether the ledger already had the action in this state, so that it may have been sent before.
         """
-        self._ordered, remedy = (action.number, action.outcome), self._remedies[action.remedy]
-        if isinstance(remedy, ComparingRemedy) and action.outcome == "running":
-            self._experiment = start_task(remedy.compare(action, situation), name="fdn-healing")
+        self._dispatched, remedy = (action.number, action.outcome), self._remedies[action.remedy]
+        if isinstance(remedy, ExperimentRemedy) and action.outcome == "running":
+            self._experiment = start_task(remedy.run_experiment(action, situation), name="fdn-healing")
             return
-        if not (actors := remedy.actors(action, situation)):
+        if not (executors := remedy.executors(action, situation)):
             return
-        order = CarryOut(action.number, self._kernel.identity.node, action.outcome == "undoing")
-        asked = await self._part.ask_all(order, members=actors, timeout_s=_ORDER_S)
-        refusal = asked.missing.get(action.node if action.node in actors else actors[0])
+        request = ExecuteHealingAction(action.number, self._kernel.identity.node, action.outcome == "undoing")
+        asked = await self._part.ask_all(request, members=executors, timeout_s=_DISPATCH_TIMEOUT_S)
+        refusal = asked.missing.get(action.node if action.node in executors else executors[0])
         if (
             refusal is None
             or refusal.reason not in ("failed", "denied")
-            or (asked.answered and action.node not in actors)
+            or (asked.answered and action.node not in executors)
         ):
             return
-        if is_repeat and not order.undo:
+        if is_retry and not request.undo:
             return
-        result = f"{action.result}, and the undo failed: " * order.undo + refusal.detail[:300]
+        result = f"{action.result}, and the undo failed: " * request.undo + refusal.detail[:300]
         failed = replace(action, outcome="failed", result=result, ended_at=self._kernel.wall())
         with contextlib.suppress(Error):
-            rows = await self._store.read()
-            if action in rows.actions and await self._store.write(
-                rows, [failed if it == action else it for it in rows.actions]
+            records = await self._store.read()
+            if action in records.actions and await self._store.write(
+                records, [failed if it == action else it for it in records.actions]
             ):
-                self._note(failed)
+                self._log_action(failed)
 
-    def _note(self, action: HealingAction) -> None:
+    def _log_action(self, action: HealingAction) -> None:
         """Write an action's new state to the log and the journal."""
-        text = f"action {action.number} {VERBS[action.outcome]}: {action.action}"
+        text = f"action {action.number} {OUTCOME_TEXTS[action.outcome]}: {action.action}"
         cause = action.result or action.why
-        is_grave = action.enabled and action.outcome not in ("helped", "stopped")
-        _log.log(logging.WARNING if is_grave else logging.INFO, "healing: %s: %s", text, cause)
-        level = "warning" if is_grave else "info"
+        is_warning = action.enabled and action.outcome not in ("helped", "stopped")
+        _log.log(logging.WARNING if is_warning else logging.INFO, "healing: %s: %s", text, cause)
+        level = "warning" if is_warning else "info"
         self._kernel.journal.write("healing", action.target, text, cause=cause, actor=AUTHOR, level=level)
 
 

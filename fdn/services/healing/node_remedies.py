@@ -10,32 +10,32 @@ from typing import Final
 
 from fdn.errors import Conflict, Error
 from fdn.hosting.restarts import RESTARTERS
-from fdn.problems import Problem
 from fdn.runtime.diagnostics.journal import Journal
 from fdn.runtime.membership.view import NodeState
-from fdn.services.healing.evidence import (
+from fdn.services.healing.explanations import (
     BlockedNode,
     Explanation,
     hang_explanations,
-    lasted,
+    is_same_hang,
     leak_explanations,
-    moved_hang,
+    transient_cause,
 )
 from fdn.services.healing.planning import Situation, process_of
 from fdn.services.healing.remedy import AUTHOR, Remedy
 from fdn.services.healing.requests import HealingAction, HealingStep
 from fdn.services.upgrade.requests import CheckRestart, RestartNode
+from fdn.warnings.problems import Problem
 
-__all__ = ("RepairRemedy", "ReplaceRemedy", "RestartRemedy", "note_restart")
+__all__ = ("RepairRemedy", "ReplaceRemedy", "RestartRemedy", "record_restart")
 
 _CONFIRM_S: Final = 2.0
 _LEAKS: Final = ("memory", "descriptors")
 # the stem of a store's file names, and the part that owns the store
 _STORES: Final = {"streams": "streaming", "partitions": "partitions"}
 # each kind of under-replication problem, and its part
-_SHORTFALLS: Final = {"stream_copies": "streaming", "partition_copies": "partitions"}
+_UNDER_REPLICATION: Final = {"stream_copies": "streaming", "partition_copies": "partitions"}
 _OUTAGES: Final = ("stream_majority", "partition_majority")
-_ASKED_MAX: Final = 3  # nodes per plan that are asked whether they are safe to stop
+_SAFETY_CHECKS_MAX: Final = 3  # nodes per plan that are asked whether they are safe to stop
 
 
 class RestartRemedy(Remedy):
@@ -46,10 +46,10 @@ class RestartRemedy(Remedy):
 
     KIND = "restart"
 
-    async def precondition(self, situation: Situation) -> list[HealingStep]:
+    async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         found = self._candidates(situation)
         hangs = await self._hangs(found, situation)
-        steps, asked = [], 0
+        steps, checks = [], 0
         for name, problems in found.items():
             member, hang = situation.members[name], hangs.get(name)
             if hang is None:
@@ -59,8 +59,10 @@ class RestartRemedy(Remedy):
                 explanations = hang_explanations(hang, [*hangs.values()], situation, self.settings, stall_max_s)
             obstacle = ""
             if all(it.is_ruled_out for it in explanations):
-                asked += 1
-                obstacle = await self._obstacle(name, situation) if asked <= _ASKED_MAX else "other nodes come first"
+                checks += 1
+                obstacle = (
+                    await self._obstacle(name, situation) if checks <= _SAFETY_CHECKS_MAX else "other nodes come first"
+                )
             step = self.step(
                 problems,
                 situation,
@@ -77,24 +79,24 @@ class RestartRemedy(Remedy):
             steps.append(step)
         return steps
 
-    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+    def executors(self, action: HealingAction, situation: Situation) -> list[str]:
         others = [name for name in _living(situation) if name != action.node]
         return others if f"node_frozen:{action.node}" in action.problems else [action.node, *others]
 
     async def act(self, action: HealingAction) -> None:
-        note_restart(self.kernel.journal, action)
+        record_restart(self.kernel.journal, action)
         if self._is_own_process(action):
-            await self.ask(RestartNode(f"action {action.number}: {action.why}", AUTHOR))
+            await self.send_request(RestartNode(f"action {action.number}: {action.why}", AUTHOR))
 
-    def check(self, action: HealingAction, situation: Situation) -> bool:
+    def has_helped(self, action: HealingAction, situation: Situation) -> bool:
         member = situation.members.get(action.node)
         is_serving = member is not None and member.reachable and member.state is NodeState.SERVING
-        return is_serving and process_of(member) != action.basis and super().check(action, situation)
+        return is_serving and process_of(member) != action.basis and super().has_helped(action, situation)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         found = self._candidates(situation)
         for hang in (await self._hangs(found, situation)).values():
-            if moved_hang(hang, action, self.settings):
+            if is_same_hang(hang, action, self.settings):
                 return f"{hang.work or 'the same work'} now blocks {hang.name}"
         return next((it.sentence for it in found.get(action.node, ()) if it.id in action.problems), "")
 
@@ -112,6 +114,7 @@ class RestartRemedy(Remedy):
 
     async def _hangs(self, found: Mapping[str, list[Problem]], situation: Situation) -> dict[str, BlockedNode]:
         """Describe each candidate that hangs, by name. A wedged node is asked which work blocks it."""
+
         async def describe(problem: Problem) -> BlockedNode:
             if problem.kind == "node_frozen":
                 return BlockedNode(problem.node, problem.since, frozen_s=problem.numbers["silent_s"])
@@ -143,7 +146,7 @@ class RestartRemedy(Remedy):
         if leaving := [it.name for it in situation.members.values() if it.state is NodeState.DRAINING and it.reachable]:
             return f"{leaving[0]} is draining"
         try:
-            outlook = await self.ask(CheckRestart(), member.node)
+            outlook = await self.send_request(CheckRestart(), member.node)
         except Error as error:
             return f"{name} does not say whether it is safe to stop: {error.message}"
         if not outlook.way:
@@ -156,12 +159,12 @@ class ReplaceRemedy(Remedy):
 
     KIND = "replace"
 
-    async def precondition(self, situation: Situation) -> list[HealingStep]:
+    async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         steps, living = [], [it.standing for it in situation.members.values() if it.reachable and it.standing]
         for gone in situation.of_kind("node_gone"):
             if (member := situation.members.get(gone.node)) is None or member.status != "dead":
                 continue
-            short = [it for it in situation.of_kind(*_SHORTFALLS) if gone.id in it.causes]
+            short = [it for it in situation.of_kind(*_UNDER_REPLICATION) if gone.id in it.causes]
             curable = [it for it in short if self._has_spare_store(it)]
             has_vote = member.node in _voters(situation)
             has_learner = any(it.role == "learner" for it in living)
@@ -183,20 +186,20 @@ class ReplaceRemedy(Remedy):
                 steps.append(step)
         return steps
 
-    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+    def executors(self, action: HealingAction, situation: Situation) -> list[str]:
         return _living(situation)
 
     async def act(self, action: HealingAction) -> None:
         node = action.basis.rpartition("/")[0]
-        _give_up_copies(self, node)
-        if (consensus := self.kernel.consensus.awake) is not None:
+        _give_up_replicas(self, node)
+        if (consensus := self.kernel.consensus.started_member) is not None:
             consensus.give_up_voter(node)
 
     def obsolete(self, action: HealingAction, situation: Situation) -> str:
         member = situation.members.get(action.node)
         return f"{action.node} came back" if member is not None and member.reachable else ""
 
-    def check(self, action: HealingAction, situation: Situation) -> bool:
+    def has_helped(self, action: HealingAction, situation: Situation) -> bool:
         has_learner = any(
             it.reachable and it.standing and it.standing.role == "learner" for it in situation.members.values()
         )
@@ -209,11 +212,11 @@ class ReplaceRemedy(Remedy):
 
     def _explanations(self, gone: Problem, situation: Situation) -> list[Explanation]:
         age_s, after_s = situation.now - gone.since, self.settings.replace_after_s
-        found = [lasted("a reboot or a short cut", age_s, after_s)]
+        found = [transient_cause("a reboot or a short cut", age_s, after_s)]
         if any(it.node == gone.node and "starting" in it.numbers for it in situation.of_kind("node_unwell")):
             found.append(Explanation("a process that is starting", "its supervisor reports the start", False))
         elif "refused" in situation.members[gone.node].reason:  # a refused connection shows that its host is up
-            found.append(lasted("a process that is starting", age_s, 2 * after_s))
+            found.append(transient_cause("a process that is starting", age_s, 2 * after_s))
         is_restarted = "restart" in situation.policy.enabled and age_s < self.settings.check_s
         if is_restarted and f"node_frozen:{gone.node}" in situation.problems:
             found.append(Explanation("a frozen process", "its supervisor can restart it", False))
@@ -221,7 +224,7 @@ class ReplaceRemedy(Remedy):
 
     def _has_spare_store(self, shortfall: Problem) -> bool:
         """Return whether there are enough healthy stores for the wanted number of replicas."""
-        logs = self.kernel.started(_SHORTFALLS[shortfall.kind])
+        logs = self.kernel.started(_UNDER_REPLICATION[shortfall.kind])
         return logs is not None and len(logs.health.fit) >= shortfall.numbers.get("wanted_copies", 3)
 
 
@@ -230,7 +233,7 @@ class RepairRemedy(RestartRemedy):
 
     KIND = "repair"
 
-    async def precondition(self, situation: Situation) -> list[HealingStep]:
+    async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         damaged = [it for it in situation.of_kind("store_damaged") if it.subject.partition("@")[0] in _STORES]
         return [
             self.step(
@@ -245,12 +248,12 @@ class RepairRemedy(RestartRemedy):
                 expect="the intact copies refill the store, and no copy is missing",
                 obstacle=await self._obstacle(it.node, situation),
             )
-            for it in damaged[:_ASKED_MAX]
+            for it in damaged[:_SAFETY_CHECKS_MAX]
             if it.node in situation.members
         ]
 
     async def act(self, action: HealingAction) -> None:
-        _give_up_copies(self, action.basis.rpartition("/")[0])
+        _give_up_replicas(self, action.basis.rpartition("/")[0])
         if not self._is_own_process(action):
             await super().act(action)
             return
@@ -260,8 +263,12 @@ class RepairRemedy(RestartRemedy):
         await super().act(action)
         RESTARTERS[self.kernel.node].after_stop = functools.partial(_set_aside, folder, stem)
 
-    def check(self, action: HealingAction, situation: Situation) -> bool:
-        return not situation.of_kind(*_OUTAGES) and not self._lacks_copy(action) and super().check(action, situation)
+    def has_helped(self, action: HealingAction, situation: Situation) -> bool:
+        return (
+            not situation.of_kind(*_OUTAGES)
+            and not self._lacks_replica(action)
+            and super().has_helped(action, situation)
+        )
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         return await Remedy.relapse(self, action, situation)
@@ -269,18 +276,18 @@ class RepairRemedy(RestartRemedy):
     def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
         return None
 
-    def _lacks_copy(self, action: HealingAction) -> bool:
+    def _lacks_replica(self, action: HealingAction) -> bool:
         """Return whether the catalog still places a replica on an unhealthy store of the action's node.
 
         The list of problems cannot show this, because it hides missing replicas after a graceful stop.
         """
         logs = self.kernel.started(_STORES[action.target.partition("@")[0]])
-        rows = [] if logs is None else list(logs.catalog.rows.values())
-        mine = (copy for row in rows for copy in row.copies if logs.name_of(copy) == action.node)
-        return any(copy not in logs.health.fit for copy in mine)
+        entries = [] if logs is None else list(logs.catalog.records.values())
+        mine = (replica for entry in entries for replica in entry.copies if logs.name_of(replica) == action.node)
+        return any(replica not in logs.health.fit for replica in mine)
 
 
-def note_restart(journal: Journal, action: HealingAction, age_s: float = 0.0) -> None:
+def record_restart(journal: Journal, action: HealingAction, age_s: float = 0.0) -> None:
     """Record the healer's restart in a member's journal.
 
     A hung node cannot leave gracefully, so its restart would otherwise count as a crash.
@@ -308,10 +315,10 @@ def _voters(situation: Situation) -> tuple[str, ...]:
     return max(leaders, key=lambda it: it.term).voters if leaders else ()
 
 
-def _give_up_copies(remedy: Remedy, node: str) -> None:
+def _give_up_replicas(remedy: Remedy, node: str) -> None:
     """Make the local stream and partition parts stop waiting for the replicas of a node."""
     for logs in filter(None, map(remedy.kernel.started, _STORES.values())):
-        remedy.kernel.loop.call_soon_threadsafe(logs.give_up, node)
+        remedy.kernel.loop.call_soon_threadsafe(logs.skip_grace_period, node)
 
 
 def _set_aside(folder: Path, stem: str) -> None:

@@ -4,18 +4,20 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, request_typed
 from fdn.services.healing.requests import DisableHealing, EnableHealing, ReadHealingHistory, ReadHealingPlan
 from fdn.services.healing.settings import REMEDY_KINDS
+from fdn.system_requests.typed import plain
 
 __all__ = ("ACTIONS", "FEEDS")
 
 
-async def healing(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def healing(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return each remedy's state and track record, the plan's steps in order, and the history."""
-    answers = await asyncio.gather(ask_typed(ask, ReadHealingPlan()), ask_typed(ask, ReadHealingHistory()))
-    plan, past = plain(answers)
+    replies = await asyncio.gather(
+        request_typed(send_request, ReadHealingPlan()), request_typed(send_request, ReadHealingHistory())
+    )
+    plan, past = plain(replies)
     remedies = {
         kind: {"order": index, "enabled": kind in plan["policy"]["enabled"], "record": past["remedies"].get(kind, "")}
         for index, kind in enumerate(REMEDY_KINDS)
@@ -26,19 +28,19 @@ async def healing(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
         "actions": {str(it["number"]): it for it in past["actions"]},
         "summary": past["summary"],
         "watching": plan["policy"]["watching"],
-        "budget": answers[0].budget_text,
+        "budget": replies[0].budget_text,
         **given(plan, "stopped", "budget_left", "healer"),
     }
 
 
-async def enable(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def enable(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Enable the remedy `kind`. Without one, start the dry run."""
-    await ask_typed(ask, EnableHealing((fields.get("kind", ""),), fields["actor"]))
+    await request_typed(send_request, EnableHealing((fields.get("kind", ""),), fields["actor"]))
 
 
-async def disable(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def disable(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Disable the remedy `kind`. Without one, turn everything off."""
-    await ask_typed(ask, DisableHealing((fields.get("kind", ""),), fields["actor"]))
+    await request_typed(send_request, DisableHealing((fields.get("kind", ""),), fields["actor"]))
 
 
 FEEDS: Final = {"healing": healing}

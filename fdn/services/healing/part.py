@@ -15,40 +15,40 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from fdn.background import cancel_all, start_task
-from fdn.coordination.key_value.desired import DesiredRows
+from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.errors import Conflict, Corrupt, Error, NoQuorum
 from fdn.hosting.restarts import RESTARTERS
 from fdn.parts import PartOf
-from fdn.problems import Problem
-from fdn.repetition import any_error, repeat
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.membership.view import Member, View
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import cancel_all, start_task
 from fdn.services.healing import requests
 from fdn.services.healing.healer import HealingLoop
-from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, note_restart
+from fdn.services.healing.healing_store import HealingRecords, HealingStore
+from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, record_restart
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
 from fdn.services.healing.sensors import FrozenReports, PathReaders, callers_of, calls_of, marked_paths
 from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
-from fdn.services.healing.store import HealingRows, HealingStore
+from fdn.system_requests.retry import any_error, with_retries
 from fdn.transports.offload import offload
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("HealingPart",)
 
 _log = logging.getLogger(__name__)
 _REMEDIES: Final = (RestartRemedy, RollbackRemedy, RepairRemedy, ReplaceRemedy, EjectRemedy, DriftRemedy)
-_MARK: Final = "healing.on"
-_STORE_S: Final = 2.0
-_BEAT_S: Final = 1.0
+_MARKER_FILE: Final = "healing.on"
+_STORE_TIMEOUT_S: Final = 2.0
+_HEARTBEAT_S: Final = 1.0
 _SEEDS_MAX: Final = 3
-_RECALLS: Final = 10
+_READ_TRIES_MAX: Final = 10
 _BY_MAX: Final = 100
 
 
@@ -58,10 +58,10 @@ class HealingPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._settings: HealingSettings = kernel.settings.section("healing")
-        rows = DesiredRows(self._ask_store, timeout_s=_STORE_S)
-        self._store = HealingStore(rows, kernel.identity.node, self._settings)
+        metadata = MetadataStore(self._request_store, timeout_s=_STORE_TIMEOUT_S)
+        self._store = HealingStore(metadata, kernel.identity.node, self._settings)
         self._remedies = {kind.KIND: kind(kernel, self._settings) for kind in _REMEDIES}
-        self._healer = HealingLoop(self, self._settings, self._store, self._remedies, self._decides)
+        self._healer = HealingLoop(self, self._settings, self._store, self._remedies, self._is_healer)
         self._frozen = FrozenReports(kernel)
         self._readers = PathReaders(kernel)
         self._policy: HealingPolicy | None = None
@@ -69,14 +69,14 @@ class HealingPart(Part):
         self._announced: bool | None = None  # the state last gossiped; a policy may arrive before `on_ready`
         self._is_ready = False
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._marking = asyncio.Lock()
+        self._marker_lock = asyncio.Lock()
 
     def on_ready(self) -> None:
         self._is_ready = True
-        self._follow()
+        self._start_tasks()
 
     def on_view(self, view: View) -> None:
-        self._follow()
+        self._start_tasks()
 
     def problems(self) -> Iterator[Problem]:
         yield from self._frozen.problems()
@@ -95,102 +95,105 @@ class HealingPart(Part):
 
     # -- operators
 
-    @answers(requests.ReadHealingPlan)
-    async def _plan(self, asked: requests.ReadHealingPlan) -> HealingPlan:
-        rows, has_majority = await self._read(watch=asked.watch)
-        if asked.watch and self._healer_member() is None:
+    @responds_to(requests.ReadHealingPlan)
+    async def _plan(self, request: requests.ReadHealingPlan) -> HealingPlan:
+        records, has_majority = await self._read(watch=request.watch)
+        if request.watch and self._healer_member() is None:
             await self._healer.drift.measure()
-        plan = await self._healer.plan(await self._healer.observe(rows, has_majority=has_majority))
+        plan = await self._healer.plan(await self._healer.observe(records, has_majority=has_majority))
         healer = self._healer_member()
         return replace(plan, healer=healer.name if healer and has_majority else "")
 
-    @answers(requests.ReadHealingHistory)
-    async def _history(self, asked: requests.ReadHealingHistory) -> HealingHistory:
-        kinds = remedy_kinds(asked.kinds) or REMEDY_KINDS
-        rows, has_majority = await self._read(watch=asked.watch)
-        if not has_majority and not rows.stored:
+    @responds_to(requests.ReadHealingHistory)
+    async def _history(self, request: requests.ReadHealingHistory) -> HealingHistory:
+        kinds = remedy_kinds(request.kinds) or REMEDY_KINDS
+        records, has_majority = await self._read(watch=request.watch)
+        if not has_majority and not records.stored:
             raise NoQuorum("the healer's history cannot be read without a majority", hint="see `fdn journal`")
-        actions = [it for it in reversed(rows.actions) if it.remedy in kinds]
+        actions = [it for it in reversed(records.actions) if it.remedy in kinds]
         of_kind = {kind: [it for it in actions if it.remedy == kind] for kind in kinds}
         return HealingHistory(
-            actions[: asked.limit], summary_of(actions), {kind: summary_of(it) for kind, it in of_kind.items() if it}
+            actions[: request.limit], summary_of(actions), {kind: summary_of(it) for kind, it in of_kind.items() if it}
         )
 
-    @answers(requests.EnableHealing, requests.DisableHealing)
-    async def _switch(self, asked: requests.EnableHealing | requests.DisableHealing) -> HealingPolicy:
+    @responds_to(requests.EnableHealing, requests.DisableHealing)
+    async def _change_policy(self, request: requests.EnableHealing | requests.DisableHealing) -> HealingPolicy:
         """Enable or disable remedies in the stored policy, and return the new policy."""
-        kinds, by = remedy_kinds(asked.kinds), (self.signed(asked.by) or self.kernel.identity.name)[:_BY_MAX]
-        is_on = isinstance(asked, requests.EnableHealing)
+        kinds, by = (
+            remedy_kinds(request.kinds),
+            (self.requester_name(request.by) or self.kernel.identity.name)[:_BY_MAX],
+        )
+        is_on = isinstance(request, requests.EnableHealing)
         is_off = not is_on and kinds in ((), REMEDY_KINDS)
 
         def change(former: HealingPolicy | None) -> HealingPolicy:
             former = former or self._first_policy()
             enabled = {*former.enabled, *kinds} if is_on else set() if is_off else {*former.enabled} - {*kinds}
             ordered = tuple(kind for kind in REMEDY_KINDS if kind in enabled)
-            return HealingPolicy(ordered, is_on or (former.watching and not is_off), by, asked.why)
+            return HealingPolicy(ordered, is_on or (former.watching and not is_off), by, request.why)
 
         policy = await self._store.change_policy(change)
         text = f"enabled remedies: {', '.join(policy.enabled) or 'none'}" if policy.watching else "healing is off"
-        self.kernel.journal.write("healing", "policy", text, cause=asked.why, actor=by)
-        self._take_policy(policy)
+        self.kernel.journal.write("healing", "policy", text, cause=request.why, actor=by)
+        self._on_policy(policy)
         if not is_on:
             # the policy is already stored, and the next round would also end the actions
             with contextlib.suppress(Error):
                 await self._healer.stop_disabled()
         return policy
 
-    async def _read(self, *, watch: bool) -> tuple[HealingRows, bool]:
+    async def _read(self, *, watch: bool) -> tuple[HealingRecords, bool]:
         """Return the policy and the ledger, and whether a majority has confirmed them.
 
         With `watch`, start the dry run if no policy is stored yet.
         """
         if not watch and not self.kernel.identity.cluster_id:  # opening a dashboard page must not bootstrap consensus
-            return HealingRows(), True
+            return HealingRecords(), True
         try:
-            rows = await self._store.read()
-            if watch and rows.policy is None:
-                self._take_policy(await self._store.change_policy(lambda former: former or self._first_policy()))
-                rows = replace(rows, policy=self._policy)
+            records = await self._store.read()
+            if watch and records.policy is None:
+                self._on_policy(await self._store.change_policy(lambda former: former or self._first_policy()))
+                records = replace(records, policy=self._policy)
         except Corrupt:
             raise
         except Error:
             with contextlib.suppress(Error):
                 return await self._store.read("local"), False
-            return HealingRows(self._policy), False
-        return rows, True
+            return HealingRecords(self._policy), False
+        return records, True
 
     # -- the executing node
 
-    @answers(requests.CarryOut)
-    async def _carry_out(self, order: requests.CarryOut) -> None:
+    @responds_to(requests.ExecuteHealingAction)
+    async def _execute(self, request: requests.ExecuteHealingAction) -> None:
         """Execute or undo an action, after checking in the store that it is current and its sender has the lease."""
-        action, holder = await self._store.standing_order()
-        wanted = (order.number, "undoing" if order.undo else "running", order.healer)
+        action, holder = await self._store.active_action()
+        wanted = (request.number, "undoing" if request.undo else "running", request.healer)
         if action is None or (action.number, action.outcome, holder) != wanted:
-            raise Conflict(f"action {order.number} is not in force", hint="`fdn heal history` shows its outcome")
+            raise Conflict(f"action {request.number} is not in force", hint="`fdn heal history` shows its outcome")
         remedy = self._remedies[action.remedy]
-        await (remedy.undo(action) if order.undo or order.pause else remedy.act(action))
+        await (remedy.undo(action) if request.undo or request.pause else remedy.act(action))
 
-    @answers(requests.GatherEvidence)
-    async def _examine(self, asked: requests.GatherEvidence) -> requests.NodeFindings:
-        work, may_be_long = self.kernel.control.holder()
+    @responds_to(requests.GatherEvidence)
+    async def _examine(self, request: requests.GatherEvidence) -> requests.NodeFindings:
+        work, may_be_long = self.kernel.control.blocking_work()
         return requests.NodeFindings(
             work=redacted(work),
             may_be_long=may_be_long,
-            reads=await self._readers.find(asked.paths),
-            marked=marked_paths(self.kernel, asked.paths),
-            callers={it: callers_of(self.kernel, it) for it in asked.services},
-            calls=calls_of(self.kernel, asked.services),
+            reads=await self._readers.find(request.paths),
+            marked=marked_paths(self.kernel, request.paths),
+            callers={it: callers_of(self.kernel, it) for it in request.services},
+            calls=calls_of(self.kernel, request.services),
             process=process_of(self.kernel.control.last_view.members.get(self.kernel.identity.node)),
         )
 
-    @answers(requests.ReportFrozen)
-    async def _take_report(self, report: requests.ReportFrozen) -> bool:
+    @responds_to(requests.ReportFrozen)
+    async def _on_frozen_report(self, report: requests.ReportFrozen) -> bool:
         """Record a supervisor's report, and return whether it should kill its child for a running `restart` action."""
-        self._frozen.take(report)
+        self._frozen.add(report)
         if report.is_starting or self._policy is None or "restart" not in self._policy.enabled:
             return False
-        action, holder = await self._store.standing_order()
+        action, holder = await self._store.active_action()
         return bool(action and holder and (action.remedy, action.basis) == ("restart", report.process))
 
     # -- the loops
@@ -198,7 +201,7 @@ class HealingPart(Part):
     def _first_policy(self) -> HealingPolicy:
         return HealingPolicy(remedy_kinds(self._settings.enable), watching=True)
 
-    def _follow(self) -> None:
+    def _start_tasks(self) -> None:
         """Start the background tasks once the node is ready, and consensus exists or the settings enable healing."""
         if self._is_ready and not self._tasks and (self.kernel.identity.cluster_id or self._settings.enable):
             self._spawn("policy", self._follow_policy)
@@ -207,23 +210,25 @@ class HealingPart(Part):
                 # Load the restart part now: a process that has run out of descriptors could not import it.
                 self._spawn("restart", lambda: self.kernel.load("restart"))
             if restarter is not None and restarter.has_watchdog:
-                self._spawn("beats", self._beat)
-                self._spawn("order", self._recall_order)
+                self._spawn("beats", self._send_heartbeats)
+                self._spawn("order", self._record_own_restart)
 
-    async def _recall_order(self) -> None:
+    async def _record_own_restart(self) -> None:
         """Record in the journal the restart that ended this node's previous process, which was frozen and could not."""
         with contextlib.suppress(Error):
-            action, _holder = await repeat(self._store.standing_order, _BEAT_S, when=any_error, tries_max=_RECALLS)
+            action, _holder = await with_retries(
+                self._store.active_action, _HEARTBEAT_S, when=any_error, tries_max=_READ_TRIES_MAX
+            )
             if action is not None and f"node_frozen:{self.kernel.identity.name}" in action.problems:
-                note_restart(self.kernel.journal, action, max(0.0, self.kernel.wall() - action.at))
+                record_restart(self.kernel.journal, action, max(0.0, self.kernel.wall() - action.at))
 
     async def _follow_policy(self) -> None:
         if self._settings.enable and self._policy is None:
             store = functools.partial(self._store.change_policy, lambda former: former or self._first_policy())
-            self._take_policy(await repeat(store, self._settings.interval_s, when=any_error))
-        await self._store.follow_policy(self._take_policy)
+            self._on_policy(await with_retries(store, self._settings.interval_s, when=any_error))
+        await self._store.follow_policy(self._on_policy)
 
-    def _take_policy(self, policy: HealingPolicy | None) -> None:
+    def _on_policy(self, policy: HealingPolicy | None) -> None:
         """Apply a policy locally: stop the disabled remedies, and announce whether healing is on."""
         self._policy = policy
         is_watching = policy is not None and policy.watching
@@ -231,18 +236,18 @@ class HealingPart(Part):
             if policy is None or kind not in policy.enabled:
                 remedy.on_disabled()
         (self._is_watching.set if is_watching else self._is_watching.clear)()
-        self._follow()
+        self._start_tasks()
         if is_watching != self._announced and self._tasks:
             self._announced = is_watching
             self.publish_record(b"\x01" * is_watching)
-            self._spawn(f"mark {is_watching}", self._mark)
+            self._spawn(f"mark {is_watching}", self._update_marker)
 
-    async def _mark(self) -> None:
+    async def _update_marker(self) -> None:
         """Create the marker file while healing is on, and delete it otherwise."""
         if (folder := self.kernel.identity.folder) is None:
             return
-        path = folder / _MARK
-        async with self._marking:
+        path = folder / _MARKER_FILE
+        async with self._marker_lock:
             try:
                 await offload(lambda: path.touch(0o600) if self._is_watching.is_set() else path.unlink(missing_ok=True))
             except OSError as error:
@@ -252,7 +257,7 @@ class HealingPart(Part):
         while True:
             await self._is_watching.wait()
             await asyncio.sleep(self._settings.interval_s)
-            if self._decides():
+            if self._is_healer():
                 try:
                     await self._healer.round()
                 except Error as error:
@@ -260,18 +265,20 @@ class HealingPart(Part):
                 except Exception as error:
                     self.kernel.host.loop.call_exception_handler({"message": "the healer failed", "exception": error})
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Send heartbeats to the supervisor, each with the members to contact if the heartbeats stop."""
         kernel, restarter = self.kernel, RESTARTERS[self.kernel.node]
         while True:
             await self._is_watching.wait()
             members = kernel.control.last_view.members
             others = [it for it in members.values() if it.reachable and not it.me and not it.is_outdated]
-            seeds = [it.endpoints["coordination"] for it in sorted(others, key=lambda it: not _leads(it))[:_SEEDS_MAX]]
+            seeds = [
+                it.endpoints["coordination"] for it in sorted(others, key=lambda it: not _is_leader(it))[:_SEEDS_MAX]
+            ]
             report = requests.ReportFrozen(kernel.identity.name, process_of(members.get(kernel.identity.node)))
             login = {"cluster": kernel.settings.cluster, "key_file": kernel.settings.key_file}
             restarter.beat({"seeds": seeds, "request": report.NAME, "payload": report.to_payload(), **login})
-            await asyncio.sleep(_BEAT_S)
+            await asyncio.sleep(_HEARTBEAT_S)
             if not self._is_watching.is_set():
                 restarter.beat({})
 
@@ -280,17 +287,20 @@ class HealingPart(Part):
         view, allows = self.kernel.control.last_view, self.kernel.allows
         able = [it for node in self.records(view) if (it := view.members[node]).status == "alive"]
         able = [it for it in able if allows is None or allows(it.node, "admin", "heal.act")]
-        return min(able, key=lambda it: (-it.standing.term if it.standing and _leads(it) else 0, it.name), default=None)
+        return min(
+            able, key=lambda it: (-it.standing.term if it.standing and _is_leader(it) else 0, it.name), default=None
+        )
 
-    def _decides(self) -> bool:
+    def _is_healer(self) -> bool:
         healer = self._healer_member()
         return self._is_watching.is_set() and healer is not None and healer.me
 
-    async def _ask_store(self, request: str, payload: Any) -> Any:
-        return await self.kernel.consensus.ask_store(request, payload)
+    async def _request_store(self, request: str, payload: Any) -> Any:
+        return await self.kernel.consensus.request_store(request, payload)
 
     def _spawn(self, name: str, work: Callable[[], Awaitable[object]]) -> None:
         """Start a background task, unless one with this name is running or the part is not ready."""
+
         async def run() -> None:
             await work()
 
@@ -298,5 +308,5 @@ class HealingPart(Part):
             self._tasks[name] = start_task(run(), name="fdn-healing", context=contextvars.Context())
 
 
-def _leads(member: Member) -> bool:
+def _is_leader(member: Member) -> bool:
     return member.standing is not None and member.standing.role == "leader"

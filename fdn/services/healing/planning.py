@@ -14,17 +14,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from fdn.problems import Problem
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.alerts.requests import NEWS
+from fdn.services.alerts.requests import HEALING_ACTION
 from fdn.services.healing.requests import HealingAction, HealingPlan, HealingPolicy, HealingStep
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
+from fdn.warnings.problems import Problem
 
-__all__ = ("VERBS", "Situation", "halt_problem", "news_of", "plan_of", "process_of", "summary_of")
+__all__ = ("OUTCOME_TEXTS", "Situation", "action_reports", "halt_problem", "plan_of", "process_of", "summary_of")
 
-VERBS: Final = {
+OUTCOME_TEXTS: Final = {
     "running": "begins",
     "undoing": "is being undone",
     "helped": "has helped",
@@ -36,8 +36,8 @@ VERBS: Final = {
     "needless": "would have been needless",
 }
 _OUTAGES: Final = ("node_gone", "node_frozen", "store_damaged", "store_hanging", "store_full")
-_NEWS_S: Final = 300.0  # how long an action's state change is reported, so that the notifier can fetch it
-_NEWS_MAX: Final = 40
+_REPORT_S: Final = 300.0  # how long an action's state change is reported, so that the notifier can fetch it
+_REPORTS_MAX: Final = 40
 _NAMES_MAX: Final = 5
 _LEDGER_MAX: Final = 200  # actions of all remedies within the window; the ledger must fit into one stored value
 _EXPERIMENTS: Final = ("rollback", "eject")
@@ -75,7 +75,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
         """Return the built-in problems of these kinds."""
         return [it for it in self.problems.values() if it.kind in kinds and not it.of_rule]
 
-    def taken(self, window_s: float, remedy: str = "", target: str = "") -> list[HealingAction]:
+    def recent_actions(self, window_s: float, remedy: str = "", target: str = "") -> list[HealingAction]:
         """Return the real actions that began within `window_s`: all, or those of one remedy on one target."""
         recent = (it for it in self.actions if it.enabled and self.now - it.at < window_s)
         return [it for it in recent if not remedy or (it.remedy, it.target) == (remedy, target)]
@@ -99,10 +99,10 @@ def process_of(member: Member | None) -> str:
 def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: HealingSettings) -> HealingPlan:
     """Apply the shared limits to the steps that the remedies propose."""
     running = situation.running
-    halt = _halt(situation, settings)
-    taken = [it.remedy for it in situation.taken(settings.window_s)]
-    room = _LEDGER_MAX - len(taken)
-    budgets = {kind: max(0, min(room, settings.actions_max - taken.count(kind))) for kind in REMEDY_KINDS}
+    halt = _halt_reason(situation, settings)
+    taken = [it.remedy for it in situation.recent_actions(settings.window_s)]
+    capacity = _LEDGER_MAX - len(taken)
+    budgets = {kind: max(0, min(capacity, settings.actions_max - taken.count(kind))) for kind in REMEDY_KINDS}
     spent = f"the budget of {settings.actions_max} actions in {rough_duration(settings.window_s)} is spent"
     busy = f"action {running.number} runs, and the healer does one thing at a time" if running else ""
     planned = []
@@ -112,14 +112,14 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
         enabled = step.remedy in situation.policy.enabled
         own = (
             step.obstacle
-            or _silence(step, situation)
-            or _futility(step, situation)
-            or _pause(step, situation, settings)
+            or _silence_obstacle(step, situation)
+            or _futility_obstacle(step, situation)
+            or _backoff_obstacle(step, situation, settings)
         )
         own_spent = "" if budgets[step.remedy] else f"{spent} for {step.remedy}"
         obstacle = (own if step.is_stopped else halt or own) or ((busy or own_spent) if enabled else "")
         is_stopped = step.is_stopped or obstacle.startswith(spent) or bool(halt and not own)
-        if step.command and _silence(step, situation):
+        if step.command and _silence_obstacle(step, situation):
             is_stopped = False  # the operator has silenced the problem, and needs no alert about the proposal
         planned.append(replace(step, enabled=enabled, obstacle=obstacle, is_stopped=is_stopped))
     has_budget = any(budgets.get(kind) for kind in situation.policy.enabled or REMEDY_KINDS)
@@ -151,7 +151,7 @@ def halt_problem(plan: HealingPlan) -> Problem | None:
     )
 
 
-def news_of(actions: Sequence[HealingAction], now: float, *, has_trial: bool = False) -> list[Problem]:
+def action_reports(actions: Sequence[HealingAction], now: float, *, has_trial: bool = False) -> list[Problem]:
     """Return the recent starts and outcomes of the real actions, as problems for the alert outputs.
 
     A `rollback` experiment makes instances differ on purpose. Its reports therefore have the problems under test as
@@ -164,13 +164,13 @@ def news_of(actions: Sequence[HealingAction], now: float, *, has_trial: bool = F
     for action in (it for it in actions if it.enabled):
         changes = [("begun", action.at, "the healer begins to", action.why)]
         if action.ended_at:
-            what = f"the healer's action {VERBS[action.outcome]}:"
+            what = f"the healer's action {OUTCOME_TEXTS[action.outcome]}:"
             changes.append((action.outcome, max(action.ended_at, action.revised_at), what, action.result))
         is_mended = action.outcome in ("helped", "stopped")
         has_split = action.remedy == "rollback" and (is_mended if action.ended_at else has_trial)
         found += [
             Problem(
-                kind=NEWS,
+                kind=HEALING_ACTION,
                 subject=f"{action.number}/{change}",
                 sentence=f"{what} {action.action}",
                 reason=reason,
@@ -183,9 +183,9 @@ def news_of(actions: Sequence[HealingAction], now: float, *, has_trial: bool = F
                 evidence_age_s=now - (action.ended_at or now),
             )
             for change, at, what, reason in changes
-            if now - at < _NEWS_S
+            if now - at < _REPORT_S
         ]
-    return found[-_NEWS_MAX:]
+    return found[-_REPORTS_MAX:]
 
 
 def summary_of(actions: Sequence[HealingAction]) -> str:
@@ -201,38 +201,40 @@ def summary_of(actions: Sequence[HealingAction]) -> str:
     return "; ".join(sentences) or "has not acted, and would not have"
 
 
-def _halt(situation: Situation, settings: HealingSettings) -> str:
+def _halt_reason(situation: Situation, settings: HealingSettings) -> str:
     """Return why the healer must begin no action at all, or an empty string."""
     if not situation.has_majority or "consensus:majority" in situation.problems:
         return "consensus has no majority"
-    ill = sorted({it.node for it in situation.of_kind(*_OUTAGES) if not it.silenced}.intersection(situation.members))
-    if len(ill) > max(1, settings.ill_share_max * len(situation.members)):
-        names = ", ".join(ill[:_NAMES_MAX]) + (", ..." if ill[_NAMES_MAX:] else "")
-        return f"too much looks ill: {len(ill)} of {len(situation.members)} members ({names})"
+    unhealthy = sorted(
+        {it.node for it in situation.of_kind(*_OUTAGES) if not it.silenced}.intersection(situation.members)
+    )
+    if len(unhealthy) > max(1, settings.ill_share_max * len(situation.members)):
+        names = ", ".join(unhealthy[:_NAMES_MAX]) + (", ..." if unhealthy[_NAMES_MAX:] else "")
+        return f"too much looks ill: {len(unhealthy)} of {len(situation.members)} members ({names})"
     return ""
 
 
-def _silence(step: HealingStep, situation: Situation) -> str:
+def _silence_obstacle(step: HealingStep, situation: Situation) -> str:
     """Return an obstacle if an operator has silenced one of the step's problems."""
     silenced = (key for key in step.problems if key in situation.problems and situation.problems[key].silenced)
     return next((f"an operator has silenced {key}" for key in silenced), "")
 
 
-def _futility(step: HealingStep, situation: Situation) -> str:
+def _futility_obstacle(step: HealingStep, situation: Situation) -> str:
     """Return an obstacle if the step's experiment has failed in this incident, and a retry would show no more.
 
     An incident lasts while its service has errors, slowness or an instance that is worse than its siblings.
     """
-    troubles = situation.of_kind("error_budget", "service_slow", "instance_worse")
-    troubles = [it for it in troubles if it.service == step.service or it.id in step.problems]
-    began_at = min([step.since, *(it.since for it in troubles)])
+    symptoms = situation.of_kind("error_budget", "service_slow", "instance_worse")
+    symptoms = [it for it in symptoms if it.service == step.service or it.id in step.problems]
+    began_at = min([step.since, *(it.since for it in symptoms)])
     undone = [
         it for it in situation.actions if (it.remedy, it.outcome) == (step.remedy, "undone") and it.ended_at > began_at
     ]
     tries = [it for it in undone if {*step.releases} <= {*it.releases} and {*step.problems} & {*it.problems}]
     if step.remedy not in _EXPERIMENTS or not tries:
         return ""
-    worse = {it.node for it in troubles if it.node} | {it.node for it in undone if it.service == step.service}
+    worse = {it.node for it in symptoms if it.node} | {it.node for it in undone if it.service == step.service}
     if len(tries) < _tries_max(step, tries[-1], worse_instances=len(worse) if step.remedy == "eject" else 0):
         return ""
     return f"action {tries[-1].number} has tried that in vain: {tries[-1].result}"
@@ -256,17 +258,17 @@ def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> 
     return 2 if worse_instances else 1  # healthy siblings are evidence against the only worse instance
 
 
-def _pause(step: HealingStep, situation: Situation, settings: HealingSettings) -> str:
+def _backoff_obstacle(step: HealingStep, situation: Situation, settings: HealingSettings) -> str:
     """Return an obstacle while the remedy is in exponential backoff after earlier actions on the same target."""
-    earlier = situation.taken(settings.window_s, step.remedy, step.target)
+    earlier = situation.recent_actions(settings.window_s, step.remedy, step.target)
     if step.remedy == "rollback" and earlier and earlier[0].outcome == "stopped" and earlier[0].basis != step.basis:
         earlier = earlier[1:]  # an operator's release cut the first experiment short, so it does not count
     if not earlier:
         return ""
-    repeats = min(len(earlier) - 1, 20)
+    retries = min(len(earlier) - 1, 20)
     is_unproven = step.remedy in _EXPERIMENTS and earlier[-1].outcome != "helped"
     # an outage may have spoilt the experiment, so the first retry comes sooner
-    factor = 3**repeats / 6 if is_unproven else 2**repeats
+    factor = 3**retries / 6 if is_unproven else 2**retries
     left_s = earlier[-1].ended_at + settings.pause_s * factor - situation.now
     return f"action {earlier[-1].number} did the same; the pause ends in {rough_duration(left_s)}" if left_s > 0 else ""
 

@@ -6,23 +6,23 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from fdn.errors import Error
-from fdn.port import A, Request
-from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.config.model import HEALER
-from fdn.services.healing.evidence import Explanation
+from fdn.services.healing.explanations import Explanation
 from fdn.services.healing.planning import Situation
 from fdn.services.healing.requests import GatherEvidence, HealingAction, HealingStep, NodeFindings
 from fdn.services.healing.settings import HealingSettings
+from fdn.system_requests.typed import A, Request
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("AUTHOR", "Remedy")
 
 AUTHOR: Final = HEALER
-_ASK_S: Final = 4.0
-_READ_S: Final = 1.5
+_REQUEST_TIMEOUT_S: Final = 4.0
+_CALLS_TIMEOUT_S: Final = 1.5
 _PROBLEMS_MAX: Final = 20
 _EVIDENCE_MAX: Final = 3
 _WHY_MAX: Final = 700
@@ -32,8 +32,8 @@ _FACT_MAX: Final = 250
 class Remedy(abc.ABC):
     """One way to fix a kind of problem. All methods run on the control plane's loop.
 
-    The healer calls `precondition`, `actors`, `obsolete`, `check`, `relapse` and `was_done`. Each executing node first
-    checks that the action is current and that its sender has the lease, and then calls `act` or `undo`.
+    The healer calls `propose_steps`, `executors`, `obsolete`, `has_helped`, `relapse` and `was_done`. Each executing
+    node first checks that the action is current and that its sender has the lease, and then calls `act` or `undo`.
 
     A new healer sends its predecessor's request again, so `act` and `undo` must be idempotent.
     """
@@ -45,10 +45,10 @@ class Remedy(abc.ABC):
         self.settings = settings
 
     @abc.abstractmethod
-    async def precondition(self, situation: Situation) -> list[HealingStep]:
+    async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         """Return a step for each target whose problems call for this remedy. A step that must wait has an obstacle."""
 
-    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+    def executors(self, action: HealingAction, situation: Situation) -> list[str]:
         """Return the names of the members that execute the action."""
         return [action.node]
 
@@ -63,7 +63,7 @@ class Remedy(abc.ABC):
         """
         return ""
 
-    def check(self, action: HealingAction, situation: Situation) -> bool:
+    def has_helped(self, action: HealingAction, situation: Situation) -> bool:
         """Return whether the action has helped."""
         return action.node not in situation.missing and situation.problems.keys().isdisjoint(action.problems)
 
@@ -98,10 +98,10 @@ class Remedy(abc.ABC):
         """
         first = problems[0]
         why = "; ".join(it.sentence + f" ({it.reason})" * bool(it.reason) for it in problems[:_EVIDENCE_MAX])
-        if standing := sorted((it for it in explanations if not it.is_ruled_out), key=lambda it: not it.is_final):
-            if standing[0].is_final or not fields.get("obstacle"):
-                fields["obstacle"] = f"it may be {standing[0].cause}: {standing[0].fact}"
-                fields["is_stopped"] = standing[0].is_final
+        if unresolved := sorted((it for it in explanations if not it.is_ruled_out), key=lambda it: not it.is_final):
+            if unresolved[0].is_final or not fields.get("obstacle"):
+                fields["obstacle"] = f"it may be {unresolved[0].cause}: {unresolved[0].fact}"
+                fields["is_stopped"] = unresolved[0].is_final
         elif not fields.get("obstacle") and situation.now - first.since < after_s:
             fields["obstacle"] = f"the problem must last for {rough_duration(after_s)}"
         return HealingStep(
@@ -116,10 +116,14 @@ class Remedy(abc.ABC):
     async def examine(self, node: str, paths: Sequence[str] = (), services: Sequence[str] = ()) -> NodeFindings:
         """Return the findings of the member with the id `node`; empty findings if it does not reply."""
         with contextlib.suppress(Error):
-            return await self.ask(GatherEvidence(tuple(paths), tuple(services)), node, _READ_S if services else _ASK_S)
+            return await self.send_request(
+                GatherEvidence(tuple(paths), tuple(services)),
+                node,
+                _CALLS_TIMEOUT_S if services else _REQUEST_TIMEOUT_S,
+            )
         return NodeFindings()
 
-    async def ask(self, request: Request[A], node: str = "", timeout_s: float = _ASK_S) -> A:
+    async def send_request(self, request: Request[A], node: str = "", timeout_s: float = _REQUEST_TIMEOUT_S) -> A:
         """Send a request to the member with the id `node`, or to this node."""
         control, node = self.kernel.control, node or self.kernel.identity.node
-        return request.read_answer(await control.ask(node, request.NAME, request.to_payload(), timeout_s))
+        return request.read_reply(await control.send_request(node, request.NAME, request.to_payload(), timeout_s))

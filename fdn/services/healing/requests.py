@@ -6,14 +6,14 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import Request, request
-from fdn.services.config.comparison import Samples
+from fdn.services.config.canary_analysis import Samples
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
-    "CarryOut",
     "ComparedCalls",
     "DisableHealing",
     "EnableHealing",
+    "ExecuteHealingAction",
     "GatherEvidence",
     "HealingAction",
     "HealingHistory",
@@ -272,7 +272,7 @@ class DisableHealing(Request[HealingPolicy]):
 
 
 @request("fdn.heal.act", _ACT, "never", audited=True)
-class CarryOut(Request[None]):
+class ExecuteHealingAction(Request[None]):
     """The healer's request to execute an action. The receiver reads the action from the store.
 
     Attributes:

@@ -7,26 +7,26 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.background import cancel
 from fdn.errors import Error
-from fdn.problems import Problem
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.config.comparison import CallSample, Samples, pooled
+from fdn.scopes.background import cancel
+from fdn.services.config.canary_analysis import CallSample, Samples, pooled
 from fdn.services.config.requests import ConfigDrift
 from fdn.services.healing.planning import process_of
 from fdn.services.healing.requests import ReportFrozen
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("DriftSensor", "FrozenReports", "PathReaders", "callers_of", "calls_of", "config_tree", "marked_paths")
 
 _DRIFT_EVERY_S: Final = 10.0
 _MEMBERS_PER_S: Final = 10
 _DRIFTS_MAX: Final = 50
-_REPORT_LASTS_S: Final = 6.0
-_START_LASTS_S: Final = 15.0  # a machine that starts slowly also reports slowly
+_REPORT_TTL_S: Final = 6.0
+_START_TTL_S: Final = 15.0  # a machine that starts slowly also reports slowly
 _WATCH_READS_S: Final = 10.0
 _STATS_S: Final = 1.0
 
@@ -44,7 +44,9 @@ def marked_paths(kernel: "Kernel", paths: Sequence[str]) -> list[str]:
 
 def callers_of(kernel: "Kernel", service: str) -> list[str]:
     """Return this node's services that have called `service`."""
-    return [name for name, called in kernel.dispatcher.callees().items() if any(_names(it, service) for it in called)]
+    return [
+        name for name, called in kernel.dispatcher.callees().items() if any(_is_target_of(it, service) for it in called)
+    ]
 
 
 def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
@@ -52,13 +54,13 @@ def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
     found = []
     for meter, service in itertools.product(kernel.recorder.meters() if services else (), services):
         kind, _, direction = meter.activity.partition(".")
-        if kind in ("call", "cast") and _names(meter.target, service):
+        if kind in ("call", "cast") and _is_target_of(meter.target, service):
             errors = sum(meter.errors_in_share().values())
             found.append({f"{direction} {service}": CallSample(errors, meter.read())})
     return pooled(found)
 
 
-def _names(target: str, service: str) -> bool:
+def _is_target_of(target: str, service: str) -> bool:
     """Return whether a call's target is `service` or one of its methods."""
     return service in (name := target.partition("@")[0], name.rpartition(".")[0])
 
@@ -114,7 +116,7 @@ class DriftSensor:
             return
         self._due_at = now + max(_DRIFT_EVERY_S, len(kernel.control.last_view.members) / _MEMBERS_PER_S)
         try:
-            report = await kernel.control.requests.answer_here(ConfigDrift.NAME, ConfigDrift().to_payload())
+            report = await kernel.control.requests.handle_locally(ConfigDrift.NAME, ConfigDrift().to_payload())
         except Error:
             return
         self._found = [_drift_problem(row) for row in report["drift"][:_DRIFTS_MAX]]
@@ -151,16 +153,16 @@ class FrozenReports:
         self._kernel = kernel
         self._reports: dict[str, tuple[float, ReportFrozen]] = {}
 
-    def take(self, report: ReportFrozen) -> None:
+    def add(self, report: ReportFrozen) -> None:
         """Record a report, unless it is about an earlier process of the member."""
-        if self._is_present(report):
-            lasts_s = _START_LASTS_S if report.is_starting else _REPORT_LASTS_S
-            self._reports[report.name] = self._kernel.host.loop.time() + lasts_s, report
+        if self._is_current(report):
+            ttl_s = _START_TTL_S if report.is_starting else _REPORT_TTL_S
+            self._reports[report.name] = self._kernel.host.loop.time() + ttl_s, report
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each process that is still reported."""
         now = self._kernel.host.loop.time()
-        self._reports = {name: it for name, it in self._reports.items() if now < it[0] and self._is_present(it[1])}
+        self._reports = {name: it for name, it in self._reports.items() if now < it[0] and self._is_current(it[1])}
         for name, (_, report) in self._reports.items():
             if report.is_starting:
                 yield _start_problem(name)
@@ -177,7 +179,7 @@ class FrozenReports:
                 hold_s=None,
             )
 
-    def _is_present(self, report: ReportFrozen) -> bool:
+    def _is_current(self, report: ReportFrozen) -> bool:
         """Return whether a report is about the member's current process, or about the restart of a dead member."""
         member = self._kernel.control.last_view.named(report.name)
         if member is None or member.status == "left":

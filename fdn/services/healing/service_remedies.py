@@ -10,41 +10,41 @@ from msgspec.structs import replace
 
 from fdn.errors import Conflict, Error
 from fdn.messages.offers import decode_offers
-from fdn.problems import Problem
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.config.history import ReleaseHistory
+from fdn.services.config.healer_trial import HealerTrial
 from fdn.services.config.model import StoredRelease, path_of
+from fdn.services.config.release_history import ReleaseHistory
 from fdn.services.config.requests import FixConfig, RollbackConfig
-from fdn.services.config.take_back import TakeBack
-from fdn.services.healing.evidence import Explanation, lasted
 from fdn.services.healing.experiment import CallGauge, Readings, RemedyExperiment, Unproven, slow_limit_s
+from fdn.services.healing.explanations import Explanation, transient_cause
 from fdn.services.healing.planning import Situation
 from fdn.services.healing.remedy import AUTHOR, Remedy
-from fdn.services.healing.requests import CarryOut, ComparedCalls, HealingAction, HealingStep, NodeFindings
+from fdn.services.healing.requests import ComparedCalls, ExecuteHealingAction, HealingAction, HealingStep, NodeFindings
 from fdn.services.healing.settings import HealingSettings
 from fdn.services.healing.suspects import RecentReleases, ReleaseSuspects
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
-__all__ = ("ComparingRemedy", "DriftRemedy", "EjectRemedy", "RollbackRemedy")
+__all__ = ("DriftRemedy", "EjectRemedy", "ExperimentRemedy", "RollbackRemedy")
 
 _CONFIRM_S: Final = 5.0
 _DOUBLINGS_MAX: Final = 4
-_SPREAD_S: Final = 0.5  # time until the callers know of an ejection
+_PROPAGATION_S: Final = 0.5  # time until the callers know of an ejection
 _ROUNDS: Final = 2  # times that the bad calls must return and end again
-_DATING_S: Final = 3.0  # uncertainty of a problem's start time
+_ONSET_ERROR_S: Final = 3.0  # uncertainty of a problem's start time
 _SLOW_SHARE: Final = 2 / 3  # share of its window that is slow by the time `service_slow` appears
 # safety factor on a service's estimated calls, because load balancing learns to avoid a bad instance
 _MARGIN: Final = 1.4
-_ASKED_MAX: Final = 200  # paths or services in one request
+_REQUEST_ITEMS_MAX: Final = 200  # paths or services in one request
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 
 
-class ComparingRemedy(Remedy):
+class ExperimentRemedy(Remedy):
     """A remedy whose outcome is decided by a `RemedyExperiment`. A new healer restarts an unfinished experiment."""
 
-    async def compare(self, action: HealingAction, situation: Situation) -> HealingAction:
+    async def run_experiment(self, action: HealingAction, situation: Situation) -> HealingAction:
         """Run the experiment, and return the action with its outcome. After any error, the outcome is `undoing`."""
         try:
             return await self._compare(action, situation)
@@ -64,12 +64,13 @@ class ComparingRemedy(Remedy):
         rounds: Mapping[int, int],
     ) -> HealingAction:
         """Run a `RemedyExperiment`, and return the action with its outcome and the measured calls."""
+
         async def read() -> Readings:
             found = await self._examine_all([it.service for it in gauges])
             return {(name, it.process): it.calls for name, it in found.items()}
 
         experiment = RemedyExperiment(gauges, read, switch, self.settings, self.kernel.rng)
-        if not await experiment.finds_fault():
+        if not await experiment.measure_baseline():
             return replace(action, outcome="stopped", result="the calls were good before anything was changed")
         try:
             await experiment.prove(rounds)
@@ -77,37 +78,37 @@ class ComparingRemedy(Remedy):
             action = replace(action, outcome="undoing", result=str(reason))
             await experiment.measure_without()
         else:
-            guilty = tuple(it for it in action.releases if it in experiment.suspects)
-            action = replace(action, outcome="helped", result="the bad calls followed every switch", releases=guilty)
-        with_remedy, without_remedy = experiment.sides()
+            confirmed = tuple(it for it in action.releases if it in experiment.suspects)
+            action = replace(action, outcome="helped", result="the bad calls followed every switch", releases=confirmed)
+        with_remedy, without_remedy = experiment.compared_calls()
         return replace(action, with_remedy=with_remedy, without_remedy=without_remedy, recoveries=experiment.recoveries)
 
     async def _examine_all(self, services: Sequence[str], paths: Sequence[str] = ()) -> dict[str, NodeFindings]:
         """Return the findings of all reachable members, by name."""
         members = [it for it in self.kernel.control.last_view.members.values() if it.reachable]
-        found = await asyncio.gather(*(self.examine(it.node, paths[:_ASKED_MAX], services) for it in members))
+        found = await asyncio.gather(*(self.examine(it.node, paths[:_REQUEST_ITEMS_MAX], services) for it in members))
         return dict(sorted(zip((it.name for it in members), found, strict=True), key=lambda it: it[0]))
 
     def _within_s(self, problem: Problem) -> float:
         return min(self.settings.check_s, self.settings.effect_s + 2 * problem.numbers.get("median_s", 0.0))
 
 
-class EjectRemedy(ComparingRemedy):
+class EjectRemedy(ExperimentRemedy):
     """Takes an instance out of service for all callers. The instance's own node puts it back after a set time."""
 
     KIND = "eject"
 
     def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
         super().__init__(kernel, settings)
-        self._returns: dict[str, asyncio.TimerHandle] = {}  # timers that end the ejections, by service
+        self._restore_timers: dict[str, asyncio.TimerHandle] = {}  # timers that end the ejections, by service
 
-    async def precondition(self, situation: Situation) -> list[HealingStep]:
+    async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         steps = []
         listed = sorted(situation.of_kind("instance_worse"), key=lambda it: len(it.causes))  # callees first
-        for problem in (*listed, *self._hidden(situation)):
-            earlier = situation.taken(self.settings.window_s, self.KIND, problem.subject)
+        for problem in (*listed, *self._masked_outliers(situation)):
+            earlier = situation.recent_actions(self.settings.window_s, self.KIND, problem.subject)
             ready, total = self._instances(problem.service)
-            if problem.node not in ready or not _goes_on(problem, situation):
+            if problem.node not in ready or not _is_ongoing(problem, situation):
                 continue
             lasts_s = self.settings.eject_s * 2 ** min(len(earlier), _DOUBLINGS_MAX)
             is_needed = 2 * (len(ready) - 1) < total
@@ -130,17 +131,21 @@ class EjectRemedy(ComparingRemedy):
         return steps
 
     async def act(self, action: HealingAction) -> None:
-        if action.service not in self._returns:
+        if action.service not in self._restore_timers:
             self._set_ejected(action.service, True)
-            self._returns[action.service] = self.kernel.host.loop.call_later(action.lasts_s, self._back, action.service)
+            self._restore_timers[action.service] = self.kernel.host.loop.call_later(
+                action.lasts_s, self._restore, action.service
+            )
 
     async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction:
         if (member := situation.members.get(action.node)) is None:
             return replace(action, outcome="stopped", result=f"{action.node} has left")
 
         async def switch(suspects: Sequence[int], nodes: Collection[str]) -> None:
-            await self.ask(CarryOut(action.number, self.kernel.identity.node, pause=not suspects), member.node)
-            await asyncio.sleep(_SPREAD_S + numbers.get("median_s", 0.0))
+            await self.send_request(
+                ExecuteHealingAction(action.number, self.kernel.identity.node, pause=not suspects), member.node
+            )
+            await asyncio.sleep(_PROPAGATION_S + numbers.get("median_s", 0.0))
 
         numbers, siblings = action.numbers, self._instances(action.service)[1] - 1
         calls = numbers["total_calls"] * _MARGIN * (1 + siblings / (numbers.get("load_ratio") or 1.0))
@@ -149,30 +154,30 @@ class EjectRemedy(ComparingRemedy):
         return await self._run(action, [gauge], switch, {0: 1})  # its siblings are the control group
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
-        troubles = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
-        for it in troubles if action.node not in self._instances(action.service)[0] else ():
+        symptoms = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
+        for it in symptoms if action.node not in self._instances(action.service)[0] else ():
             at = situation.now - it.evidence_age_s if it.id in action.problems else it.since
             if it.service == action.service and at > action.ended_at:
                 return it.sentence
         return ""
 
     async def undo(self, action: HealingAction) -> None:
-        self._back(action.service)
+        self._restore(action.service)
 
     def on_disabled(self) -> None:
-        for service in list(self._returns):
-            self._back(service)
+        for service in list(self._restore_timers):
+            self._restore(service)
 
-    def _hidden(self, situation: Situation) -> Iterator[Problem]:
+    def _masked_outliers(self, situation: Situation) -> Iterator[Problem]:
         """Yield `instance_worse` again for an undone ejection, while its whole service still has a regression.
 
         An outage of the whole service can hide a bad instance from the comparison with its siblings.
         """
-        suffering = {it.service: it for it in situation.of_kind(*_REGRESSIONS) if _goes_on(it, situation)}
-        for action in situation.taken(self.settings.blame_s):
-            tries = situation.taken(self.settings.window_s, self.KIND, action.target)
+        regressed = {it.service: it for it in situation.of_kind(*_REGRESSIONS) if _is_ongoing(it, situation)}
+        for action in situation.recent_actions(self.settings.blame_s):
+            tries = situation.recent_actions(self.settings.window_s, self.KIND, action.target)
             is_open = tries[-1:] == [action] and action.outcome == "undone"
-            if is_open and (whole := suffering.get(action.service)) and action.problems[0] not in situation.problems:
+            if is_open and (whole := regressed.get(action.service)) and action.problems[0] not in situation.problems:
                 yield replace(
                     whole,
                     kind="instance_worse",
@@ -182,9 +187,9 @@ class EjectRemedy(ComparingRemedy):
                     numbers=action.numbers,
                 )
 
-    def _back(self, service: str) -> None:
+    def _restore(self, service: str) -> None:
         """Put an ejected instance back into service. Idempotent."""
-        if (timer := self._returns.pop(service, None)) is not None:
+        if (timer := self._restore_timers.pop(service, None)) is not None:
             timer.cancel()
             self._set_ejected(service, False)
             target = f"{service}@{self.kernel.identity.name}"
@@ -207,25 +212,25 @@ class EjectRemedy(ComparingRemedy):
 class _ConfigRemedy(Remedy):
     """A configuration remedy, which the healer's own node executes. `basis` is the stable release before it."""
 
-    def actors(self, action: HealingAction, situation: Situation) -> list[str]:
+    def executors(self, action: HealingAction, situation: Situation) -> list[str]:
         return [self.kernel.identity.name]
 
     async def undo(self, action: HealingAction) -> None:
         stable = self._config.head.stable
         if stable.by.author == AUTHOR and stable.parent == int(action.basis):
-            await self.ask(
+            await self.send_request(
                 RollbackConfig(base=stable.number, author=AUTHOR, why=f"action {action.number} did not help")
             )
 
     @property
-    def _config(self) -> TakeBack:
+    def _config(self) -> HealerTrial:
         if (part := self.kernel.started("config")) is None:
             raise Conflict("this node has no live configuration")
-        config: TakeBack = part.take_back
+        config: HealerTrial = part.take_back
         return config
 
 
-class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
+class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
     """Reverts the recent configuration releases that caused a regression.
 
     Until the experiment has a result, all its changes are one configuration trial, which can be ended at any time.
@@ -233,8 +238,8 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
 
     KIND = "rollback"
 
-    async def precondition(self, situation: Situation) -> list[HealingStep]:
-        regressions = [it for it in situation.of_kind(*_REGRESSIONS) if _goes_on(it, situation)]
+    async def propose_steps(self, situation: Situation) -> list[HealingStep]:
+        regressions = [it for it in situation.of_kind(*_REGRESSIONS) if _is_ongoing(it, situation)]
         try:
             if (recent := await self._recent(regressions)) is None:
                 return []
@@ -256,7 +261,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
 
     def _step(self, found: ReleaseSuspects, situation: Situation) -> HealingStep:
         suspects, blamed, gauges = found
-        fields = _naming(suspects)
+        fields = _release_fields(suspects)
         stable, trial = self._config.head.stable, self._config.head.trial
         newest = stable if stable.is_rollback else suspects[0]
         fact = (
@@ -268,7 +273,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         obstacle = "" if of_one_node else _ejection_first(situation)
         if trial is not None and trial.experiment is None:
             obstacle = f"release {trial.release.number} is on trial"
-        elif situation.now - min(it.evidence_age_s for it in blamed) < newest.by.at + _DATING_S:
+        elif situation.now - min(it.evidence_age_s for it in blamed) < newest.by.at + _ONSET_ERROR_S:
             obstacle = f"release {newest.number} may have mended it"
         return self.step(
             blamed,
@@ -312,7 +317,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
 
     async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction:
         config, base = self._config, int(action.basis)
-        in_force = functools.partial(self.ask, CarryOut(action.number, self.kernel.identity.node))
+        in_force = functools.partial(self.send_request, ExecuteHealingAction(action.number, self.kernel.identity.node))
         await in_force()
         await config.end("a new healer begins the experiment again")
         regressions = [situation.problems[key] for key in action.problems if key in situation.problems]
@@ -332,18 +337,18 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
 
         # A suspect needs one more round unless it was released when the bad calls began: good calls under it, or errors
         # before it, speak against it as the cause.
-        tries = [it for it in situation.taken(self.settings.blame_s) if it.service == action.service]
+        tries = [it for it in situation.recent_actions(self.settings.blame_s) if it.service == action.service]
         began_at = next(_onset(it) for it in (*tries, action) if it.remedy == self.KIND and it.outcome != "helped")
         gaps_s = sorted((abs(began_at - it.by.at), it.number) for it in suspects)
         # a release that a later one has overwritten goes last
         gaps_s.sort(key=lambda it: not history.values_without([it[1]]))
-        rounds = {number: _ROUNDS + (gap_s > _DATING_S) for gap_s, number in gaps_s}
+        rounds = {number: _ROUNDS + (gap_s > _ONSET_ERROR_S) for gap_s, number in gaps_s}
         action = await self._run(action, gauges, switch, rounds)
         if action.outcome != "helped":
             return action
         await in_force()
         await config.keep(base, f"with this release {action.with_remedy}, and without it {action.without_remedy}")
-        return replace(action, **_naming([it for it in suspects if it.number in action.releases]))
+        return replace(action, **_release_fields([it for it in suspects if it.number in action.releases]))
 
     async def _recent(self, regressions: Sequence[Problem]) -> RecentReleases | None:
         """Return the releases near a regression's start or near the present; None if none of them can be reverted."""
@@ -355,7 +360,7 @@ class RollbackRemedy(ComparingRemedy, _ConfigRemedy):
         recent = [it for it in history.stable if any(abs(moment - it.by.at) <= blame_s for moment in moments)]
         if not (paths := sorted({path_of(key) for key in history.values_without([it.number for it in recent])})):
             return None
-        found = await self._examine_all([it.service for it in regressions[:_ASKED_MAX]], paths)
+        found = await self._examine_all([it.service for it in regressions[:_REQUEST_ITEMS_MAX]], paths)
         return RecentReleases(history, recent, found)
 
 
@@ -364,7 +369,7 @@ class DriftRemedy(_ConfigRemedy):
 
     KIND = "drift"
 
-    async def precondition(self, situation: Situation) -> list[HealingStep]:
+    async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         by_path: dict[str, list[Problem]] = {}
         for problem in situation.of_kind("config_drift"):
             by_path.setdefault(problem.subject.rpartition("@")[0], []).append(problem)
@@ -377,7 +382,11 @@ class DriftRemedy(_ConfigRemedy):
                 problems,
                 situation,
                 0.0,
-                [lasted("a rollout", situation.now - max(it.since for it in problems), self.settings.drift_after_s)],
+                [
+                    transient_cause(
+                        "a rollout", situation.now - max(it.since for it in problems), self.settings.drift_after_s
+                    )
+                ],
                 target=path,
                 path=path,
                 basis=str(situation.release),
@@ -386,7 +395,7 @@ class DriftRemedy(_ConfigRemedy):
                 expect=f"all nodes run the expected value of {path}",
                 undo="take that release back",
                 obstacle=""
-                if all(it.numbers.get("mendable") for it in problems) and not history.has_revoked_usual_value(path)
+                if all(it.numbers.get("mendable") for it in problems) and not history.is_majority_value_revoked(path)
                 else "an operator must choose the value",
             )
             for path, problems in by_path.items()
@@ -394,12 +403,14 @@ class DriftRemedy(_ConfigRemedy):
 
     async def act(self, action: HealingAction) -> None:
         # checked again, because a new healer resends the request
-        if (await self._config.history()).has_revoked_usual_value(action.path):
+        if (await self._config.history()).is_majority_value_revoked(action.path):
             raise Conflict(f"an operator has revoked the value that most nodes have for {action.path}")
-        await self.ask(FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400]))
+        await self.send_request(
+            FixConfig(path=action.path, author=AUTHOR, why=f"action {action.number}: {action.why}"[:400])
+        )
 
 
-def _goes_on(problem: Problem, situation: Situation) -> bool:
+def _is_ongoing(problem: Problem, situation: Situation) -> bool:
     """Return whether a problem is serious, and had a bad call recently and after the last action ended."""
     is_serious = problem.kind != "error_budget" or problem.level == "critical"
     return is_serious and problem.evidence_age_s <= min(_CONFIRM_S, situation.now - situation.settled_at)
@@ -408,7 +419,7 @@ def _goes_on(problem: Problem, situation: Situation) -> bool:
 def _ejection_first(situation: Situation) -> str:
     """Return an obstacle to `rollback` until `eject` has had its turn on an instance that is worse than others."""
     for it in situation.of_kind("instance_worse") if "eject" in situation.policy.enabled else ():
-        is_tried = situation.taken(situation.now - it.since, "eject", it.subject)
+        is_tried = situation.recent_actions(situation.now - it.since, "eject", it.subject)
         if not is_tried and situation.now - max(it.since, situation.settled_at) < 2 * _CONFIRM_S:
             return f"{it.subject} was worse than siblings with the same releases"
     return ""
@@ -419,7 +430,7 @@ def _onset(action: HealingStep) -> float:
     return action.since - _SLOW_SHARE * action.numbers.get("window_s", 0.0) * ("usual_s" in action.numbers)
 
 
-def _naming(releases: Sequence[StoredRelease]) -> dict[str, Any]:
+def _release_fields(releases: Sequence[StoredRelease]) -> dict[str, Any]:
     """Return the fields of a step that name its releases."""
     target = f"release {', '.join(str(it.number) for it in reversed(releases))}"
     authors = ", ".join(dict.fromkeys(it.by.author or "an unnamed author" for it in releases))

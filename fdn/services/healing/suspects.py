@@ -12,11 +12,11 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from fdn.problems import Problem
-from fdn.services.config.history import ReleaseHistory
 from fdn.services.config.model import StoredRelease, path_of
+from fdn.services.config.release_history import ReleaseHistory
 from fdn.services.healing.experiment import CallGauge, slow_limit_s
 from fdn.services.healing.requests import NodeFindings
+from fdn.warnings.problems import Problem
 
 __all__ = ("RecentReleases", "ReleaseSuspects")
 

@@ -68,8 +68,8 @@ def entry_of(instance: Instance) -> CatalogEntry | None:
     except EndpointInvalid:
         return None
     labels = sorted(f"{key}={value}" if value else key for key, value in instance.labels.items())
-    told = msgspec.structs.replace(instance, load=0.0, revision=(0, 0))
-    return CatalogEntry(told, at.host, at.port, (*sorted(instance.capabilities), *labels))
+    public = msgspec.structs.replace(instance, load=0.0, revision=(0, 0))
+    return CatalogEntry(public, at.host, at.port, (*sorted(instance.capabilities), *labels))
 
 
 class Catalog:
@@ -85,14 +85,14 @@ class Catalog:
         self._registry = registry
         self._revision = -1
         self._seen: dict[str, tuple[Instance, ...]] = {}
-        self._made: dict[
+        self._entry_cache: dict[
             str, dict[str, tuple[Instance, CatalogEntry | None]]
         ] = {}  # service -> node -> (instance, its entry)
         self._entries: dict[str, tuple[CatalogEntry, ...]] = {}
         self._spellings: dict[str, set[str]] = {}  # the service names, by their lower-case form
         self._indexes: dict[str, int] = {}  # each service's index, by its lower-case name
         self._index = first
-        self._names_index = self._gone_index = first
+        self._names_index = self._removal_index = first
 
     def refresh(self) -> None:
         """Apply the registry's changes. An unchanged service costs only one identity comparison."""
@@ -101,18 +101,18 @@ class Catalog:
         self._revision = self._registry.revision
         now = self._registry.services()
         for service in self._seen.keys() - now.keys():
-            del self._seen[service], self._made[service]
+            del self._seen[service], self._entry_cache[service]
             self._put(service, ())
         for service, instances in now.items():
             if instances is not self._seen.get(service):
                 self._seen[service] = instances
-                former, made = self._made.get(service, {}), {}
+                former, made = self._entry_cache.get(service, {}), {}
                 for instance in instances:
                     kept = former.get(instance.node)
                     if kept is None or kept[0] is not instance:
                         kept = instance, entry_of(instance)
                     made[instance.node] = kept
-                self._made[service] = made
+                self._entry_cache[service] = made
                 self._put(service, tuple(entry for _, entry in made.values() if entry is not None))
 
     def services(self) -> Mapping[str, tuple[CatalogEntry, ...]]:
@@ -135,7 +135,7 @@ class Catalog:
 
     def index_of(self, service: str) -> int:
         """Return the index of one service. All unknown services share the index of the latest removal."""
-        return self._indexes.get(service.lower(), self._gone_index)
+        return self._indexes.get(service.lower(), self._removal_index)
 
     def _put(self, service: str, entries: tuple[CatalogEntry, ...]) -> None:
         former = self._entries.get(service, ())
@@ -155,4 +155,4 @@ class Catalog:
             spellings.remove(service)
         if not spellings:
             del self._spellings[folded], self._indexes[folded]
-            self._gone_index = self._index
+            self._removal_index = self._index

@@ -19,7 +19,7 @@ from fdn.services.http.catalog import Catalog, CatalogEntry
 __all__ = ("ConsulApi", "ConsulQuery", "ConsulRefusal")
 
 _VERSION: Final = "1.20.0"  # the emulated Consul version; some clients request it, and expect a number
-_NO_FILTERS: Final = ("filter", "node-meta")
+_UNSUPPORTED_FILTERS: Final = ("filter", "node-meta")
 _IDS: Final = uuid.UUID("6ba7b810-9dad-11d1-80b4-00c04fd430c8")
 
 
@@ -65,7 +65,7 @@ class ConsulApi:
         self._agent = self._node(node, node_id, address)
         self._checks: dict[str, tuple[int, list[msgspec.Raw]]] = {}  # each service's index and encoded checks
 
-    def understand(self, path: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery | None:
+    def parse(self, path: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery | None:
         """Parse a request's path and query parameters. Return None if the path is unknown.
 
         Raises:
@@ -79,7 +79,7 @@ class ConsulApi:
         return None
 
     def _check(self, query: Mapping[str, Sequence[str]]) -> None:
-        for name in _NO_FILTERS:
+        for name in _UNSUPPORTED_FILTERS:
             if any(query.get(name, ())):
                 raise ConsulRefusal(400, f"fdn does not filter by {name}; tag= and passing are understood")
         for datacenter in query.get("dc", ()):
@@ -99,17 +99,17 @@ class ConsulApi:
             "Version": _VERSION,
         }
         member = {"Name": self._agent["Node"], "Addr": self._agent["Address"], "Tags": {}, "Status": 1}
-        return _always({"Config": config, "Member": member, "Meta": {}})
+        return _constant_query({"Config": config, "Member": member, "Meta": {}})
 
     def _datacenters(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
-        return _always([self._datacenter])
+        return _constant_query([self._datacenter])
 
     def _leader(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
-        return _always(f"{self._agent['Address']}:8300")
+        return _constant_query(f"{self._agent['Address']}:8300")
 
     def _nodes(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[dict[str, Any]]:
-            every = {entry.instance.node: self._node_of(entry) for entry in self._every()}
+            every = {entry.instance.node: self._node_of(entry) for entry in self._all_entries()}
             return [self._agent] + [node for node in every.values() if node["Node"] != self._agent["Node"]]
 
         return ConsulQuery(lambda: self._catalog.index, read)
@@ -125,7 +125,7 @@ class ConsulApi:
 
     def _catalog_of(self, service: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[dict[str, Any]]:
-            return [self._flat(entry) for entry in self._chosen(service, query)]
+            return [self._flat(entry) for entry in self._matching_entries(service, query)]
 
         return ConsulQuery(lambda: self._catalog.index_of(service), read)
 
@@ -137,7 +137,7 @@ class ConsulApi:
                     "Service": self._service(entry),
                     "Checks": [_check_of_node(entry), *_checks_of_service(entry)],
                 }
-                for entry in self._chosen(service, query)
+                for entry in self._matching_entries(service, query)
             ]
 
         return ConsulQuery(lambda: self._catalog.index_of(service), read)
@@ -150,11 +150,11 @@ class ConsulApi:
 
     def _checks_in(self, state: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[Any]:
-            nodes = {entry.instance.node: entry for entry in self._every()}
+            nodes = {entry.instance.node: entry for entry in self._all_entries()}
             found = [_check_of_node(entry) for _, entry in sorted(nodes.items())]
             if state == "any":
                 return found + self._all_checks()
-            found += (check for entry in self._every() for check in _checks_of_service(entry))
+            found += (check for entry in self._all_entries() for check in _checks_of_service(entry))
             return [check for check in found if check["Status"] == state]
 
         return ConsulQuery(lambda: self._catalog.index, read)
@@ -166,11 +166,11 @@ class ConsulApi:
         """
         now: dict[str, tuple[int, list[msgspec.Raw]]] = {}
         for service, entries in self._catalog.services().items():
-            index, held = self._catalog.index_of(service), self._checks.get(service)
-            if held is None or held[0] != index:
+            index, cached = self._catalog.index_of(service), self._checks.get(service)
+            if cached is None or cached[0] != index:
                 checks = (check for entry in entries for check in _checks_of_service(entry))
-                held = index, [msgspec.Raw(msgspec.json.encode(check)) for check in checks]
-            now[service] = held
+                cached = index, [msgspec.Raw(msgspec.json.encode(check)) for check in checks]
+            now[service] = cached
         self._checks = now
         return [check for _, checks in now.values() for check in checks]
 
@@ -188,11 +188,11 @@ class ConsulApi:
 
     # -- conversion to Consul's format
 
-    def _every(self) -> Iterator[CatalogEntry]:
+    def _all_entries(self) -> Iterator[CatalogEntry]:
         for entries in self._catalog.services().values():
             yield from entries
 
-    def _chosen(self, service: str, query: Mapping[str, Sequence[str]]) -> Iterator[CatalogEntry]:
+    def _matching_entries(self, service: str, query: Mapping[str, Sequence[str]]) -> Iterator[CatalogEntry]:
         """Yield the entries of `service` that match the query's `tag` and `passing` filters."""
         tags = {tag.lower() for tag in query.get("tag", ())}
         # Clients write `?passing`, `?passing=1` or `?passing=true`.
@@ -248,8 +248,8 @@ class ConsulApi:
         }
 
 
-def _always(answer: Any) -> ConsulQuery:
-    return ConsulQuery(lambda: 0, lambda: answer)
+def _constant_query(result: Any) -> ConsulQuery:
+    return ConsulQuery(lambda: 0, lambda: result)
 
 
 def _check_of_node(entry: CatalogEntry) -> dict[str, Any]:

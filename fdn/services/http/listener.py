@@ -16,21 +16,21 @@ from fdn.transports.resolver import addresses_of
 
 __all__ = ("HttpListener", "is_this_machine", "status_of")
 
-_silence = logging.getLogger("fdn.services.http.service.protocol")  # aiohttp logs each malformed request
-_silence.setLevel(logging.CRITICAL)
+_protocol_log = logging.getLogger("fdn.services.http.service.protocol")  # aiohttp logs each malformed request
+_protocol_log.setLevel(logging.CRITICAL)
 _CONNECTIONS_MAX: Final = 2048
-_SILENT_S: Final = 10.0  # a connection must send its first request within this time
+_FIRST_REQUEST_TIMEOUT_S: Final = 10.0  # a connection must send its first request within this time
 _STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
 
 
 class HttpListener:
-    """An aiohttp server that passes each request to `answer`.
+    """An aiohttp server that passes each request to `handle`.
 
     Args:
-        answer: Returns the response to a request.
+        handle: Returns the response to a request.
         setting: The name of the setting that holds the address, for error messages.
         connections_max: The limit on open connections. None takes the default.
-        evicts_idle: Whether a new connection above the limit replaces the oldest idle one. `answer` must then send each
+        evicts_idle: Whether a new connection above the limit replaces the oldest idle one. `handle` must then send each
             response itself.
         **options: Passed to `web.Server`.
 
@@ -40,7 +40,7 @@ class HttpListener:
 
     def __init__(
         self,
-        answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+        handle: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
         setting: str,
         connections_max: int | None = None,
         *,
@@ -50,12 +50,12 @@ class HttpListener:
         async def on_request(request: web.BaseRequest) -> web.StreamResponse:
             server.silent.discard(request.protocol)
             server.idle.pop(request.protocol, None)
-            response = await answer(request)
+            response = await handle(request)
             if evicts_idle and request.transport is not None:
                 server.idle[request.protocol] = None
             return response
 
-        server: _Server = _Server(on_request, access_log=None, logger=_silence, **options)
+        server: _Server = _Server(on_request, access_log=None, logger=_protocol_log, **options)
         server.connections_max = connections_max or _CONNECTIONS_MAX
         self._runner = web.ServerRunner(server, shutdown_timeout=0.1)
         self._setting = setting
@@ -122,7 +122,7 @@ class _Server(web.Server):
             del self.idle[oldest := next(iter(self.idle))]
             oldest.force_close()
             full = False
-        self._loop.call_later(0 if full else _SILENT_S, self._on_silence, handler)
+        self._loop.call_later(0 if full else _FIRST_REQUEST_TIMEOUT_S, self._on_silence, handler)
 
     def _on_silence(self, handler: web.RequestHandler) -> None:
         if handler in self.silent:

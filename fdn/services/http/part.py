@@ -15,7 +15,7 @@ from fdn.services.http.ports import open_first_free
 from fdn.transports.endpoint import Endpoint
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
     from fdn.services.http.dns.service import DnsService
     from fdn.services.http.service import HttpService
 
@@ -68,8 +68,8 @@ class HttpDns(Part):
                 await open_first_free(self._http.open, self._settings.http)
                 _log.info("node %s answers HTTP at %s", node, self.http, extra={"node": node_id})
             if self._settings.dns:
-                from fdn.services.http.dns.answers import DnsZone
                 from fdn.services.http.dns.service import DnsService
+                from fdn.services.http.dns.zone import DnsZone
 
                 self._dns = DnsService(self._catalog, DnsZone(self._catalog, random.Random(seed)), self._loop)
                 await open_first_free(self._dns.open, self._settings.dns)
@@ -88,7 +88,7 @@ class HttpDns(Part):
             if service is not None:
                 await service.close()
 
-    async def answer_http(self, route: str, request: Any) -> Any:
+    async def handle_http(self, route: str, request: Any) -> Any:
         """Serve one of this part's routes. `/readyz` fails while any problem marks the node as not ready."""
         assert self._http is not None
         if route == "/readyz":
@@ -97,7 +97,7 @@ class HttpDns(Part):
                 from aiohttp import web
 
                 return web.Response(status=503, text=reasons)
-        return await self._http.answer_http(route, request)
+        return await self._http.handle_http(route, request)
 
     def on_view(self, view: View) -> None:
         """Wake the blocking queries: the registry may have changed."""

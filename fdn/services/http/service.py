@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from fdn.background import cancel
 from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
 from fdn.registry.service import Registry
+from fdn.scopes.background import cancel
 from fdn.services.http.catalog import Catalog, entry_of
 from fdn.services.http.consul import ConsulApi, ConsulQuery, ConsulRefusal
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
@@ -43,9 +43,11 @@ _WAIT_S: Final = 300.0
 _NO_WAIT_S: Final = 0.25
 _WAIT_MAX_S: Final = 600.0
 _WAITING_MAX: Final = 1024
-_GATHER_S: Final = 0.05  # the minimum delay before blocking queries are woken, so that a burst of changes is batched
-_SHARE: Final = 20  # the delay is at least this multiple of the last encoding time, which caps its share of the loop
-_ANSWERS_KEPT: Final = 32  # cached response bodies, for clients that send the same query
+# the minimum delay before blocking queries are woken, so that a burst of changes is batched
+_NOTIFY_DELAY_MIN_S: Final = 0.05
+# the delay is at least this multiple of the last encoding time, which caps its share of the loop
+_NOTIFY_COST_FACTOR: Final = 20
+_CACHED_RESPONSES_MAX: Final = 32  # cached response bodies, for clients that send the same query
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_SECONDS)})")
 _DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query string arrives as a space
@@ -77,7 +79,7 @@ class HttpService(HttpListener):
         loop: asyncio.AbstractEventLoop,
         load: Callable[[str], Awaitable[Any]],
     ) -> None:
-        super().__init__(self._answer, "http")
+        super().__init__(self._handle, "http")
         self._load = load
         self._routes = HttpRoutes(PARTS)
         self._registry = registry
@@ -85,33 +87,36 @@ class HttpService(HttpListener):
         self._consul = consul
         self._is_ready = is_ready
         self._loop = loop
-        self._news = asyncio.Event()
-        self._telling: asyncio.TimerHandle | None = None
+        self._changed = asyncio.Event()
+        self._notify_timer: asyncio.TimerHandle | None = None
         self._cost_s = 0.0  # the time spent encoding responses since the last wake-up
-        self._kept: dict[tuple[object, ...], tuple[int, bytes]] = {}  # LRU cache: path and query -> index, body
+        # LRU cache: path and query -> index, body
+        self._response_cache: dict[tuple[object, ...], tuple[int, bytes]] = {}
         self.requests = self.refused = self.waiting = 0
 
     async def close(self) -> None:
         """Stop listening, and close all connections. Idempotent."""
-        cancel(self._telling)
+        cancel(self._notify_timer)
         await super().close()
 
     def on_change(self) -> None:
         """Schedule a wake-up of the blocking queries, because the registry may have changed."""
-        if self.waiting and self._telling is None:
-            self._telling = self._loop.call_later(max(_GATHER_S, _SHARE * self._cost_s), self._tell)
+        if self.waiting and self._notify_timer is None:
+            self._notify_timer = self._loop.call_later(
+                max(_NOTIFY_DELAY_MIN_S, _NOTIFY_COST_FACTOR * self._cost_s), self._notify_waiters
+            )
 
     # -- request handling
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         self.requests += 1
         try:
             if self.is_loopback and not is_this_machine(request.host):
                 # DNS rebinding: a web page can point its own name at loopback, and read through a local browser.
                 raise ConsulRefusal(421, "only this machine may ask, by its address or as localhost")
             route = self._routes.admit(request.method, request.path, request.headers, on_loopback=self.is_loopback)
-            answer = await (await self._load(route.part)).answer_http(route.path, request)
-            return answer if isinstance(answer, web.StreamResponse) else _json(msgspec.json.encode(answer))
+            result = await (await self._load(route.part)).handle_http(route.path, request)
+            return result if isinstance(result, web.StreamResponse) else _json(msgspec.json.encode(result))
         except ConsulRefusal as error:
             self.refused += 1
             return web.Response(status=error.status, text=f"{error}\n")
@@ -122,7 +127,7 @@ class HttpService(HttpListener):
             _log.exception("%s cannot be answered", request.path[:100])
             return web.Response(status=500, text="see the log of this node\n")
 
-    async def answer_http(self, route: str, request: web.BaseRequest) -> Any:
+    async def handle_http(self, route: str, request: web.BaseRequest) -> Any:
         """Serve the probes and the catalog."""
         match route:
             case "/livez":
@@ -132,10 +137,10 @@ class HttpService(HttpListener):
             case "/sd":
                 return target_groups(self._for_prometheus(request.query))
         query = {name: request.query.getall(name) for name in request.query}
-        question = self._consul.understand(request.path, query)
-        if question is None:
+        consul_query = self._consul.parse(request.path, query)
+        if consul_query is None:
             raise ConsulRefusal(404, "there are /v1/catalog/services, /v1/health/service/NAME, /sd, /livez and /readyz")
-        return await self._answer_consul(question, request.path, request.query)
+        return await self._serve_consul(consul_query, request.path, request.query)
 
     def _for_prometheus(self, query: Mapping[str, str]) -> Any:
         service, match = query.get("service"), query.get("match")
@@ -150,26 +155,26 @@ class HttpService(HttpListener):
             raise ConsulRefusal(400, str(error)) from error
         return filter(None, map(entry_of, found))
 
-    async def _answer_consul(self, question: ConsulQuery, path: str, query: "MultiMapping[str]") -> web.Response:
+    async def _serve_consul(self, consul_query: ConsulQuery, path: str, query: "MultiMapping[str]") -> web.Response:
         """Serve a Consul query. If the client's `index` is current, first block until it changes or `wait` ends."""
         self._catalog.refresh()
-        known = _whole(query.get("index") or "0")
-        if known and question.index():
-            await self._wait(lambda: question.index() != known, _seconds(query.get("wait", "")))
-        index = question.index()
-        asked = (path, *((name, value) for name, value in query.items() if name not in ("index", "wait")))
-        kept = self._kept.pop(asked, (-1, b""))
-        if kept[0] != index:
+        known = _parse_index(query.get("index") or "0")
+        if known and consul_query.index():
+            await self._wait(lambda: consul_query.index() != known, _parse_wait(query.get("wait", "")))
+        index = consul_query.index()
+        cache_key = (path, *((name, value) for name, value in query.items() if name not in ("index", "wait")))
+        cached = self._response_cache.pop(cache_key, (-1, b""))
+        if cached[0] != index:
             began = time.perf_counter()
-            kept = index, msgspec.json.encode(question.read())
+            cached = index, msgspec.json.encode(consul_query.read())
             self._cost_s += time.perf_counter() - began
-        self._kept[asked] = kept  # reinserted as the most recently used
-        if len(self._kept) > _ANSWERS_KEPT:
-            del self._kept[next(iter(self._kept))]
+        self._response_cache[cache_key] = cached  # reinserted as the most recently used
+        if len(self._response_cache) > _CACHED_RESPONSES_MAX:
+            del self._response_cache[next(iter(self._response_cache))]
         headers = {"X-Consul-KnownLeader": "true", "X-Consul-LastContact": "0"}
         if index:
             headers["X-Consul-Index"] = str(index)
-        return _json(kept[1], headers)
+        return _json(cached[1], headers)
 
     async def _wait(self, is_new: Callable[[], bool], seconds: float) -> None:
         """Wait until `is_new` returns true, or `seconds` have passed."""
@@ -180,35 +185,35 @@ class HttpService(HttpListener):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     while not is_new():
-                        await self._news.wait()
+                        await self._changed.wait()
         finally:
             self.waiting -= 1
 
-    def _tell(self) -> None:
+    def _notify_waiters(self) -> None:
         """Refresh the catalog, and wake all blocking queries."""
-        self._telling, self._cost_s = None, 0.0
+        self._notify_timer, self._cost_s = None, 0.0
         self._catalog.refresh()
-        self._news.set()
-        self._news = asyncio.Event()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
 
-def _json(answer: bytes, headers: Mapping[str, str] | None = None) -> web.Response:
-    return web.Response(body=answer, content_type="application/json", headers=headers)
+def _json(body: bytes, headers: Mapping[str, str] | None = None) -> web.Response:
+    return web.Response(body=body, content_type="application/json", headers=headers)
 
 
-def _whole(written: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,20}", written):
+def _parse_index(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,20}", text):
         raise ConsulRefusal(400, "Invalid index")
-    return int(written)
+    return int(text)
 
 
-def _seconds(written: str) -> float:
+def _parse_wait(text: str) -> float:
     """Parse `wait` as a Go duration, as Consul does. A bare number is in seconds; zero or less means a short wait."""
-    if not written:
+    if not text:
         return _WAIT_S
-    if not written.strip("0123456789.+- "):
-        written = f"{written}s"
-    if not _DURATION.fullmatch(written):
+    if not text.strip("0123456789.+- "):
+        text = f"{text}s"
+    if not _DURATION.fullmatch(text):
         raise ConsulRefusal(400, "Invalid wait time")
-    seconds = sum(float(number) * _SECONDS[unit] for number, unit in _DURATION_PART.findall(written))
-    return min(seconds, _WAIT_MAX_S) if seconds and not written.startswith("-") else _NO_WAIT_S
+    seconds = sum(float(number) * _SECONDS[unit] for number, unit in _DURATION_PART.findall(text))
+    return min(seconds, _WAIT_MAX_S) if seconds and not text.startswith("-") else _NO_WAIT_S

@@ -4,18 +4,18 @@ from typing import Any, Final
 
 import click
 
+from fdn.cli.cluster_queries import format_clock, note_missing, request_cluster
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_cluster, clock, note_missing
-from fdn.cli.moment_options import moment_option, wall_time
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
+from fdn.cli.time_options import time_option, wall_time
 
 __all__ = ("command",)
 
 _KINDS: Final = "member leader deployment service config topology keys federation alert stream healing tuning operator"
 _COLUMNS: Final = (
-    Column("at", "TIME", show=clock),
+    Column("at", "TIME", show=format_clock),
     Column("kind"),
     Column("text", "CHANGE"),
     Column("actor"),
@@ -29,8 +29,8 @@ _COLUMNS: Final = (
 @examples("fdn journal", "fdn journal n2 --since 1h", "fdn journal --kind deployment --json")
 @click.command("journal")
 @cluster_options
-@moment_option("--since")
-@moment_option("--until")
+@time_option("--since")
+@time_option("--until")
 @click.option(
     "--kind", "kinds", type=click.Choice(_KINDS.split()), metavar="KIND", multiple=True, help=f"One of: {_KINDS}."
 )
@@ -49,7 +49,7 @@ def command(
             "since": wall_time(client, "--since", since),
             "until": wall_time(client, "--until", until),
         }
-        answer = ask_cluster(client, "fdn.journal.read", subject=subject, **period, kinds=kinds, limit=limit)
+        answer = request_cluster(client, "fdn.journal.read", subject=subject, **period, kinds=kinds, limit=limit)
     note_missing(answer)
     if len(answer["entries"]) == limit:
         note(f"note: the last {limit} changes are shown; --limit shows more")

@@ -11,19 +11,19 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from fdn.background import start_task, stop_task
-from fdn.runtime.control.gathering import ClusterQuery, gather
+from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.journal import JournalEntry
-from fdn.runtime.loops.pausing import pause
+from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.runtime.parts.part import Part
-from fdn.services.journal.file import JournalFile
+from fdn.scopes.background import start_task, stop_task
+from fdn.services.journal.journal_file import JournalFile
 from fdn.services.journal.merging import merge_journals
 from fdn.transports.offload import offload
 
 __all__ = ("JournalPart",)
 
-_SAVE_PAUSE_S: Final = 0.5
+_SAVE_INTERVAL_S: Final = 0.5
 
 
 class _JournalQuery(ClusterQuery):
@@ -49,7 +49,7 @@ class JournalPart(Part):
 
     _file: JournalFile | None = None
     _saving: asyncio.Task[None] | None = None
-    _is_stale = False
+    _is_dirty = False
 
     async def start(self) -> None:
         kernel = self.kernel
@@ -72,7 +72,7 @@ class JournalPart(Part):
         if file is not None:
             await offload(file.save)
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         query, journal = read(payload, _JournalQuery), self.kernel.journal
         query.hlc = journal.synchronise(query.hlc if query.local else 0)
         if query.local:
@@ -84,8 +84,8 @@ class JournalPart(Part):
         return {"entries": entries[-query.limit :], **coverage}
 
     def _on_written(self) -> None:
-        if self._file is not None and not self._is_stale:
-            self._is_stale = True
+        if self._file is not None and not self._is_dirty:
+            self._is_dirty = True
             self.kernel.host.post(self._begin_saving)
 
     def _begin_saving(self) -> None:
@@ -93,7 +93,7 @@ class JournalPart(Part):
             self._saving = start_task(self._save(self._file), name="fdn-journal")
 
     async def _save(self, file: JournalFile) -> None:
-        while self._is_stale:
-            self._is_stale = False
+        while self._is_dirty:
+            self._is_dirty = False
             await offload(file.save)
-            await pause(self.kernel.host.loop, _SAVE_PAUSE_S)
+            await sleep_on(self.kernel.host.loop, _SAVE_INTERVAL_S)

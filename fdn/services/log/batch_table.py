@@ -60,13 +60,13 @@ class BatchTable:
             raise Corrupt(f"batch {index} of stream {log.name} is missing")
         return found if found.index >= index else replace(found, index=index)
 
-    def search(self, log: LogRecord, last: int, holds: Callable[[EventBatch], bool]) -> EventBatch:
-        """Return the last header up to the index `last` for which `holds` is true, or the base.
+    def search(self, log: LogRecord, last: int, predicate: Callable[[EventBatch], bool]) -> EventBatch:
+        """Return the last header up to the index `last` for which `predicate` is true, or the base.
 
-        This is a binary search, so `holds` must be true for a prefix of the log, and false for the rest.
+        This is a binary search, so `predicate` must be true for a prefix of the log, and false for the rest.
         """
         indexes = range(log.base.index + 1, last + 1)
-        count = bisect.bisect_left(indexes, True, key=lambda index: not holds(self.header(log, index)))
+        count = bisect.bisect_left(indexes, True, key=lambda index: not predicate(self.header(log, index)))
         return self.header(log, log.base.index + count)
 
     def walk(self, log: LogRecord, after: int, last: int, *, events: bool = True) -> Generator[EventBatch, None, None]:

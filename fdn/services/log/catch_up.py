@@ -13,13 +13,13 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import Error
-from fdn.services.log.catalog import StreamCatalog
-from fdn.services.log.records import StreamRow
+from fdn.services.log.catalog import LogCatalog
+from fdn.services.log.records import LogMetadata
 from fdn.values.backoff import Backoff
 
 __all__ = ("CatalogCatchUp",)
 
-_PAGE_ROWS: Final = 200
+_PAGE_RECORDS: Final = 200
 _BACKOFF: Final = Backoff(0.1, 1.0)
 _Planned = dict[str, tuple[str, ...]]  # subjects by stream
 
@@ -28,25 +28,25 @@ class CatalogCatchUp:
     """Compares the members' gossip with the catalog, and fetches what is missing.
 
     Args:
-        ask: Sends the request `fdn.stream.rows` with a payload to a member, and returns the reply.
+        send_request: Sends the request `fdn.stream.rows` with a payload to a member, and returns the reply.
         on_planned: Called with the name of a stream for which `planned` has changed.
 
     Attributes:
-        wanted: The highest serial that any member has gossiped. The death of that member does not lower it.
+        wanted_serial: The highest serial that any member has gossiped. The death of that member does not lower it.
     """
 
     def __init__(
         self,
-        catalog: StreamCatalog,
+        catalog: LogCatalog,
         rng: random.Random,
-        ask: Callable[[str, Any], Awaitable[Any]],
+        send_request: Callable[[str, Any], Awaitable[Any]],
         on_planned: Callable[[str], None],
     ) -> None:
         self._catalog = catalog
         self._rng = rng
-        self._ask = ask
+        self._send_request = send_request
         self._on_planned = on_planned
-        self.wanted = 0
+        self.wanted_serial = 0
         self._serials: Mapping[str, int] = {}
         self._digests: Mapping[str, int] = {}
         self._plans: dict[int, _Planned] = {}  # by digest
@@ -54,7 +54,7 @@ class CatalogCatchUp:
     @property
     def is_behind(self) -> bool:
         """Whether a member knows a declaration that this node does not."""
-        return self.wanted > self._catalog.serial or bool(self._unread())
+        return self.wanted_serial > self._catalog.serial or bool(self._with_unread_plans())
 
     def planned(self, name: str) -> set[str]:
         """Return the subjects that other members are about to give a stream."""
@@ -63,29 +63,29 @@ class CatalogCatchUp:
     def on_gossip(self, serials: Mapping[str, int], digests: Mapping[str, int]) -> None:
         """Record each other member's serial, and the digest of its planned streams if it has any."""
         self._serials, self._digests = serials, digests
-        self.wanted = max([self.wanted, *serials.values()])
+        self.wanted_serial = max([self.wanted_serial, *serials.values()])
         if not self.is_behind:
             for digest in sorted(self._plans.keys() - set(digests.values())):
                 for name in self._plans.pop(digest):
                     self._on_planned(name)
 
-    def page(self, after: str, planned: _Planned) -> tuple[int, list[StreamRow], _Planned]:
+    def page(self, after: str, planned: _Planned) -> tuple[int, list[LogMetadata], _Planned]:
         """Return the reply to `fdn.stream.rows`: the serial, and a page of the records after `after`.
 
         Only the first page carries the planned streams.
         """
-        rows = self._catalog.rows
-        names = sorted(name for name in rows if name > after)[:_PAGE_ROWS]
-        return self._catalog.serial, [rows[name] for name in names], {} if after else planned
+        records = self._catalog.records
+        names = sorted(name for name in records if name > after)[:_PAGE_RECORDS]
+        return self._catalog.serial, [records[name] for name in names], {} if after else planned
 
     async def run(self) -> None:
         """Fetch until this node is not behind."""
-        if not self._catalog.serial or self._unread():  # otherwise the watch usually brings the change
+        if not self._catalog.serial or self._with_unread_plans():  # otherwise the watch usually brings the change
             await self.pull()
-        pause_s = _BACKOFF.first_s
+        backoff_s = _BACKOFF.first_s
         while self.is_behind:
-            await asyncio.sleep(pause_s)
-            pause_s = _BACKOFF.after(pause_s)
+            await asyncio.sleep(backoff_s)
+            backoff_s = _BACKOFF.after(backoff_s)
             if self.is_behind:
                 await self.pull()
 
@@ -94,22 +94,26 @@ class CatalogCatchUp:
         if not self._serials:
             return
         newest = max(self._serials.values())
-        node = self._rng.choice(self._unread() or [node for node, it in self._serials.items() if it == newest])
+        node = self._rng.choice(
+            self._with_unread_plans() or [node for node, it in self._serials.items() if it == newest]
+        )
         digest = self._digests.get(node)
         with contextlib.suppress(Error, ValueError):
-            serial, rows, planned = await self._page_of(node, "")
-            while len(rows) == _PAGE_ROWS:
-                self._catalog.learn(rows)
-                _, rows, _ = await self._page_of(node, rows[-1].name)
-            self._catalog.learn(rows, serial)
+            serial, records, planned = await self._fetch_page(node, "")
+            while len(records) == _PAGE_RECORDS:
+                self._catalog.learn(records)
+                _, records, _ = await self._fetch_page(node, records[-1].name)
+            self._catalog.learn(records, serial)
             if digest is not None:
                 self._plans.setdefault(digest, {}).update(planned)
                 for name in planned:
                     self._on_planned(name)
 
-    async def _page_of(self, node: str, after: str) -> tuple[int, list[StreamRow], _Planned]:
-        return msgspec.convert(await self._ask(node, {"after": after}), tuple[int, list[StreamRow], _Planned])
+    async def _fetch_page(self, node: str, after: str) -> tuple[int, list[LogMetadata], _Planned]:
+        return msgspec.convert(
+            await self._send_request(node, {"after": after}), tuple[int, list[LogMetadata], _Planned]
+        )
 
-    def _unread(self) -> list[str]:
+    def _with_unread_plans(self) -> list[str]:
         """Return the members whose planned streams this node has not fetched yet."""
         return [node for node, digest in self._digests.items() if digest not in self._plans]

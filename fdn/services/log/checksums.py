@@ -10,17 +10,17 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import Corrupt
-from fdn.services.log.records import FOLDED, EventBatch, StreamRow
+from fdn.services.log.records import FOLDED, EventBatch, LogMetadata
 
 __all__ = (
     "LogRecord",
     "batch_crc",
     "decode_checked",
     "decode_log",
-    "decode_row",
+    "decode_metadata",
     "encode_checked",
     "encode_log",
-    "encode_row",
+    "encode_metadata",
     "state_digest",
     "verified_changes",
     "with_header_crc",
@@ -33,7 +33,7 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 class LogRecord(msgspec.Struct, frozen=True):
-    """A row of the table `logs`.
+    """A row of the table `part`.
 
     Attributes:
         base: The header of the newest removed batch.
@@ -73,7 +73,7 @@ def encode_log(log: LogRecord) -> bytes:
 
 
 def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> tuple[LogRecord, bool]:
-    """Return a row of the table `logs`, and whether it has a checksum."""
+    """Return a row of the table `part`, and whether it has a checksum."""
     header = msgspec.msgpack.decode(base, type=EventBatch)
     if len(_decode(base)) == _HEADER_FIELDS:
         return LogRecord(slot, name, uid, header, applied), False
@@ -83,19 +83,19 @@ def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> tup
     return log, True
 
 
-def encode_row(row: StreamRow) -> bytes:
+def encode_metadata(metadata: LogMetadata) -> bytes:
     """Encode a log's metadata record as a map with the additional key `crc`."""
-    fields = msgspec.to_builtins(row)
+    fields = msgspec.to_builtins(metadata)
     return _encode({**fields, "crc": zlib.crc32(_encode(fields))})
 
 
-def decode_row(name: str, data: bytes) -> tuple[StreamRow, bool]:
+def decode_metadata(name: str, data: bytes) -> tuple[LogMetadata, bool]:
     """Return a log's metadata record, and whether it has a checksum."""
     fields = _decode(data)
     crc = fields.pop("crc", None)
     if crc not in (None, zlib.crc32(_encode(fields))) or fields.get("name") != name:
         raise Corrupt(f"the row of stream {name} fails its checksum")
-    return msgspec.convert(fields, StreamRow), crc is not None
+    return msgspec.convert(fields, LogMetadata), crc is not None
 
 
 def state_digest(items: Iterable[tuple[str, bytes]]) -> int:

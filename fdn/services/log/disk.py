@@ -21,11 +21,11 @@ from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import Corrupt, Error, Unreachable
 from fdn.services.log.incidents import read_incidents
-from fdn.services.log.records import Incident, StreamRow
+from fdn.services.log.records import Incident, LogMetadata
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.settings import StreamingSettings
 from fdn.services.log.store import StoreWrite, StreamStore
-from fdn.services.log.sync_pace import SyncPace
+from fdn.services.log.write_latency import StoreWriteLatency
 from fdn.transports.offload import DiskExecutor
 from fdn.values.units import format_size
 
@@ -39,9 +39,9 @@ _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 
 
-def damage_for_caller(error: Corrupt, row: StreamRow) -> Error:
+def damage_for_caller(error: Corrupt, metadata: LogMetadata) -> Error:
     """Return the error for a request that met damage on a log's leader. It is final only without other replicas."""
-    if len(row.copies) == 1:
+    if len(metadata.copies) == 1:
         return error
     return Unreachable(error.message, hint="try again; another copy leads as soon as a majority runs")
 
@@ -92,7 +92,7 @@ class _StoreThread(DiskExecutor):
 class StreamDisk:
     """Queues the writes and reads of one store for its thread, and tracks the health of its disk.
 
-    `on_problem` is called when `problem` or `incidents` changes, and when `pace` changes significantly. A loop with
+    `on_problem` is called when `problem` or `incidents` changes, and when `latency` changes significantly. A loop with
     virtual time (`is_virtual`) must see every job of the thread, so that its clock waits.
 
     Attributes:
@@ -101,7 +101,7 @@ class StreamDisk:
         incidents: The incident files beside the store, at the last measurement.
         used_bytes: The store's size at the last measurement.
         syncs: The number of write transactions.
-        pace: The latencies of the recent writes.
+        latency: The latencies of the recent writes.
     """
 
     def __init__(
@@ -130,11 +130,11 @@ class StreamDisk:
         self._watchdog: asyncio.TimerHandle | None = None
         self.problem = self._failure = self._damage = self._shortage = self._hang = ""
         self.fault = StoreFault.NONE
-        self.pace = SyncPace(settings.slow_after_s)
+        self.latency = StoreWriteLatency(settings.slow_after_s)
         self._submitted_at = self._write_s = 0.0
         self.incidents: dict[Path, Incident] = {}
-        self._found: dict[Path, Incident] = {}
-        self.used_bytes = self.syncs = self._room_bytes = 0
+        self._found_incidents: dict[Path, Incident] = {}
+        self.used_bytes = self.syncs = self._bytes_until_measure = 0
 
     def write(self, write: StoreWrite, done: Callable[[], None] | None = None) -> None:
         """Write in the order of these calls, and call `done` after the sync."""
@@ -153,7 +153,7 @@ class StreamDisk:
             await self._submitted.wait()
         if self._is_closed:
             raise Unreachable("this node stops", hint="use another node")
-        self._watch()
+        self._start_watchdog()
         try:
             return await self._loop.run_in_executor(self._thread, job, *arguments)
         except Exception as error:
@@ -172,19 +172,22 @@ class StreamDisk:
 
     def measure(self) -> None:
         """Compare the free space with the limits, and look for incident files. Pass this method to `run`."""
-        self._found = read_incidents(self.store.path)
-        self._measure_room()
+        self._found_incidents = read_incidents(self.store.path)
+        self._measure_free_space()
 
-    def _measure_room(self) -> None:
+    def _measure_free_space(self) -> None:
         """Measure the free space. `_write` measures again when half of it is used."""
         settings = self._settings
         self.used_bytes, free = self.store.usage()
-        room, limit = free - settings.reserve_bytes, f"streaming.reserve_bytes={format_size(settings.reserve_bytes)}"
-        if settings.disk_bytes_max and settings.disk_bytes_max - self.used_bytes < room:
-            room = settings.disk_bytes_max - self.used_bytes
+        available, limit = (
+            free - settings.reserve_bytes,
+            f"streaming.reserve_bytes={format_size(settings.reserve_bytes)}",
+        )
+        if settings.disk_bytes_max and settings.disk_bytes_max - self.used_bytes < available:
+            available = settings.disk_bytes_max - self.used_bytes
             limit = f"streaming.disk_bytes_max={format_size(settings.disk_bytes_max)}"
-        self._room_bytes = room // 2
-        self._shortage = "" if room > 0 else f"the disk of {self.store.path} is full ({limit})"
+        self._bytes_until_measure = available // 2
+        self._shortage = "" if available > 0 else f"the disk of {self.store.path} is full ({limit})"
 
     async def close(self) -> None:
         """Finish the writes that wait, and close the store. A disk that hangs is left to the daemon thread."""
@@ -215,8 +218,8 @@ class StreamDisk:
         self._submitted_at = self._loop.time()
         self._submitted.set()
         self._submitted.clear()
-        self._watch()
-        self._post(functools.partial(self._write_and_tell, taken))
+        self._start_watchdog()
+        self._post(functools.partial(self._write_and_notify, taken))
 
     def _post(self, job: Callable[[], None]) -> None:
         if self._is_virtual:
@@ -224,7 +227,7 @@ class StreamDisk:
         else:
             self._thread.post(job)
 
-    def _write_and_tell(self, taken: list[tuple[StoreWrite, Callable[[], None] | None]]) -> None:
+    def _write_and_notify(self, taken: list[tuple[StoreWrite, Callable[[], None] | None]]) -> None:
         began = time.monotonic()
         self._write([write for write, _ in taken])
         self._write_s = time.monotonic() - began
@@ -244,10 +247,12 @@ class StreamDisk:
         self._failure = ""
         for write in writes:
             if isinstance(write, LogWrite):
-                self._room_bytes -= sum([len(it.events) + len(it.changes) + _ROW_BYTES for it in write.batches])
-        if self._room_bytes <= 0:
+                self._bytes_until_measure -= sum(
+                    [len(it.events) + len(it.changes) + _ROW_BYTES for it in write.batches]
+                )
+        if self._bytes_until_measure <= 0:
             with contextlib.suppress(sqlite3.Error, OSError):
-                self._measure_room()
+                self._measure_free_space()
 
     def _on_written(self, taken: list[tuple[StoreWrite, Callable[[], None] | None]]) -> None:
         if self._is_closed:
@@ -258,7 +263,7 @@ class StreamDisk:
         else:
             self.syncs += 1
             now, uids = self._loop.time(), (write.uid for write, _ in taken if isinstance(write, LogWrite))
-            if self.pace.note(now - self._submitted_at if self._is_virtual else self._write_s, uids, now):
+            if self.latency.record(now - self._submitted_at if self._is_virtual else self._write_s, uids, now):
                 self._loop.call_soon(self._on_problem)
             try:
                 for _, done in taken:
@@ -276,24 +281,24 @@ class StreamDisk:
             self._damage = self._damage or f"{self.store.path} is damaged: {why}"
         return is_found
 
-    def _watch(self) -> None:
+    def _start_watchdog(self) -> None:
         if self._watchdog is None:
-            self._watchdog = self._loop.call_later(_WATCH_S, self._on_watch, self._thread.finished, _WATCH_S)
+            self._watchdog = self._loop.call_later(_WATCH_S, self._on_watchdog, self._thread.finished, _WATCH_S)
 
-    def _on_watch(self, finished: int, silent_s: float) -> None:
+    def _on_watchdog(self, finished: int, silent_s: float) -> None:
         """Check whether the thread hangs. Ticks are counted instead of time, so a pause of the process is no hang."""
         thread, limit_s = self._thread, self._settings.hang_after_s
         silent_s = silent_s if thread.finished == finished and thread.is_busy else 0.0
         hang = f"the disk of {self.store.path} hangs: it has finished nothing for {limit_s:g} s"
         self._hang, self._watchdog = hang if silent_s >= limit_s else "", None
         if thread.is_busy or self._is_writing:
-            self._watchdog = self._loop.call_later(_WATCH_S, self._on_watch, thread.finished, silent_s + _WATCH_S)
+            self._watchdog = self._loop.call_later(_WATCH_S, self._on_watchdog, thread.finished, silent_s + _WATCH_S)
         self._report()
 
     def _report(self) -> None:
         """Update `problem`, `fault` and `incidents`. If they have changed, log that and call `on_problem`."""
         problem = self._damage or self._hang or self._failure or self._shortage
-        if (problem, self._found) == (self.problem, self.incidents) or self._is_closed:
+        if (problem, self._found_incidents) == (self.problem, self.incidents) or self._is_closed:
             return
         if problem and problem != self.problem:
             _log.error("%s; this node takes no new %s for %ss", problem, self.store.WORK, self.store.NOUN)
@@ -301,5 +306,5 @@ class StreamDisk:
             _log.info("%s takes %s again", self.store.path, self.store.WORK)
         kinds = ((self._damage, StoreFault.DAMAGED), (self._hang, StoreFault.HANGING), (problem, StoreFault.FULL))
         self.fault = next((kind for holds, kind in kinds if holds), StoreFault.NONE)
-        self.problem, self.incidents = problem, self._found
+        self.problem, self.incidents = problem, self._found_incidents
         self._on_problem()

@@ -10,7 +10,7 @@ from typing import Final
 
 __all__ = ("FutureBatches",)
 
-_SIGHTINGS: Final = 16  # samples in one retention period
+_SAMPLES: Final = 16  # samples in one retention period
 
 
 class FutureBatches:
@@ -18,19 +18,19 @@ class FutureBatches:
 
     def __init__(self) -> None:
         self._seen = collections.deque[tuple[float, int]]()
-        self._outlived = 0
+        self._expired_index = 0
 
-    def outlived(self, last: int, now: float, keep_s: float) -> tuple[int, float]:
+    def expired_index(self, last: int, now: float, keep_s: float) -> tuple[int, float]:
         """Sample the log's last index. Return the last index that was seen `keep_s` ago, and when to call again."""
-        seen, gap_s = self._seen, keep_s / _SIGHTINGS
+        seen, gap_s = self._seen, keep_s / _SAMPLES
         while seen and seen[-1][0] > now:
             seen.pop()
         while seen and seen[0][0] <= now - keep_s:
-            self._outlived = seen.popleft()[1]
+            self._expired_index = seen.popleft()[1]
         due_at = math.inf
-        if last > (seen[-1][1] if seen else self._outlived):
+        if last > (seen[-1][1] if seen else self._expired_index):
             if seen and now < seen[-1][0] + gap_s:
                 due_at = seen[-1][0] + gap_s
             else:
                 seen.append((now, last))
-        return self._outlived, min(due_at, seen[0][0] + keep_s) if seen else due_at
+        return self._expired_index, min(due_at, seen[0][0] + keep_s) if seen else due_at

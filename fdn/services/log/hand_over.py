@@ -9,60 +9,79 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.errors import Error
 from fdn.runtime.parts.hand_over import PendingMove, StopSafety
 from fdn.services.log.placement import is_majority
-from fdn.services.log.records import StreamRow, node_of
+from fdn.services.log.records import LogMetadata, node_of
 
 if TYPE_CHECKING:
-    from fdn.services.log.logs import LogsPart
+    from fdn.services.log.part import LogsPart
 
 __all__ = ("pending_moves", "safety_of_stop")
 
 _DETAILED_MAX: Final = 3  # logs whose progress is requested from their leader, or that a warning names
-_ASK_S: Final = 0.5
+_REQUEST_TIMEOUT_S: Final = 0.5
 
 
 async def pending_moves(part: "LogsPart[Any]") -> list[PendingMove]:
     """Return one pending move for each log whose metadata lists a replica on this node."""
-    rows = [row for row in part.catalog.rows.values() if part.kernel.identity.node in map(node_of, row.holders)]
-    if not rows and part.is_behind:
+    records = [
+        metadata
+        for metadata in part.catalog.records.values()
+        if part.kernel.identity.node in map(node_of, metadata.all_replicas)
+    ]
+    if not records and part.is_behind:
         return [PendingMove(f"the copies of new {part.NOUN}s", f"this node has not learned the newest {part.NOUN}s")]
-    progress = {row.name: await _progress(part, row) for row in [it for it in rows if it.moving_to][:_DETAILED_MAX]}
+    progress = {
+        metadata.name: await _progress(part, metadata)
+        for metadata in [it for it in records if it.moving_to][:_DETAILED_MAX]
+    }
     has_consensus = any(it.standing and it.standing.role == "leader" for it in part.kernel.view().members.values())
     lack = "" if has_consensus else "consensus has no leader"
     return [
-        PendingMove(f"the copy of {part.NOUN} {row.name}", _obstacle(part, row) or lack, progress.get(row.name, ""))
-        for row in rows
+        PendingMove(
+            f"the copy of {part.NOUN} {metadata.name}",
+            _obstacle(part, metadata) or lack,
+            progress.get(metadata.name, ""),
+        )
+        for metadata in records
     ]
 
 
 def safety_of_stop(part: "LogsPart[Any]") -> StopSafety:
     """Name the logs whose last running replica, or whose majority, depends on this node."""
     me = part.kernel.identity.node
-    others = {copy for copy in part.health.up if node_of(copy) != me}
-    rows = [row for row in part.catalog.rows.values() if me in map(node_of, part.health.up.intersection(row.copies))]
-    last = [row.name for row in rows if others.isdisjoint(row.copies)]
-    majority = [row.name for row in rows if not others.isdisjoint(row.copies) and not is_majority(others, row.copies)]
+    others = {replica for replica in part.health.up if node_of(replica) != me}
+    records = [
+        metadata
+        for metadata in part.catalog.records.values()
+        if me in map(node_of, part.health.up.intersection(metadata.copies))
+    ]
+    last = [metadata.name for metadata in records if others.isdisjoint(metadata.copies)]
+    majority = [
+        metadata.name
+        for metadata in records
+        if not others.isdisjoint(metadata.copies) and not is_majority(others, metadata.copies)
+    ]
     found = (("the last copy", last), ("the majority", majority))
     return StopSafety(tuple(f"{what} of {_listed(part.NOUN, names)}" for what, names in found if names))
 
 
-def _obstacle(part: "LogsPart[Any]", row: StreamRow) -> str:
+def _obstacle(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     """Return why this node's replica of a log cannot move now, or an empty string."""
     health = part.health
     if not health.fit:
         return "no other member with a data_dir and free disk space can take it"
-    if not is_majority(health.up - health.full, row.copies):
-        return part.why_late(row.name)
-    leader = part.kernel.view().members.get(node_of(row.leader))
+    if not is_majority(health.up - health.full, metadata.copies):
+        return part.timeout_reason(metadata.name)
+    leader = part.kernel.view().members.get(node_of(metadata.leader))
     if leader is not None and leader.is_outdated:
         return f"its leader {leader.name} runs fdn {leader.version}; upgrade that node first"
     return ""
 
 
-async def _progress(part: "LogsPart[Any]", row: StreamRow) -> str:
+async def _progress(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     """Describe where a replica is moving, and how far the new replicas are behind."""
-    names = sorted(map(part.name_of, row.moving_to))
+    names = sorted(map(part.name_of, metadata.moving_to))
     with contextlib.suppress(Error):
-        behind = (await part.ask_leader(row.name, "info", None, timeout_s=_ASK_S))["behind"]
+        behind = (await part.send_to_leader(metadata.name, "info", None, timeout_s=_REQUEST_TIMEOUT_S))["behind"]
         names = [f"{name}, {behind[name]} batches behind" if behind.get(name) else name for name in names]
     return f"to {'; '.join(names)}"
 

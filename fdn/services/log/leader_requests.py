@@ -3,9 +3,9 @@
 A request goes to the leader of a stream or a partition, and is retried until some leader replies. Delivery is at least
 once.
 
-A message with `stands` is a long poll. Once its leader has confirmed it, it has no retries and no deadline: one
+A message with `is_long_poll` is a long poll. Once its leader has confirmed it, it has no retries and no deadline: one
 periodic *renewal* per leader keeps all long polls open. A leader of an earlier release refuses the renewal, and replies
-to the poll soon. `fdn.services.log.standing` is the leader's side.
+to the poll soon. `fdn.services.log.long_polls` is the leader's side.
 """
 
 import asyncio
@@ -20,16 +20,16 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.errors import Error, NotLeader, from_wire, may_have_run
+from fdn.services.log.long_polls import RENEW, RENEW_S
 from fdn.services.log.messages import LeaderRequest
-from fdn.services.log.standing import RENEW, RENEW_S
 from fdn.values.backoff import Backoff
-from fdn.values.numbering import process_numbers
+from fdn.values.request_ids import request_id_counter
 
 __all__ = ("LeaderRequests",)
 
-_SILENT: Final = Backoff(1.0, 8.0)  # before the retry of an unanswered request
-_STARVED_S: Final = 12.0  # longer than a renewal takes to confirm a long poll
-_REFUSED: Final = Backoff(0.005, 1.0)  # before the retry at a node that does not lead yet
+_NO_REPLY_BACKOFF: Final = Backoff(1.0, 8.0)  # before the retry of an unanswered request
+_STARVED_RETRY_S: Final = 12.0  # longer than a renewal takes to confirm a long poll
+_NOT_LEADER_BACKOFF: Final = Backoff(0.005, 1.0)  # before the retry at a node that does not lead yet
 _SLOW_REQUEST_BYTES_PER_S: Final = 1024 * 1024
 _SLOW_WINDOW_BYTES_PER_S: Final = 4 * 1024 * 1024
 _TICK_S_MIN: Final = 0.05
@@ -44,13 +44,13 @@ class _OpenRequest:
     done: Callable[[Any], None]
     timeout_s: float
     deadline_at: float
-    stands: bool
+    is_long_poll: bool
     is_admitted: bool = False
     node: str = ""  # the node to which it was last sent
     sends: int = 0
-    repeats_at: float = math.inf
-    silent_s: float = _SILENT.first_s
-    refused_s: float = _REFUSED.first_s
+    retry_at: float = math.inf
+    no_reply_backoff_s: float = _NO_REPLY_BACKOFF.first_s
+    not_leader_backoff_s: float = _NOT_LEADER_BACKOFF.first_s
 
 
 class _Window:
@@ -71,7 +71,7 @@ class LeaderRequests:
         leader_of: Returns the node id of a log's leader, or an empty string.
         send: Gets a node id, a message, and the message's size in bytes.
         on_unanswered: Called with a leader that has left a request unanswered for long, and with its log.
-        late: Returns the error for a log that has not replied in time.
+        timeout_error: Returns the error for a log that has not replied in time.
         renew: Sends a renewal to a node id.
         window_bytes: The size of one log's unanswered requests, above which further requests wait.
 
@@ -86,7 +86,7 @@ class LeaderRequests:
         leader_of: Callable[[str], str],
         send: Callable[[str, Any, int], None],
         on_unanswered: Callable[[str, str], None],
-        late: Callable[[str], Error],
+        timeout_error: Callable[[str], Error],
         renew: Callable[[str, LeaderRequest], None],
         window_bytes: float = math.inf,
     ) -> None:
@@ -95,12 +95,12 @@ class LeaderRequests:
         self._leader_of = leader_of
         self._send = send
         self._on_unanswered = on_unanswered
-        self._late = late
+        self._timeout_error = timeout_error
         self._window_bytes = window_bytes
-        self._numbers = process_numbers(rng)
+        self._numbers = request_id_counter(rng)
         self._open: dict[int, _OpenRequest] = {}
-        self._ticking: dict[int, _OpenRequest] = {}  # all open requests except the confirmed long polls
-        self._standing: dict[str, set[int]] = {}  # the long polls' numbers, by their leader
+        self._timed: dict[int, _OpenRequest] = {}  # all open requests except the confirmed long polls
+        self._long_polls: dict[str, set[int]] = {}  # the long polls' numbers, by their leader
         self._renewals: dict[int, tuple[str, frozenset[int]]] = {}  # the unanswered ones, by number
         self._send_renewal = renew
         self._renewing: asyncio.TimerHandle | None = None
@@ -115,7 +115,7 @@ class LeaderRequests:
         """Return the `number` for a new message."""
         return next(self._numbers)
 
-    def request(self, log: str, name: str, payload: Any) -> LeaderRequest:
+    def build_request(self, log: str, name: str, payload: Any) -> LeaderRequest:
         """Build the message for the request `name` to a log's leader. This sends nothing."""
         return LeaderRequest(
             log, self.next_number(), name, msgspec.Raw(_encode(payload)), getattr(payload, "stands", False)
@@ -125,26 +125,26 @@ class LeaderRequests:
         self, log: str, message: Any, size: int, done: Callable[[Any], None], timeout_s: float = math.inf
     ) -> None:
         """Send a message. `done` gets the reply or an `Error` later, unless the caller cancels the message."""
-        stands = getattr(message, "stands", False)
-        entry = _OpenRequest(log, message, size, done, timeout_s, self._loop.time() + timeout_s, stands)
+        is_long_poll = getattr(message, "stands", False)
+        entry = _OpenRequest(log, message, size, done, timeout_s, self._loop.time() + timeout_s, is_long_poll)
         window = self._windows.get(log) or self._windows.setdefault(log, _Window())
-        self._open[message.number] = self._ticking[message.number] = window.open[message.number] = entry
+        self._open[message.number] = self._timed[message.number] = window.open[message.number] = entry
         window.waiting.append(entry)
         self._admit(window)
         self._tick_by(entry.deadline_at)
 
-    async def ask(self, log: str, message: Any, size: int, timeout_s: float) -> Any:
+    async def send_request(self, log: str, message: Any, size: int, timeout_s: float) -> Any:
         """Send a message, and return the leader's reply or raise its error."""
-        answered: asyncio.Future[Any] = self._loop.create_future()
-        self.begin(log, message, size, lambda it: None if answered.done() else answered.set_result(it), timeout_s)
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self.begin(log, message, size, lambda it: None if future.done() else future.set_result(it), timeout_s)
         try:
-            answer = await answered
+            reply = await future
         except BaseException:
             self.cancel(message.number)
             raise
-        if isinstance(answer, Error):
-            raise answer
-        return answer
+        if isinstance(reply, Error):
+            raise reply
+        return reply
 
     def cancel(self, number: int) -> None:
         """Stop retrying a request. Idempotent."""
@@ -152,9 +152,9 @@ class LeaderRequests:
             return
         window = self._windows[entry.log]
         del window.open[number]
-        self._ticking.pop(number, None)
-        if entry.stands:
-            self._standing.get(entry.node, set()).discard(number)
+        self._timed.pop(number, None)
+        if entry.is_long_poll:
+            self._long_polls.get(entry.node, set()).discard(number)
         if entry.is_admitted:
             window.admitted_bytes -= entry.size
         if not window.open:
@@ -168,10 +168,13 @@ class LeaderRequests:
             for entry in window.open.values():
                 if entry.is_admitted:
                     self._resume(entry)
-                    entry.silent_s, entry.refused_s = _SILENT.first_s, _REFUSED.first_s
+                    entry.no_reply_backoff_s, entry.not_leader_backoff_s = (
+                        _NO_REPLY_BACKOFF.first_s,
+                        _NOT_LEADER_BACKOFF.first_s,
+                    )
                     self._transmit(window, entry)
 
-    def on_answer(self, sender: str, number: int, body: Any, wire_error: dict[str, Any] | None) -> None:
+    def on_reply(self, sender: str, number: int, body: Any, wire_error: dict[str, Any] | None) -> None:
         """Handle a reply. It counts only if it comes from the node to which the request or renewal was last sent."""
         entry = self._open.get(number)
         if entry is None or entry.node != sender:
@@ -181,9 +184,9 @@ class LeaderRequests:
         error = None if wire_error is None else from_wire(wire_error)
         if isinstance(error, NotLeader):
             self._resume(entry)
-            self._repeat_after(entry, entry.refused_s)
-            entry.silent_s = _SILENT.first_s
-            entry.refused_s = _REFUSED.after(entry.refused_s)
+            self._retry_after(entry, entry.not_leader_backoff_s)
+            entry.no_reply_backoff_s = _NO_REPLY_BACKOFF.first_s
+            entry.not_leader_backoff_s = _NOT_LEADER_BACKOFF.after(entry.not_leader_backoff_s)
             return
         self.cancel(number)
         entry.done(body if error is None else may_have_run(error) if entry.sends > 1 else error)
@@ -220,25 +223,25 @@ class LeaderRequests:
     def _transmit(self, window: _Window, entry: _OpenRequest) -> None:
         """Send a request to the current leader, and schedule its retry. Without a leader, it waits for `on_leader`."""
         former, entry.node = entry.node, self._leader_of(entry.log)
-        if entry.stands:
-            self._stand(entry, former)
-        entry.repeats_at = math.inf
+        if entry.is_long_poll:
+            self._track_long_poll(entry, former)
+        entry.retry_at = math.inf
         if entry.node:
-            if entry.silent_s > _SILENT.first_s:
+            if entry.no_reply_backoff_s > _NO_REPLY_BACKOFF.first_s:
                 self._on_unanswered(entry.node, entry.log)
             self._send(entry.node, entry.message, entry.size)
-            on_the_way_s = max(entry.size / _SLOW_REQUEST_BYTES_PER_S, window.admitted_bytes / _SLOW_WINDOW_BYTES_PER_S)
-            self._repeat_after(entry, (_STARVED_S if self.is_starved() else entry.silent_s) + on_the_way_s)
+            transfer_s = max(entry.size / _SLOW_REQUEST_BYTES_PER_S, window.admitted_bytes / _SLOW_WINDOW_BYTES_PER_S)
+            self._retry_after(entry, (_STARVED_RETRY_S if self.is_starved() else entry.no_reply_backoff_s) + transfer_s)
             entry.sends += 1
-            entry.silent_s = _SILENT.after(entry.silent_s)
+            entry.no_reply_backoff_s = _NO_REPLY_BACKOFF.after(entry.no_reply_backoff_s)
 
-    def _stand(self, entry: _OpenRequest, former: str) -> None:
+    def _track_long_poll(self, entry: _OpenRequest, former: str) -> None:
         """Move a long poll from the node `former` to its current leader, and schedule a renewal."""
-        self._standing.get(former, set()).discard(entry.message.number)
+        self._long_polls.get(former, set()).discard(entry.message.number)
         if entry.node:
             # The first renewal comes soon: it also ends the requests of this node's former process.
-            self._renew_within(RENEW_S if entry.node in self._standing else _REFUSED.first_s)
-            self._standing.setdefault(entry.node, set()).add(entry.message.number)
+            self._renew_within(RENEW_S if entry.node in self._long_polls else _NOT_LEADER_BACKOFF.first_s)
+            self._long_polls.setdefault(entry.node, set()).add(entry.message.number)
 
     def _renew_within(self, seconds: float) -> None:
         at = self._loop.time() + seconds
@@ -252,8 +255,8 @@ class LeaderRequests:
         self._renewing = None
         for node, numbers in self._renewals.values():
             self._on_renewed(node, frozenset(), sorted(numbers))
-        self._standing = {node: numbers for node, numbers in self._standing.items() if numbers}
-        self._renewals = {self.next_number(): (node, frozenset(it)) for node, it in self._standing.items()}
+        self._long_polls = {node: numbers for node, numbers in self._long_polls.items() if numbers}
+        self._renewals = {self.next_number(): (node, frozenset(it)) for node, it in self._long_polls.items()}
         for number, (node, numbers) in list(self._renewals.items()):
             self._send_renewal(node, LeaderRequest("", number, RENEW, msgspec.Raw(_encode(sorted(numbers)))))
             self._renew_within(RENEW_S)
@@ -261,23 +264,23 @@ class LeaderRequests:
     def _on_renewed(self, node: str, listed: frozenset[int], missing: list[int]) -> None:
         """Stop the timers of the long polls that a leader has confirmed, and retry the `missing` ones."""
         confirmed = listed.difference(missing)
-        for number in [number for number, it in self._ticking.items() if number in confirmed and it.node == node]:
-            del self._ticking[number]
+        for number in [number for number, it in self._timed.items() if number in confirmed and it.node == node]:
+            del self._timed[number]
         for number in missing:
-            if (entry := self._open.get(number)) is not None and number not in self._ticking:
+            if (entry := self._open.get(number)) is not None and number not in self._timed:
                 self._resume(entry)
-                self._repeat_after(entry, 0.0)
+                self._retry_after(entry, 0.0)
 
     def _resume(self, entry: _OpenRequest) -> None:
         """Give a confirmed long poll its retries and a deadline again."""
-        if entry.message.number not in self._ticking:
-            self._ticking[entry.message.number] = entry
+        if entry.message.number not in self._timed:
+            self._timed[entry.message.number] = entry
             entry.deadline_at = self._loop.time() + entry.timeout_s
             self._tick_by(entry.deadline_at)
 
-    def _repeat_after(self, entry: _OpenRequest, seconds: float) -> None:
-        entry.repeats_at = self._loop.time() + seconds
-        self._tick_by(entry.repeats_at)
+    def _retry_after(self, entry: _OpenRequest, seconds: float) -> None:
+        entry.retry_at = self._loop.time() + seconds
+        self._tick_by(entry.retry_at)
 
     def _tick_by(self, time: float) -> None:
         if time < self._ticks_at:
@@ -290,15 +293,15 @@ class LeaderRequests:
         now = max(self._loop.time(), self._ticks_at)
         self._timer = None
         self._ticks_at = next_at = math.inf
-        for number, entry in list(self._ticking.items()):
+        for number, entry in list(self._timed.items()):
             if number not in self._open:
                 continue
             if entry.deadline_at <= now:
                 self.cancel(number)
-                entry.done(self._late(entry.log))
+                entry.done(self._timeout_error(entry.log))
                 continue
-            if entry.repeats_at <= now:
+            if entry.retry_at <= now:
                 self._transmit(self._windows[entry.log], entry)
-            next_at = min(next_at, entry.deadline_at, entry.repeats_at)
+            next_at = min(next_at, entry.deadline_at, entry.retry_at)
         # A tick visits every request, so many open requests get fewer ticks.
-        self._tick_by(max(next_at, now + min(_TICK_S_MIN, len(self._ticking) * _REFUSED.first_s)))
+        self._tick_by(max(next_at, now + min(_TICK_S_MIN, len(self._timed) * _NOT_LEADER_BACKOFF.first_s)))

@@ -4,14 +4,14 @@ from typing import Any
 
 import msgspec
 
-from fdn.services.log.records import EventBatch, LogBase, LogLeadership, NewEvent, StreamRow
+from fdn.services.log.records import EventBatch, LogBase, LogLeadership, LogMetadata, NewEvent
 
 __all__ = (
-    "CopyMessage",
-    "LeaderAnswer",
+    "LeaderReply",
     "LeaderRequest",
-    "MessagePiece",
+    "LogMessageChunk",
     "ReadRange",
+    "ReplicaMessage",
     "Replicate",
     "Replicated",
     "SealLog",
@@ -21,7 +21,7 @@ __all__ = (
 )
 
 
-class _BetweenCopies(msgspec.Struct, array_like=True, frozen=True):
+class _ReplicaMessageHeader(msgspec.Struct, array_like=True, frozen=True):
     """The fields that begin every message between two replicas of a log."""
 
     stream: str
@@ -30,15 +30,15 @@ class _BetweenCopies(msgspec.Struct, array_like=True, frozen=True):
     sender: str  # the name of a replica
 
 
-class SealLog(_BetweenCopies, tag=1, frozen=True):
+class SealLog(_ReplicaMessageHeader, tag=1, frozen=True):
     """Asks a replica to store `row`, after which the replica takes no batch from an earlier leader."""
 
-    row: StreamRow
+    row: LogMetadata
     # whether the sender checks `SealedLog.trust`; an earlier version would count a rolled-back replica
     weighs_trust: bool = False
 
 
-class SealedLog(_BetweenCopies, tag=2, frozen=True):
+class SealedLog(_ReplicaMessageHeader, tag=2, frozen=True):
     """Reports the epoch and the index of a sealed replica's last batch."""
 
     end: tuple[int, int]
@@ -49,7 +49,7 @@ class SealedLog(_BetweenCopies, tag=2, frozen=True):
     forked_epoch: int = 0  # the replica has discarded its log, and had acknowledged nothing from this epoch on
 
 
-class Replicate(_BetweenCopies, tag=3, frozen=True):
+class Replicate(_ReplicaMessageHeader, tag=3, frozen=True):
     """Carries the batches that follow the epoch and index `after`. Without batches it probes the replica."""
 
     round: int
@@ -57,11 +57,11 @@ class Replicate(_BetweenCopies, tag=3, frozen=True):
     commit: int
     batches: list[EventBatch]
     base: LogBase | None = None  # for a replica that needs removed batches or folded changes
-    row: StreamRow | None = None  # the log's metadata, until the replica has confirmed this version
+    row: LogMetadata | None = None  # the log's metadata, until the replica has confirmed this version
     boot: int = 0  # of the leader; an earlier release sends none
 
 
-class Replicated(_BetweenCopies, tag=4, frozen=True):
+class Replicated(_ReplicaMessageHeader, tag=4, frozen=True):
     """Acknowledges everything on a replica's disk. `ends` maps each epoch to the index of its last batch there."""
 
     round: int
@@ -77,10 +77,10 @@ class LeaderRequest(msgspec.Struct, array_like=True, frozen=True, tag=5):
     number: int
     request: str
     body: msgspec.Raw
-    stands: bool = False  # whether it is a long poll; see `fdn.services.log.standing`
+    stands: bool = False  # whether it is a long poll; see `fdn.services.log.long_polls`
 
 
-class LeaderAnswer(msgspec.Struct, array_like=True, frozen=True, tag=6):
+class LeaderReply(msgspec.Struct, array_like=True, frozen=True, tag=6):
     """The result of a `LeaderRequest`, or its error."""
 
     number: int
@@ -88,7 +88,7 @@ class LeaderAnswer(msgspec.Struct, array_like=True, frozen=True, tag=6):
     error: dict[str, Any] | None = None
 
 
-class MessagePiece(msgspec.Struct, array_like=True, frozen=True, tag=7):
+class LogMessageChunk(msgspec.Struct, array_like=True, frozen=True, tag=7):
     """One of `count` chunks of an encoded message. The chunks of one message share `number`."""
 
     number: int
@@ -106,7 +106,7 @@ class Submission(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ReadRange(msgspec.Struct, frozen=True):
-    """The request `read`. `LedStream.read` describes the fields."""
+    """The request `read`. `StreamLeader.read` describes the fields."""
 
     start: int
     since: float
@@ -115,5 +115,5 @@ class ReadRange(msgspec.Struct, frozen=True):
     wait_s: float
 
 
-CopyMessage = SealLog | SealedLog | Replicate | Replicated
-StreamMessage = CopyMessage | LeaderRequest | LeaderAnswer | MessagePiece
+ReplicaMessage = SealLog | SealedLog | Replicate | Replicated
+StreamMessage = ReplicaMessage | LeaderRequest | LeaderReply | LogMessageChunk

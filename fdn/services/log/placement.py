@@ -6,24 +6,24 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.log.records import StreamRow
+from fdn.services.log.records import LogMetadata
 
 __all__ = (
-    "COPIES_DEFAULT",
-    "CopyHealth",
+    "REPLICAS_DEFAULT",
+    "ReplicaHealth",
     "is_majority",
     "ranked",
-    "recovered",
-    "renamed",
-    "switched",
-    "wanted_copies",
-    "without_lost_half",
+    "wanted_replicas",
+    "with_current_names",
+    "with_move_finished",
+    "with_survivors",
+    "without_lost_peer",
 )
 
-COPIES_DEFAULT: Final = 3
+REPLICAS_DEFAULT: Final = 3
 
 
-class CopyHealth(msgspec.Struct, frozen=True):
+class ReplicaHealth(msgspec.Struct, frozen=True):
     """The health of the cluster's stores, as sets of replica names. Only progress depends on it, never safety.
 
     Attributes:
@@ -45,89 +45,108 @@ class CopyHealth(msgspec.Struct, frozen=True):
     hanging: frozenset[str] = frozenset()
 
 
-def is_majority(some: Collection[str], copies: Collection[str]) -> bool:
-    """Return whether `some` includes more than half of `copies`."""
-    return 2 * sum(copy in some for copy in copies) > len(copies)
+def is_majority(subset: Collection[str], replicas: Collection[str]) -> bool:
+    """Return whether `subset` includes more than half of `replicas`."""
+    return 2 * sum(replica in subset for replica in replicas) > len(replicas)
 
 
-def ranked(name: str, copies: Iterable[str]) -> list[str]:
+def ranked(name: str, replicas: Iterable[str]) -> list[str]:
     """Order replicas by rendezvous hash, which spreads logs and their leaders evenly."""
-    return sorted(copies, key=lambda copy: hashlib.blake2b(f"{name} {copy}".encode(), digest_size=8).digest())
+    return sorted(replicas, key=lambda replica: hashlib.blake2b(f"{name} {replica}".encode(), digest_size=8).digest())
 
 
-def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
+def wanted_replicas(metadata: LogMetadata, health: ReplicaHealth) -> tuple[str, ...]:
     """Return the replicas that a log with a leader should have.
 
     A lost replica stays until another node can replace it, or its own node has a new store. A retiring replica stays
     only if no other replica is fit.
     """
-    count = row.policy.copies or COPIES_DEFAULT
-    heirs = health.fit.intersection([row.heir])
-    if len(row.copies) == count and health.lost.isdisjoint(row.copies) and heirs.issubset(row.copies):
-        return row.copies
+    count = metadata.policy.copies or REPLICAS_DEFAULT
+    successors = health.fit.intersection([metadata.heir])
+    if (
+        len(metadata.copies) == count
+        and health.lost.isdisjoint(metadata.copies)
+        and successors.issubset(metadata.copies)
+    ):
+        return metadata.copies
     preferred = (
-        *heirs,
-        row.leader,
-        *(copy for copy in row.copies if copy in health.fit),
-        *(copy for copy in row.copies if copy not in health.lost),
-        *(copy for copy in row.moving_to if copy in health.fit),
-        *ranked(row.name, health.fit),
-        *row.copies,
+        *successors,
+        metadata.leader,
+        *(replica for replica in metadata.copies if replica in health.fit),
+        *(replica for replica in metadata.copies if replica not in health.lost),
+        *(replica for replica in metadata.moving_to if replica in health.fit),
+        *ranked(metadata.name, health.fit),
+        *metadata.copies,
     )
-    wanted = [copy for copy in dict.fromkeys(preferred) if copy not in health.retiring][:count]
-    names = {_store_of(copy)[0] for copy in wanted if copy in health.fit} - {""}
-    wanted = [copy for copy in wanted if copy not in health.lost or _store_of(copy)[0] not in names]
-    if not health.retiring.isdisjoint(row.copies) and not is_majority(health.fit, wanted):
-        wanted = [copy for copy in wanted if copy in health.fit]
-    return tuple(ranked(row.name, wanted)) or row.copies
+    wanted = [replica for replica in dict.fromkeys(preferred) if replica not in health.retiring][:count]
+    names = {_store_of(replica)[0] for replica in wanted if replica in health.fit} - {""}
+    wanted = [replica for replica in wanted if replica not in health.lost or _store_of(replica)[0] not in names]
+    if not health.retiring.isdisjoint(metadata.copies) and not is_majority(health.fit, wanted):
+        wanted = [replica for replica in wanted if replica in health.fit]
+    return tuple(ranked(metadata.name, wanted)) or metadata.copies
 
 
-def renamed(row: StreamRow, copies: Iterable[str]) -> StreamRow:
-    """Return the metadata with the current names of `copies`, and the same version.
+def with_current_names(metadata: LogMetadata, replicas: Iterable[str]) -> LogMetadata:
+    """Return the metadata with the current names of `replicas`, and the same version.
 
     A node that has lost its consensus log gets a new id, which changes the name of its replicas. Its store keeps its
     own id, and all that it has acknowledged.
     """
-    present = {_store_of(copy): copy for copy in copies}
+    present = {_store_of(replica): replica for replica in replicas}
     old, new = (
-        tuple(dict.fromkeys(present.get(_store_of(copy), copy) for copy in listed))
-        for listed in (row.copies, row.moving_to)
+        tuple(dict.fromkeys(present.get(_store_of(replica), replica) for replica in listed))
+        for listed in (metadata.copies, metadata.moving_to)
     )
-    return row if (old, new) == (row.copies, row.moving_to) else msgspec.structs.replace(row, copies=old, moving_to=new)
+    return (
+        metadata
+        if (old, new) == (metadata.copies, metadata.moving_to)
+        else msgspec.structs.replace(metadata, copies=old, moving_to=new)
+    )
 
 
-def recovered(row: StreamRow, up: Collection[str]) -> StreamRow | None:
+def with_survivors(metadata: LogMetadata, up: Collection[str]) -> LogMetadata | None:
     """Return the metadata that lists only the surviving replicas, or None if no replica survives."""
-    present = renamed(row, up)
-    survivors = tuple(copy for copy in present.copies if copy in up)
-    if is_majority(survivors, row.copies) and (row.leader or survivors == row.copies) and present is row:
-        return row
+    present = with_current_names(metadata, up)
+    survivors = tuple(replica for replica in present.copies if replica in up)
+    if (
+        is_majority(survivors, metadata.copies)
+        and (metadata.leader or survivors == metadata.copies)
+        and present is metadata
+    ):
+        return metadata
     # A replica that was still being filled is better than none.
-    if not (survivors := survivors or tuple(copy for copy in present.moving_to if copy in up)):
+    if not (survivors := survivors or tuple(replica for replica in present.moving_to if replica in up)):
         return None
-    return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0))
+    return metadata.next_version(
+        epoch=metadata.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0)
+    )
 
 
-def _store_of(copy: str) -> tuple[str, str]:
+def _store_of(replica: str) -> tuple[str, str]:
     """Return a replica's node name and store id, which both survive a change of the node's id."""
-    node, _, store = copy.partition("/")
+    node, _, store = replica.partition("/")
     return node.rpartition("-")[0], store
 
 
-def switched(row: StreamRow) -> StreamRow:
+def with_move_finished(metadata: LogMetadata) -> LogMetadata:
     """Return the metadata in which `moving_to` has replaced the replicas. The epoch ends if its leader is dropped."""
-    if row.leader in row.moving_to:
-        return row.changed(copies=row.moving_to, moving_to=())
-    return row.changed(copies=row.moving_to, moving_to=(), epoch=row.epoch + 1, leader="", boot=0)
+    if metadata.leader in metadata.moving_to:
+        return metadata.next_version(copies=metadata.moving_to, moving_to=())
+    return metadata.next_version(copies=metadata.moving_to, moving_to=(), epoch=metadata.epoch + 1, leader="", boot=0)
 
 
-def without_lost_half(row: StreamRow, me: str, health: CopyHealth) -> StreamRow | None:
+def without_lost_peer(metadata: LogMetadata, me: str, health: ReplicaHealth) -> LogMetadata | None:
     """Return the metadata in which `me` continues alone, if the other of two replicas is gone; otherwise None.
 
     Each committed batch is on both replicas, so nothing is lost. A log whose policy sets the number of replicas waits
     instead.
     """
-    gone = [copy for copy in row.copies if copy in health.lost and copy not in health.up]
-    if row.policy.copies or len(row.copies) != 2 or len(gone) != 1 or me not in health.fit.intersection(row.copies):
+    gone = [replica for replica in metadata.copies if replica in health.lost and replica not in health.up]
+    if (
+        metadata.policy.copies
+        or len(metadata.copies) != 2
+        or len(gone) != 1
+        or me not in health.fit.intersection(metadata.copies)
+    ):
         return None
-    return row.changed(copies=(me,), moving_to=(), epoch=row.epoch + 1, leader="", boot=0)
+    return metadata.next_version(copies=(me,), moving_to=(), epoch=metadata.epoch + 1, leader="", boot=0)

@@ -4,25 +4,25 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.consensus.storage.mark import Trust
-from fdn.problems import Problem
 from fdn.services.log.disk import StoreFault, StreamDisk
-from fdn.services.log.holder import CopyHolder
 from fdn.services.log.placement import is_majority
-from fdn.services.log.records import StreamRow, node_of
+from fdn.services.log.records import LogMetadata, node_of
+from fdn.services.log.replica_driver import ReplicaDriver
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.services.log.logs import LogsPart
+    from fdn.services.log.part import LogsPart
 
 __all__ = (
-    "absent_nodes",
+    "absent_node_causes",
+    "describe_degradation",
+    "describe_outage",
     "is_joining",
-    "outage",
-    "shortfall",
-    "slow_store",
+    "slow_store_problems",
     "store_fault",
     "store_problems",
     "stream_problems",
-    "working_copies",
+    "working_replicas",
 )
 
 _STREAMS_MAX: Final = 100  # with a problem of each level, in one node's report
@@ -36,49 +36,50 @@ _TEXTS: Final[dict[int, str]] = {
 }
 
 
-def store_fault(disk: StreamDisk | None, holder: CopyHolder[Any] | None) -> StoreFault:
+def store_fault(disk: StreamDisk | None, driver: ReplicaDriver[Any] | None) -> StoreFault:
     """Return the worst condition of this node's store."""
-    if disk is None or holder is None:
+    if disk is None or driver is None:
         return StoreFault.NONE if disk is None else disk.fault or StoreFault.FULL
-    if holder.trust is Trust.ROLLED_BACK:
+    if driver.trust is Trust.ROLLED_BACK:
         return disk.fault or StoreFault.ROLLED_BACK
     return disk.fault or StoreFault(StoreFault.INCIDENT * bool(disk.incidents))
 
 
-def shortfall(part: "LogsPart[Any]", row: StreamRow) -> str:
+def describe_degradation(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     """Describe what is wrong with a log's replicas; an empty string if nothing is."""
     texts = []
-    for copy in row.copies:
-        name, fault = part.name_of(copy), part.faults.get(node_of(copy), StoreFault.NONE)
-        if fault in _TEXTS and (copy in part.health.up or fault == StoreFault.DAMAGED):
+    for replica in metadata.copies:
+        name, fault = part.name_of(replica), part.faults.get(node_of(replica), StoreFault.NONE)
+        if fault in _TEXTS and (replica in part.health.up or fault == StoreFault.DAMAGED):
             texts.append(_TEXTS[fault].format(name))
-        elif _is_superseded(part, copy):
+        elif _is_superseded(part, replica):
             texts.append(f"{name} has a new store, which does not replace its old copy yet")
-        elif copy not in part.health.up:
+        elif replica not in part.health.up:
             texts.append(f"the copy on {name} is unavailable")
-        elif node_of(copy) in part.watch.silent:
+        elif node_of(replica) in part.watchdog.silent:
             texts.append(f"{name} does not answer on its events port")
-    if len(row.copies) < row.policy.copies:
-        texts.append(f"only {len(row.copies)} of {row.policy.copies} copies exist")
+    if len(metadata.copies) < metadata.policy.copies:
+        texts.append(f"only {len(metadata.copies)} of {metadata.policy.copies} copies exist")
     return ", ".join(texts)
 
 
-def working_copies(part: "LogsPart[Any]", row: StreamRow) -> list[str]:
+def working_replicas(part: "LogsPart[Any]", metadata: LogMetadata) -> list[str]:
     """Return the replicas that can store the leader's batches. An incident file does not exclude a replica."""
-    running = (it for it in row.copies if it in part.health.up and it not in part.health.full)
-    return [it for it in running if node_of(it) not in part.watch.silent]
+    running = (it for it in metadata.copies if it in part.health.up and it not in part.health.full)
+    return [it for it in running if node_of(it) not in part.watchdog.silent]
 
 
-def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
+def describe_outage(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     """Describe why a log's replicas can commit nothing; an empty string if they can."""
     health = part.health
-    if not is_majority(working_copies(part, row), row.copies):
-        needed = f"a majority of its {len(row.copies)} copies" if len(row.copies) > 1 else "its only copy"
-        return f"it needs {needed}, and {shortfall(part, row)}"
-    absent = ", ".join(part.name_of(it) for it in row.copies if it not in health.up)
-    is_doubted = any(part.faults.get(node_of(it)) == StoreFault.ROLLED_BACK for it in row.copies)
-    if absent and not row.leader and (is_doubted or part.is_seal_blocked(row.name)):
-        return f"it waits for {absent}, because a running copy may have gone back in time: {shortfall(part, row)}"
+    if not is_majority(working_replicas(part, metadata), metadata.copies):
+        needed = f"a majority of its {len(metadata.copies)} copies" if len(metadata.copies) > 1 else "its only copy"
+        return f"it needs {needed}, and {describe_degradation(part, metadata)}"
+    absent = ", ".join(part.name_of(it) for it in metadata.copies if it not in health.up)
+    has_rolled_back = any(part.faults.get(node_of(it)) == StoreFault.ROLLED_BACK for it in metadata.copies)
+    if absent and not metadata.leader and (has_rolled_back or part.is_seal_blocked(metadata.name)):
+        degradation = describe_degradation(part, metadata)
+        return f"it waits for {absent}, because a running copy may have gone back in time: {degradation}"
     return ""
 
 
@@ -87,20 +88,20 @@ def is_joining(part: "LogsPart[Any]") -> bool:
     return len(part.health.up) <= 1 and part.kernel.loop.time() - part.kernel.started_at < _HOLD_S
 
 
-def absent_nodes(part: "LogsPart[Any]", copies: Sequence[str]) -> list[str]:
+def absent_node_causes(part: "LogsPart[Any]", replicas: Sequence[str]) -> list[str]:
     """Return the ids of the problems that would explain the replicas that are down or silent."""
-    down = [part.name_of(it) for it in copies if it not in part.health.up and not _is_superseded(part, it)]
-    silent = [part.name_of(it) for it in copies if it in part.health.up and node_of(it) in part.watch.silent]
+    down = [part.name_of(it) for it in replicas if it not in part.health.up and not _is_superseded(part, it)]
+    silent = [part.name_of(it) for it in replicas if it in part.health.up and node_of(it) in part.watchdog.silent]
     lost = [f"{kind}:{name}" for kind in ("node_gone", "crash_loop") for name in down + silent]
     return [*lost, *(f"node_unwell:{name}" for name in silent)]
 
 
-def _is_superseded(part: "LogsPart[Any]", copy: str) -> bool:
+def _is_superseded(part: "LogsPart[Any]", replica: str) -> bool:
     """Return whether the node of a replica runs with another store, as after a repair."""
-    return copy not in part.health.up and part.name_of(copy) in map(part.name_of, part.health.up)
+    return replica not in part.health.up and part.name_of(replica) in map(part.name_of, part.health.up)
 
 
-def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, failure: str) -> Iterator[Problem]:
+def store_problems(node: str, disk: StreamDisk, driver: ReplicaDriver[Any] | None, failure: str) -> Iterator[Problem]:
     """Yield the problems of the store of the node named `node`. `failure` says why the store is not open."""
     noun, work = disk.store.NOUN, disk.store.WORK
 
@@ -116,7 +117,7 @@ def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, 
         yield problem("store_hanging", f"The disk of {node} hangs", f"{disk.problem}; check the disk")
     elif disk.problem or failure:
         yield problem("store_full", f"The {noun} store of {node} takes no {work}", disk.problem or failure)
-    if holder is not None and holder.trust is Trust.ROLLED_BACK:
+    if driver is not None and driver.trust is Trust.ROLLED_BACK:
         reason = "its copies count again when they have caught up; start the nodes with the other copies"
         yield problem("store_rolled_back", f"The {noun} store of {node} has gone back in time", reason)
     for path, incident in disk.incidents.items():
@@ -125,9 +126,9 @@ def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, 
         yield problem(f"{noun}_{incident.kind}", sentence, reason, incident.stream)
 
 
-def slow_store(part: "LogsPart[Any]", disk: StreamDisk) -> Iterator[Problem]:
+def slow_store_problems(part: "LogsPart[Any]", disk: StreamDisk) -> Iterator[Problem]:
     """Yield the problem of a store that is far slower than the other replicas' stores."""
-    node, noun, write_s = part.kernel.identity.name, part.NOUN, disk.pace.slow_s
+    node, noun, write_s = part.kernel.identity.name, part.NOUN, disk.latency.slow_s
     if part.is_slow and write_s:
         yield Problem(
             kind="store_slow",
@@ -143,36 +144,40 @@ def slow_store(part: "LogsPart[Any]", disk: StreamDisk) -> Iterator[Problem]:
 def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
     """Yield the problems of the streams that this node holds, cannot reach, or knows without a running copy."""
     me, health, left = part.kernel.identity.node, part.health, {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX}
-    for row in () if is_joining(part) else part.catalog.rows.values():
-        if health.fit.issuperset(row.copies) and len(row.copies) >= row.policy.copies and not part.watch.silent:
+    for metadata in () if is_joining(part) else part.catalog.records.values():
+        if (
+            health.fit.issuperset(metadata.copies)
+            and len(metadata.copies) >= metadata.policy.copies
+            and not part.watchdog.silent
+        ):
             continue
-        nodes = [node_of(it) for it in row.copies]
-        is_mine = me in nodes or health.up.isdisjoint(row.copies) or not part.watch.silent.isdisjoint(nodes)
-        if not row.uid or not is_mine or not (reason := shortfall(part, row)):
+        nodes = [node_of(it) for it in metadata.copies]
+        is_mine = me in nodes or health.up.isdisjoint(metadata.copies) or not part.watchdog.silent.isdisjoint(nodes)
+        if not metadata.uid or not is_mine or not (reason := describe_degradation(part, metadata)):
             continue
-        stopped = outage(part, row)
-        working = len(working_copies(part, row))
-        wanted = max(len(row.copies), row.policy.copies)
+        stopped = describe_outage(part, metadata)
+        working = len(working_replicas(part, metadata))
+        wanted = max(len(metadata.copies), metadata.policy.copies)
         if working == wanted:  # the store reports its own condition
             continue
         left[level := "critical" if stopped else "warning"] -= 1
         if left[level] < 0:
             continue
-        names = [part.name_of(it) for it in row.copies]
-        causes = absent_nodes(part, row.copies)
+        names = [part.name_of(it) for it in metadata.copies]
+        causes = absent_node_causes(part, metadata.copies)
         causes += [f"resource_full:descriptors@{name}" for name in names]
         causes += [f"store_{kind}:streams@{name}" for name in names for kind in ("damaged", "hanging", "full")]
         yield Problem(
             kind="stream_majority" if stopped else "stream_copies",
-            subject=row.name,
+            subject=metadata.name,
             level="critical" if stopped else "warning",
-            sentence=f"Stream {row.name} has no working majority of its copies"
+            sentence=f"Stream {metadata.name} has no working majority of its copies"
             if stopped
-            else f"Stream {row.name} has {working} of {wanted} copies in working order",
-            reason=f"{stopped}; if copies are gone for good, run `fdn stream recover {row.name}`"
+            else f"Stream {metadata.name} has {working} of {wanted} copies in working order",
+            reason=f"{stopped}; if copies are gone for good, run `fdn stream recover {metadata.name}`"
             if stopped
             else reason,
-            look=f"fdn stream info {row.name}",
+            look=f"fdn stream info {metadata.name}",
             numbers={"working_copies": working, "wanted_copies": wanted},
             causes=tuple(causes),
             hold_s=_HOLD_S,

@@ -17,11 +17,11 @@ __all__ = (
     "Incident",
     "LogBase",
     "LogLeadership",
+    "LogMetadata",
+    "LogMetadataHistory",
     "NewEvent",
-    "RowHistory",
     "StoredEvent",
     "StreamPolicy",
-    "StreamRow",
     "apply_changes",
     "events_of",
     "includes",
@@ -143,7 +143,7 @@ class LogLeadership(msgspec.Struct, array_like=True, frozen=True, gc=False):
     sealed: int
 
 
-class RowHistory(msgspec.Struct, array_like=True, frozen=True):
+class LogMetadataHistory(msgspec.Struct, array_like=True, frozen=True):
     """The lineage of a metadata record. The times are Unix milliseconds, and never fall within one history.
 
     Attributes:
@@ -159,7 +159,7 @@ class RowHistory(msgspec.Struct, array_like=True, frozen=True):
     declared_ms: int = 0
 
 
-class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
+class LogMetadata(msgspec.Struct, frozen=True, omit_defaults=True):
     """The metadata record of a stream or a partition: all that consensus holds of that log.
 
     A replica is named `NODE_ID/STORE_ID`, so an emptied disk is a new replica.
@@ -200,10 +200,10 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     restoring: bool = False
     gaps: tuple[tuple[int, int], ...] = ()
     apps: tuple[AppDeclaration, ...] = ()
-    history: RowHistory = RowHistory()
+    history: LogMetadataHistory = LogMetadataHistory()
 
     @property
-    def holders(self) -> tuple[str, ...]:
+    def all_replicas(self) -> tuple[str, ...]:
         """Every replica that stores batches, including those that are still being filled."""
         return tuple(dict.fromkeys(self.copies + self.moving_to))
 
@@ -228,7 +228,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
                 sequence = high + 1
         return sequence
 
-    def changed(self, **fields: Any) -> "StreamRow":
+    def next_version(self, **fields: Any) -> "LogMetadata":
         """Return the next version of this record, with these fields replaced."""
         return msgspec.structs.replace(self, version=self.version + 1, **fields)
 
@@ -247,9 +247,9 @@ def events_of(batch: EventBatch) -> list[StoredEvent]:
     ]
 
 
-def node_of(copy: str) -> str:
+def node_of(replica: str) -> str:
     """Return the id of the node that holds a replica."""
-    return copy.partition("/")[0]
+    return replica.partition("/")[0]
 
 
 def overlap(one: str, other: str) -> bool:

@@ -1,7 +1,7 @@
 """One replica of one log: replication, sealing and repair, without sockets, files or clocks.
 
 Consensus orders the versions of the log's metadata record, so the log itself needs no election (virtual consensus, as
-in Delos). A node and the simulator run this same code through `CopyHost`.
+in Delos). A node and the simulator run this same code through `LogReplicaEffects`.
 
 - Replication: the leader sends batches to its followers, and commits what a majority has on disk. As in Raft, batches
   of earlier epochs commit only together with a batch of the current epoch.
@@ -11,7 +11,7 @@ in Delos). A node and the simulator run this same code through `CopyHost`.
 
 A disk may be rolled back. A replica that knows this counts for no seal until it has caught up. For a replica that
 cannot know, the leader records in the metadata how far a bare majority has committed, and no shorter log may lead. If
-most disks are rolled back, the log forks. `fdn.services.log.history` decides which history wins, and the other is
+most disks are rolled back, the log forks. `fdn.services.log.forks` decides which history wins, and the other is
 discarded.
 """
 
@@ -22,26 +22,26 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.consensus.storage.mark import Trust
-from fdn.services.log.history import is_fork, last_leadership, new_leaderships, shared_index
-from fdn.services.log.messages import CopyMessage, Replicate, Replicated, SealedLog, SealLog
+from fdn.services.log.forks import is_fork, last_leadership, new_leaderships, shared_index
+from fdn.services.log.messages import ReplicaMessage, Replicate, Replicated, SealedLog, SealLog
 from fdn.services.log.placement import (
-    COPIES_DEFAULT,
-    CopyHealth,
+    REPLICAS_DEFAULT,
+    ReplicaHealth,
     is_majority,
-    switched,
-    wanted_copies,
-    without_lost_half,
+    wanted_replicas,
+    with_move_finished,
+    without_lost_peer,
 )
-from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow
+from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, LogMetadata
 from fdn.values.backoff import Backoff
 
-__all__ = ("CopyHost", "LogWrite", "StreamCopy")
+__all__ = ("LogReplica", "LogReplicaEffects", "LogWrite")
 
 _RESEND_S: Final = 0.3
 _RESEND_S_MAX: Final = 2.0
 _SLOW_BYTES_PER_S: Final = 1024 * 1024  # a large message gets this much more time before a probe
-_TURN_S: Final = 1.0  # between the attempts of one replica and the next to seal a log
-_DOUBT_S: Final = 6.0  # how long a seal that depends on a restarted replica waits for the other fit replicas
+_SEAL_STAGGER_S: Final = 1.0  # between the attempts of one replica and the next to seal a log
+_UNCHECKED_WAIT_S: Final = 6.0  # how long a seal that depends on a restarted replica waits for the other fit replicas
 # the longest pause of appends while a log gains the replicas that let it survive a failure
 _GROWTH_PAUSE_S: Final = 1.5
 _TAIL_MAX: Final = 8  # batches that a leader holds in memory
@@ -67,34 +67,34 @@ class LogWrite(msgspec.Struct, frozen=True):
     incident: Incident | None = None
 
 
-class CopyHost(Protocol):
+class LogReplicaEffects(Protocol):
     """The effects of a replica, which its driver implements. Each method returns at once."""
 
-    def send(self, to: str, message: CopyMessage) -> None:
+    def send(self, to: str, message: ReplicaMessage) -> None:
         """Send a message, which may be lost, duplicated or reordered."""
 
-    def write(self, copy: "StreamCopy", write: LogWrite | StreamRow) -> None:
+    def write(self, replica: "LogReplica", write: LogWrite | LogMetadata) -> None:
         """Write in order, and call `on_synced` later, once for each write."""
 
-    def fetch(self, copy: "StreamCopy", to: str, round: int, after: int, applied: int) -> None:
+    def fetch(self, replica: "LogReplica", to: str, round: int, after: int, applied: int) -> None:
         """Read the batches that follow the index `after`, and call `on_fetched` later."""
 
-    def audit(self, copy: "StreamCopy", index: int) -> None:
+    def audit(self, replica: "LogReplica", index: int) -> None:
         """Compare a batch with the leader's, and call `on_contradiction` later if they differ."""
 
-    def on_trust(self, copy: "StreamCopy") -> None:
+    def on_trust(self, replica: "LogReplica") -> None:
         """React to a change of `trust`. Store a lower trust before the replica's next write."""
 
-    def on_lagging(self, copy: "StreamCopy", follower: str, has_lost: bool) -> None:
+    def on_lagging(self, replica: "LogReplica", follower: str, has_lost: bool) -> None:
         """Report a follower that does not reply, or that has lost batches that it had acknowledged."""
 
-    def propose(self, row: StreamRow) -> None:
+    def propose(self, metadata: LogMetadata) -> None:
         """Store a metadata record in consensus, if its previous version is still the current one."""
 
-    def on_role(self, copy: "StreamCopy") -> None:
-        """React to a change of `leads`. A new leader must `append` a batch before anything commits."""
+    def on_role(self, replica: "LogReplica") -> None:
+        """React to a change of `is_leader`. A new leader must `append` a batch before anything commits."""
 
-    def on_commit(self, copy: "StreamCopy") -> None:
+    def on_commit(self, replica: "LogReplica") -> None:
         """React to a change of a leader's `commit` or `may_append`."""
 
 
@@ -104,22 +104,24 @@ class _Follower:
 
     goal: int  # the index at which a new replica has caught up
     match: int = -1  # the index up to which its disk equals the leader's log
-    peak: int = -1  # `match` as of its last reply to a round
+    last_match: int = -1  # `match` as of its last reply to a round
     applied: int = 0  # the index of the state that it has taken
     version: int = 0  # of its metadata; 0 until its first reply
-    told: int = -1  # the commit index that it was last sent
+    commit_sent: int = -1  # the commit index that it was last sent
     round: int = 0  # of the unanswered message, or 0
     due_at: float = 0.0
-    pause_s: float = _RESEND_S
+    backoff_s: float = _RESEND_S
 
 
-class StreamCopy:
-    """The protocol state of one replica. Call `on_row` with each newer metadata record, and `tend` until it is idle.
+class LogReplica:
+    """The protocol state of one replica.
+
+    Call `on_metadata` with each newer metadata record, and `tick` until it is idle.
 
     Args:
         me: This replica's name.
         boot: A number that no earlier incarnation of this replica had.
-        row: The metadata record on this disk.
+        metadata: The metadata record on this disk.
         ends: The index of each epoch's last batch on this disk, in rising order; `{0: 0}` for an empty log.
         commit: An index that is known to be committed.
 
@@ -127,71 +129,73 @@ class StreamCopy:
         last: The index of the last batch.
         synced: The index up to which the log is on this disk.
         trust: Whether this replica holds every batch that it has ever acknowledged.
-        has_current_row: Whether `row` is at least as new as every record that this replica has ever stored.
+        has_current_metadata: Whether `metadata` is at least as new as every record that this replica has ever stored.
         is_seal_blocked: Whether a majority is sealed, and yet may lack a committed batch.
         is_held: Whether a backup keeps the leader from appending.
     """
 
-    def __init__(self, host: CopyHost, me: str, boot: int, row: StreamRow, ends: dict[int, int], commit: int) -> None:
+    def __init__(
+        self, host: LogReplicaEffects, me: str, boot: int, metadata: LogMetadata, ends: dict[int, int], commit: int
+    ) -> None:
         self._host = host
         self.me = me
         self._boot = boot
-        self.row = row
+        self.metadata = metadata
         self._ends = ends
         self.last = self.synced = max(ends.values())
         self.commit = min(commit, self.last)
-        self.leads = self.is_held = False
+        self.is_leader = self.is_held = False
         self.trust = Trust.CURRENT
-        self.has_current_row = True
+        self.has_current_metadata = True
         self.is_seal_blocked = False
-        self._greets_at: float | None = None
+        self._announce_at: float | None = None
         self._audited = (0, "")  # the epoch and the leader whose log was last compared with this one
         self._applied = 0
         self._forked_epoch = 0  # as in `SealedLog`
         self._reported_epoch = 0
         self._lagged = 0  # the commit index at the previous check for lagging followers
-        self._notes_at = 0.0
-        self._led_epoch = 0
+        self._record_commit_at = 0.0
+        self._leader_epoch = 0
         self._trimmed_to = 0  # by retention, during the present leadership
-        self._health = CopyHealth()
+        self._health = ReplicaHealth()
         self._unsynced: list[int] = []  # for each write in flight, the index that it makes durable
         self._writes_done = 0
-        self._replies: dict[str, tuple[int, CopyMessage]] = {}  # each waits for a number of writes
+        self._replies: dict[str, tuple[int, ReplicaMessage]] = {}  # each waits for a number of writes
         self._seals: dict[str, SealedLog] = {}
         self._first_seal_at = 0.0
-        self._acts_at: float | None = None
+        self._propose_at: float | None = None
         self._followers: dict[str, _Follower] = {}
         self._tail: list[EventBatch] = []
         self._eager: list[str] | None = None  # the followers that get the last batch at once; None means all
         self._rounds = 0
         self._growth_began_at: float | None = None
-        self._awaits_copies = False
+        self._awaits_replicas = False
         self._is_joint = False  # whether a commit also needs a majority of `moving_to`
 
     @property
     def may_append(self) -> bool:
         """Whether the leader's previous batch is committed, and its own disk keeps up."""
         # a pause for growth begins only after the epoch's first batch
-        is_paused = self.is_held or (self._awaits_copies and self.commit > self.row.sealed)
+        is_paused = self.is_held or (self._awaits_replicas and self.commit > self.metadata.sealed)
         return self.commit == self.last and self.last - self.synced < _TAIL_MAX and not is_paused
 
     @property
-    def settled(self) -> int:
+    def durable_commit(self) -> int:
         """The index up to which this disk holds committed batches. Retention must not pass it."""
         return min(self.commit, self.synced)
 
     def behind(self) -> dict[str, int]:
         """Return the number of committed batches that each follower has not acknowledged."""
-        return {copy: max(0, self.commit - max(0, each.match)) for copy, each in self._followers.items()}
+        return {replica: max(0, self.commit - max(0, each.match)) for replica, each in self._followers.items()}
 
     def on_restart(self, trust: Trust) -> None:
         """Record that this replica has restarted, so the leader may overestimate its log."""
-        self._greets_at, self.has_current_row = 0.0, not trust
+        self._announce_at, self.has_current_metadata = 0.0, not trust
         self.set_trust(trust)
 
     def set_trust(self, trust: Trust) -> None:
         """Change `trust`. A trusted replica needs no proof that its metadata is current."""
-        self.has_current_row |= not trust
+        self.has_current_metadata |= not trust
         self._forked_epoch = 0
         if trust != self.trust:
             self.trust = trust
@@ -199,18 +203,20 @@ class StreamCopy:
 
     def on_contradiction(self, index: int) -> None:
         """Discard this log, because the leader has another committed batch at `index`."""
-        epoch = self._place(index)[0]
+        epoch = self._position(index)[0]
         self._discard(max((end for each, end in self._ends.items() if each < epoch), default=0))
 
-    def check_history(self, row: StreamRow) -> None:
+    def check_history(self, metadata: LogMetadata) -> None:
         """Discard this log if the next metadata is of another history, or seals before a committed batch."""
-        later = new_leaderships(self.row, row) if row.uid == self.row.uid else []
-        if is_fork(self.row, row):
-            shared, held = shared_index(self.row, row), self.last
+        later = new_leaderships(self.metadata, metadata) if metadata.uid == self.metadata.uid else []
+        if is_fork(self.metadata, metadata):
+            shared, held = shared_index(self.metadata, metadata), self.last
         else:
             shared, held = min((it.sealed for it in later), default=self.last), self._proven_commit()
         if shared < held:
-            self._discard(shared, later[0].epoch if later else 0, is_exact=shared > 0 or row.uid != self.row.uid)
+            self._discard(
+                shared, later[0].epoch if later else 0, is_exact=shared > 0 or metadata.uid != self.metadata.uid
+            )
 
     def on_emptied(self, forked_epoch: int) -> None:
         """Record that this replica has lost its batches to another history. It is untrusted until it has caught up.
@@ -221,28 +227,32 @@ class StreamCopy:
         has_lost_more = self.trust is Trust.ROLLED_BACK
         self.set_trust(Trust.ROLLED_BACK)
         self._forked_epoch = 0 if has_lost_more else forked_epoch
-        self._greets_at = 0.0
+        self._announce_at = 0.0
 
-    def on_row(self, row: StreamRow) -> None:
+    def on_metadata(self, metadata: LogMetadata) -> None:
         """Adopt a newer metadata record that lists this replica. Storing it is the promise to refuse earlier epochs."""
-        if row != msgspec.structs.replace(self.row, version=row.version, committed=row.committed, history=row.history):
-            self._acts_at = None  # a leader's updates of `committed` must not delay its replacement
-        self.row, self._seals, self._is_joint, self.is_seal_blocked = row, {}, False, False
-        self._write(row)
-        if self.leads and (not self._is_named(row) or row.epoch != self._led_epoch):
-            self.leads, self._followers, self._tail = False, {}, []
-            self._awaits_copies = False
+        if metadata != msgspec.structs.replace(
+            self.metadata, version=metadata.version, committed=metadata.committed, history=metadata.history
+        ):
+            self._propose_at = None  # a leader's updates of `committed` must not delay its replacement
+        self.metadata, self._seals, self._is_joint, self.is_seal_blocked = metadata, {}, False, False
+        self._write(metadata)
+        if self.is_leader and (not self._is_named_leader(metadata) or metadata.epoch != self._leader_epoch):
+            self.is_leader, self._followers, self._tail = False, {}, []
+            self._awaits_replicas = False
             self.on_trimmed(self._trimmed_to)
             self._trimmed_to = 0
             self._host.on_role(self)
-        if self._is_named(row):
+        if self._is_named_leader(metadata):
             known = self._followers
-            self._followers = {it: known.get(it) or _Follower(self.last) for it in row.holders if it != self.me}
-            if self.leads:
-                self._advance()
+            self._followers = {
+                it: known.get(it) or _Follower(self.last) for it in metadata.all_replicas if it != self.me
+            }
+            if self.is_leader:
+                self._advance_commit()
             else:
-                self.leads, self._led_epoch = True, row.epoch
-                self._greets_at = None
+                self.is_leader, self._leader_epoch = True, metadata.epoch
+                self._announce_at = None
                 self.set_trust(Trust.CURRENT)
                 self._host.on_role(self)
 
@@ -254,16 +264,17 @@ class StreamCopy:
         if not is_small:  # a batch that every follower has would only take memory
             del self._tail[: -max([2, *(self.last - it.match for it in self._followers.values())])]
         self._eager = self._fastest() if is_small else None
-        for copy, follower in self._followers.items():
-            if self._is_due(copy, follower):
-                self._feed(copy, follower, now)
-        self._write(LogWrite(self.row.uid, [batch]))
+        for replica, follower in self._followers.items():
+            if self._is_due(replica, follower):
+                self._replicate_to(replica, follower, now)
+        self._write(LogWrite(self.metadata.uid, [batch]))
 
-    def on_message(self, message: CopyMessage, now: float) -> None:
-        """Handle another replica's message. Pass a newer metadata record in the message to `on_row` first."""
+    def on_message(self, message: ReplicaMessage, now: float) -> None:
+        """Handle another replica's message. Pass a newer metadata record in the message to `on_metadata` first."""
         if not self._is_current(message):
-            if isinstance(message, Replicate) and self.row.leader and message.epoch < self.row.epoch:
-                self._host.send(message.sender, SealLog(*self._header(), self.row, True))  # notify a deposed leader
+            if isinstance(message, Replicate) and self.metadata.leader and message.epoch < self.metadata.epoch:
+                # notify a deposed leader
+                self._host.send(message.sender, SealLog(*self._header(), self.metadata, True))
             return
         if isinstance(message, Replicate):
             self._on_replicate(message, now)
@@ -272,7 +283,7 @@ class StreamCopy:
         elif isinstance(message, SealLog):
             if message.weighs_trust or not self.trust:
                 self._reply(message.sender, self._sealed_log())
-        elif not self.row.leader and message.sender in self.row.copies:
+        elif not self.metadata.leader and message.sender in self.metadata.copies:
             self._on_sealed(message, now)
 
     def on_synced(self) -> None:
@@ -283,47 +294,47 @@ class StreamCopy:
             if writes <= self._writes_done:
                 del self._replies[to]
                 self._host.send(to, message)
-        if self.leads:
-            self._advance()
+        if self.is_leader:
+            self._advance_commit()
 
     def on_trimmed(self, base_index: int) -> None:
         """Forget the epochs that retention has removed. A leader keeps them until its epoch ends, for its fetches."""
-        if self.leads:
+        if self.is_leader:
             self._trimmed_to = base_index
-        elif base_index <= self.settled:
+        elif base_index <= self.durable_commit:
             self._ends = {epoch: end for epoch, end in self._ends.items() if end >= base_index}
 
     def on_fetched(self, to: str, round: int, base: LogBase | None, batches: list[EventBatch], now: float) -> None:
-        """Send a follower the batches that `CopyHost.fetch` has read."""
-        if self.awaits(to, round) and (base or batches):
+        """Send a follower the batches that `LogReplicaEffects.fetch` has read."""
+        if self.is_round_open(to, round) and (base or batches):
             self._send(to, self._followers[to], batches, now, base)
 
-    def awaits(self, follower: str, round: int) -> bool:
+    def is_round_open(self, follower: str, round: int) -> bool:
         """Return whether a round with a follower is still open."""
         return follower in self._followers and self._followers[follower].round == round
 
-    def tend(self, health: CopyHealth, now: float, note_every_s: float = 1.0) -> bool:
+    def tick(self, health: ReplicaHealth, now: float, record_every_s: float = 1.0) -> bool:
         """Resend, seal and repair as needed. Return False if there is nothing to do until the next input."""
         self._health = health
-        if not self.trust and (alone := without_lost_half(self.row, self.me, health)) is not None:
+        if not self.trust and (alone := without_lost_peer(self.metadata, self.me, health)) is not None:
             self._host.propose(alone)
             return True
-        if not self.leads:
-            return self._greet(now) | self._tend_leadership(now)
-        is_busy = self._note_commit(now, note_every_s) | self._tend_copies(now)
-        for copy, follower in self._followers.items():
-            if not self._is_fed(copy):
-                follower.told, follower.pause_s, follower.due_at = -1, _RESEND_S, 0.0
+        if not self.is_leader:
+            return self._announce_restart(now) | self._tick_failover(now)
+        is_busy = self._record_commit(now, record_every_s) | self._tick_repair(now)
+        for replica, follower in self._followers.items():
+            if not self._should_replicate_to(replica):
+                follower.commit_sent, follower.backoff_s, follower.due_at = -1, _RESEND_S, 0.0
                 continue
-            self._feed(copy, follower, now)
+            self._replicate_to(replica, follower, now)
             if follower.round and now >= follower.due_at:
-                if follower.pause_s > _RESEND_S:
-                    self._host.on_lagging(self, copy, False)
-                follower.pause_s = Backoff(_RESEND_S, _RESEND_S_MAX).after(follower.pause_s)
-                self._send(copy, follower, [], now)
-            elif not follower.round and follower.told < self.commit:
+                if follower.backoff_s > _RESEND_S:
+                    self._host.on_lagging(self, replica, False)
+                follower.backoff_s = Backoff(_RESEND_S, _RESEND_S_MAX).after(follower.backoff_s)
+                self._send(replica, follower, [], now)
+            elif not follower.round and follower.commit_sent < self.commit:
                 self._begin_round(follower, now)
-                self._send(copy, follower, [], now)
+                self._send(replica, follower, [], now)
             is_busy = is_busy or bool(follower.round)
         if not is_busy and not self._unsynced:
             self._tail = []
@@ -332,16 +343,16 @@ class StreamCopy:
     # -- every replica
 
     def _header(self) -> tuple[str, str, int, str]:
-        return self.row.name, self.row.uid, self.row.epoch, self.me
+        return self.metadata.name, self.metadata.uid, self.metadata.epoch, self.me
 
-    def _is_current(self, message: CopyMessage) -> bool:
-        return message.epoch == self.row.epoch and message.uid == self.row.uid
+    def _is_current(self, message: ReplicaMessage) -> bool:
+        return message.epoch == self.metadata.epoch and message.uid == self.metadata.uid
 
-    def _is_named(self, row: StreamRow) -> bool:
+    def _is_named_leader(self, metadata: LogMetadata) -> bool:
         """Return whether the metadata names this incarnation of this replica as the leader."""
-        return row.leader == self.me and row.boot == self._boot
+        return metadata.leader == self.me and metadata.boot == self._boot
 
-    def _place(self, index: int) -> tuple[int, int]:
+    def _position(self, index: int) -> tuple[int, int]:
         """Return the epoch and the index of a batch in this log."""
         found = -1
         for epoch, end in reversed(self._ends.items()):
@@ -355,7 +366,7 @@ class StreamCopy:
 
     def _contradicts(self, epoch: int, index: int) -> bool:
         """Return whether this log has committed a batch of another epoch at `index`."""
-        if index > self.commit or epoch == (mine := self._place(index)[0]):
+        if index > self.commit or epoch == (mine := self._position(index)[0]):
             return False
         oldest, end = next(iter(self._ends.items()))  # retention may have removed earlier epochs
         return mine != oldest or epoch > mine or index == end
@@ -366,7 +377,7 @@ class StreamCopy:
         Except in a restore, a leader appends only after its previous batch is committed. So a batch that another of its
         epoch follows was committed.
         """
-        spans = () if self.row.restoring else itertools.pairwise([0, *self._ends.values()])
+        spans = () if self.metadata.restoring else itertools.pairwise([0, *self._ends.values()])
         return max([self.commit, *(end - 1 for before, end in spans if end - 1 > before)])
 
     def _discard(self, after: int, forked_epoch: int = 0, *, is_exact: bool = False) -> None:
@@ -377,14 +388,14 @@ class StreamCopy:
         self._boot += 1  # no reply about the former log may make this replica the leader
         self._replies.clear()
         self.on_emptied(forked_epoch)
-        incident = Incident(self.row.name, "diverged", self.row.epoch, after, is_exact=is_exact)
-        self._write(LogWrite(self.row.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
+        incident = Incident(self.metadata.name, "diverged", self.metadata.epoch, after, is_exact=is_exact)
+        self._write(LogWrite(self.metadata.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
 
-    def _write(self, write: LogWrite | StreamRow) -> None:
+    def _write(self, write: LogWrite | LogMetadata) -> None:
         self._unsynced.append(self.last)
         self._host.write(self, write)
 
-    def _reply(self, to: str, message: CopyMessage) -> None:
+    def _reply(self, to: str, message: ReplicaMessage) -> None:
         """Send `message` once everything that it reports is on the disk."""
         if self._unsynced:
             self._replies[to] = (self._writes_done + len(self._unsynced), message)
@@ -393,51 +404,53 @@ class StreamCopy:
 
     # -- a follower
 
-    def _greet(self, now: float) -> bool:
+    def _announce_restart(self, now: float) -> bool:
         """After a restart or a discard, make the leader forget its view of this log. Return whether to tick again.
 
         The unsolicited `Replicated` is repeated until the leader has sent a `Replicate` and this replica is trusted.
         """
-        if self._greets_at is None or self.row.leader not in self._health.up or self.row.leader == self.me:
+        if self._announce_at is None or self.metadata.leader not in self._health.up or self.metadata.leader == self.me:
             return False
-        if now >= self._greets_at and self.has_current_row:
-            self._greets_at = now + _RESEND_S_MAX
-            self._host.send(self.row.leader, Replicated(*self._header(), 0, 0, {}))
+        if now >= self._announce_at and self.has_current_metadata:
+            self._announce_at = now + _RESEND_S_MAX
+            self._host.send(self.metadata.leader, Replicated(*self._header(), 0, 0, {}))
         return True
 
     def _on_replicate(self, message: Replicate, now: float) -> None:
         """Check the leader's batches against this log, store the new ones, and reply once they are on disk."""
-        row = self.row
-        if not self.has_current_row:  # this replica may have promised to refuse this leader
+        metadata = self.metadata
+        if not self.has_current_metadata:  # this replica may have promised to refuse this leader
             return
-        if message.sender != row.leader or message.boot not in (row.boot, 0):
+        if message.sender != metadata.leader or message.boot not in (metadata.boot, 0):
             return  # another history has an epoch with the same number
-        places = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
-        if message.after[1] <= self.commit and (found := next((it for it in places if self._contradicts(*it)), None)):
+        positions = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
+        if message.after[1] <= self.commit and (
+            found := next((it for it in positions if self._contradicts(*it)), None)
+        ):
             self.on_contradiction(found[1])
         base = message.base
         if base is not None and message.after[1] == base.header.index and not self._has(*message.after):
             self._truncate(0)
             self._ends, self._applied = {base.header.epoch: base.header.index}, base.applied
             self.last = self.commit = base.header.index
-            self._audited = (row.epoch, message.sender)
+            self._audited = (metadata.epoch, message.sender)
         else:
             base = None
         if self._has(*message.after):
-            if self._audited != (row.epoch, message.sender):
-                self._audited = (row.epoch, message.sender)
-                if shared := max(index for epoch, index in places if self._has(epoch, index)):
+            if self._audited != (metadata.epoch, message.sender):
+                self._audited = (metadata.epoch, message.sender)
+                if shared := max(index for epoch, index in positions if self._has(epoch, index)):
                     self._host.audit(self, shared)
-            reached = self._take(message, base)
+            reached = self._store_batches(message, base)
             self.commit = max(self.commit, min(message.commit, reached))
-            if self.trust and row.leader and reached >= message.commit > row.sealed:
+            if self.trust and metadata.leader and reached >= message.commit > metadata.sealed:
                 self.set_trust(Trust.CURRENT)
-        self._greets_at = now + _RESEND_S if self.trust else None
+        self._announce_at = now + _RESEND_S if self.trust else None
         epoch = message.epoch
         ends = {epoch: self._ends[epoch]} if epoch in self._ends else dict(self._ends)
-        self._reply(message.sender, Replicated(*self._header(), message.round, row.version, ends, self._applied))
+        self._reply(message.sender, Replicated(*self._header(), message.round, metadata.version, ends, self._applied))
 
-    def _take(self, message: Replicate, base: LogBase | None) -> int:
+    def _store_batches(self, message: Replicate, base: LogBase | None) -> int:
         """Store the new batches of a message that continues this log. Returns up to where the logs are equal."""
         new = [batch for batch in message.batches if not self._has(batch.epoch, batch.index)]
         state = None
@@ -451,54 +464,62 @@ class StreamCopy:
         for batch in new:
             self.last = self._ends[batch.epoch] = batch.index
         if new or base is not None:
-            self._write(LogWrite(self.row.uid, new, truncates, base, state))
+            self._write(LogWrite(self.metadata.uid, new, truncates, base, state))
         return message.after[1] + len(message.batches)
 
     def _truncate(self, last: int) -> None:
-        newest, _ = self._place(last)
+        newest, _ = self._position(last)
         self._ends = {epoch: min(end, last) for epoch, end in self._ends.items() if epoch <= newest}
         self.synced = min(self.synced, last)
         self._unsynced = [min(index, last) for index in self._unsynced]
 
     # -- sealing
 
-    def _tend_leadership(self, now: float) -> bool:
+    def _tick_failover(self, now: float) -> bool:
         """Start or continue a failover if the log needs a new leader. Return whether it does.
 
-        The replicas act one after another, `_TURN_S` apart. A replica first raises the epoch, and then requests the
-        seals.
+        The replicas act one after another, `_SEAL_STAGGER_S` apart. A replica first raises the epoch, and then requests
+        the seals.
         """
-        row, health = self.row, self._health
-        if row.leader in health.up and row.leader != self.me:
-            can_relieve = row.leader in health.damaged and self.me in health.fit and is_majority(health.up, row.copies)
-            is_needed = row.leader not in health.fit and (can_relieve or is_majority(health.fit, row.copies))
+        metadata, health = self.metadata, self._health
+        if metadata.leader in health.up and metadata.leader != self.me:
+            can_take_over = (
+                metadata.leader in health.damaged and self.me in health.fit and is_majority(health.up, metadata.copies)
+            )
+            is_needed = metadata.leader not in health.fit and (
+                can_take_over or is_majority(health.fit, metadata.copies)
+            )
         else:
-            is_needed = is_majority(health.up, row.copies)
-        if not is_needed or self.me not in row.copies:
-            self._acts_at = None
+            is_needed = is_majority(health.up, metadata.copies)
+        if not is_needed or self.me not in metadata.copies:
+            self._propose_at = None
             return False
-        if self._acts_at is None:
-            order = sorted(row.copies, key=lambda it: (it not in health.up, it not in health.fit, it != row.heir))
+        if self._propose_at is None:
+            order = sorted(
+                metadata.copies, key=lambda it: (it not in health.up, it not in health.fit, it != metadata.heir)
+            )
             turn = order.index(self.me)
             # An unfit leader that had the longest log needs a moment to pass its batches on.
-            self._acts_at = now + (0.0 if row.leader == self.me else turn * _TURN_S + _RESEND_S * bool(row.leader))
-        if now >= self._acts_at:
-            self._acts_at = now + _RESEND_S
-            if row.leader:
-                self._host.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
+            self._propose_at = now + (
+                0.0 if metadata.leader == self.me else turn * _SEAL_STAGGER_S + _RESEND_S * bool(metadata.leader)
+            )
+        if now >= self._propose_at:
+            self._propose_at = now + _RESEND_S
+            if metadata.leader:
+                self._host.propose(metadata.next_version(epoch=metadata.epoch + 1, leader="", boot=0))
             else:
-                for copy in row.copies:
-                    self._host.send(copy, SealLog(*self._header(), row, True))
+                for replica in metadata.copies:
+                    self._host.send(replica, SealLog(*self._header(), metadata, True))
         return True
 
     def _sealed_log(self) -> SealedLog:
         return SealedLog(
             *self._header(),
-            end=self._place(self.last),
+            end=self._position(self.last),
             boot=self._boot,
             trust=self.trust,
-            is_unchecked=self._greets_at is not None,
-            follows=last_leadership(self.row),
+            is_unchecked=self._announce_at is not None,
+            follows=last_leadership(self.metadata),
             forked_epoch=self._forked_epoch,
         )
 
@@ -507,151 +528,168 @@ class StreamCopy:
 
         Each fit replica gets time to reply, because a sealed one may have been rolled back without knowing.
         """
-        if message.follows is not None and last_leadership(self.row) not in (message.follows, None):
+        if message.follows is not None and last_leadership(self.metadata) not in (message.follows, None):
             return  # the sender's log belongs to another history
         if not self._seals:
             self._first_seal_at = now
         has_waited, self._seals[message.sender] = message.sender in self._seals, message
-        if not is_majority([it.sender for it in self._seals.values() if not it.is_unchecked], self.row.copies):
-            has_waited &= now >= self._first_seal_at + _DOUBT_S
-        has_heard_all = all(it in self._seals for it in self.row.copies if it in self._health.fit)
-        if (has_heard_all or has_waited) and (best := self._longest_sealed()):
+        if not is_majority([it.sender for it in self._seals.values() if not it.is_unchecked], self.metadata.copies):
+            has_waited &= now >= self._first_seal_at + _UNCHECKED_WAIT_S
+        have_all_replied = all(it in self._seals for it in self.metadata.copies if it in self._health.fit)
+        if (have_all_replied or has_waited) and (best := self._longest_sealed()):
             self._name_leader(best)
 
     def _longest_sealed(self) -> SealedLog | None:
         """Return the next leader, once a majority is sealed. Its log holds every committed batch."""
-        if not is_majority(self._seals, self.row.copies):
+        if not is_majority(self._seals, self.metadata.copies):
             return None
         best = max(self._seals.values(), key=lambda it: (it.end, it.sender in self._health.fit, it.sender == self.me))
         intact = [it.sender for it in self._seals.values() if not it.trust or 0 < it.forked_epoch <= best.end[0]]
-        is_safe = is_majority(intact, self.row.copies)
-        is_last_resort = len(self._seals) == len(self.row.copies)  # waiting cannot bring a longer log
-        self.is_seal_blocked = not (is_last_resort or (is_safe and best.end >= self.row.committed))
+        is_safe = is_majority(intact, self.metadata.copies)
+        is_last_resort = len(self._seals) == len(self.metadata.copies)  # waiting cannot bring a longer log
+        self.is_seal_blocked = not (is_last_resort or (is_safe and best.end >= self.metadata.committed))
         return None if self.is_seal_blocked else best
 
     def _name_leader(self, best: SealedLog) -> None:
         """Propose `best` as the leader. Record an incident if its log may lack acknowledged writes."""
-        row = self.row
+        metadata = self.metadata
         lost = sum(it.trust == Trust.ROLLED_BACK for it in self._seals.values())
-        if (best.end < row.committed or 2 * lost > len(row.copies)) and self._reported_epoch != row.epoch:
-            self._reported_epoch = row.epoch
-            self._write(LogWrite(row.uid, [], incident=Incident(row.name, "rolled_back", row.epoch, best.end[1])))
-        committed = min(row.committed, best.end)
-        named = row.changed(leader=best.sender, boot=best.boot, sealed=best.end[1], committed=committed, heir="")
+        if (
+            best.end < metadata.committed or 2 * lost > len(metadata.copies)
+        ) and self._reported_epoch != metadata.epoch:
+            self._reported_epoch = metadata.epoch
+            self._write(
+                LogWrite(metadata.uid, [], incident=Incident(metadata.name, "rolled_back", metadata.epoch, best.end[1]))
+            )
+        committed = min(metadata.committed, best.end)
+        named = metadata.next_version(
+            leader=best.sender, boot=best.boot, sealed=best.end[1], committed=committed, heir=""
+        )
         self._host.propose(named)
 
     # -- the leader
 
-    def _is_fed(self, copy: str) -> bool:
+    def _should_replicate_to(self, replica: str) -> bool:
         """Return whether to replicate to a follower. A full disk is skipped while the fit replicas are a majority."""
         health = self._health
-        return copy in health.up and not (copy in health.full and is_majority(health.fit, self.row.copies))
+        return replica in health.up and not (replica in health.full and is_majority(health.fit, self.metadata.copies))
 
     def _fastest(self) -> list[str] | None:
         """Return just enough followers for a majority with the leader, or None if that majority is in doubt."""
-        previous, needed = self.last - 1, len(self.row.copies) // 2
-        if self.row.moving_to or self.synced < previous:
+        previous, needed = self.last - 1, len(self.metadata.copies) // 2
+        if self.metadata.moving_to or self.synced < previous:
             return None
         fit = self._health.fit
-        ready = [copy for copy, it in self._followers.items() if it.match == previous and not it.round and copy in fit]
+        ready = [
+            replica
+            for replica, it in self._followers.items()
+            if it.match == previous and not it.round and replica in fit
+        ]
         return ready[:needed] if len(ready) >= needed else None
 
-    def _is_due(self, copy: str, follower: _Follower) -> bool:
-        """Return whether to send to a follower now. Outside the fastest majority, small batches wait for `tend`."""
-        return self._eager is None or copy in self._eager or self.last - follower.match >= _SMALL_TAIL_MAX // 2
+    def _is_due(self, replica: str, follower: _Follower) -> bool:
+        """Return whether to send to a follower now. Outside the fastest majority, small batches wait for `tick`."""
+        return self._eager is None or replica in self._eager or self.last - follower.match >= _SMALL_TAIL_MAX // 2
 
     def _begin_round(self, follower: _Follower, now: float) -> None:
         follower.round = self._rounds = self._rounds + 1
         follower.due_at = now + _RESEND_S_MAX
 
-    def _feed(self, copy: str, follower: _Follower, now: float) -> None:
+    def _replicate_to(self, replica: str, follower: _Follower, now: float) -> None:
         """Begin a round that sends a follower its missing batches, from memory or from the disk."""
-        if follower.round or follower.match >= self.last or not self._is_fed(copy):
+        if follower.round or follower.match >= self.last or not self._should_replicate_to(replica):
             return
         self._begin_round(follower, now)
         missing = self.last - follower.match
         if not follower.version or missing <= len(self._tail):
-            self._send(copy, follower, self._tail[-missing:], now)
+            self._send(replica, follower, self._tail[-missing:], now)
         else:
-            self._host.fetch(self, copy, follower.round, follower.match, follower.applied)
+            self._host.fetch(self, replica, follower.round, follower.match, follower.applied)
 
     def _send(
-        self, copy: str, follower: _Follower, batches: list[EventBatch], now: float, base: LogBase | None = None
+        self, replica: str, follower: _Follower, batches: list[EventBatch], now: float, base: LogBase | None = None
     ) -> None:
-        after = self._place(batches[0].index - 1 if batches else base.header.index if base else self.last)
+        after = self._position(batches[0].index - 1 if batches else base.header.index if base else self.last)
         size = sum(len(it.events) + len(it.changes) for it in batches)
         size += sum(map(len, base.state.values())) if base else 0
-        follower.due_at, follower.told = now + follower.pause_s + size / _SLOW_BYTES_PER_S, self.commit
-        row = self.row if follower.version < self.row.version else None
-        message = Replicate(*self._header(), follower.round, after, self.commit, batches, base, row, self._boot)
-        self._host.send(copy, message)
+        follower.due_at, follower.commit_sent = now + follower.backoff_s + size / _SLOW_BYTES_PER_S, self.commit
+        metadata = self.metadata if follower.version < self.metadata.version else None
+        message = Replicate(*self._header(), follower.round, after, self.commit, batches, base, metadata, self._boot)
+        self._host.send(replica, message)
 
     def _on_replicated(self, message: Replicated, now: float) -> None:
-        if not self.awaits(message.sender, message.round):
+        if not self.is_round_open(message.sender, message.round):
             return
         follower = self._followers[message.sender]
         # One leader wrote each epoch, so two logs are equal up to the shorter end of an epoch that both have.
         shared = (min(end, self._ends.get(epoch, -1)) for epoch, end in message.ends.items())
         follower.match = max(shared, default=-1)
-        follower.round, follower.version, follower.pause_s = 0, message.version, _RESEND_S
+        follower.round, follower.version, follower.backoff_s = 0, message.version, _RESEND_S
         follower.applied = message.applied
         if message.round:
-            if follower.match < follower.peak:
+            if follower.match < follower.last_match:
                 self._host.on_lagging(self, message.sender, True)
-            follower.peak = follower.match
-        self._advance()
+            follower.last_match = follower.match
+        self._advance_commit()
         if self._is_due(message.sender, follower):
-            self._feed(message.sender, follower, now)
+            self._replicate_to(message.sender, follower, now)
 
-    def _on_majority(self, copies: tuple[str, ...]) -> int:
-        """Return the highest index that a majority of `copies` has on disk."""
-        indexes = sorted([self.synced if copy == self.me else self._followers[copy].match for copy in copies])
-        return indexes[(len(copies) - 1) // 2]
+    def _majority_index(self, replicas: tuple[str, ...]) -> int:
+        """Return the highest index that a majority of `replicas` has on disk."""
+        indexes = sorted(
+            [self.synced if replica == self.me else self._followers[replica].match for replica in replicas]
+        )
+        return indexes[(len(replicas) - 1) // 2]
 
-    def _advance(self) -> None:
-        index = self._on_majority(self.row.copies)
+    def _advance_commit(self) -> None:
+        index = self._majority_index(self.metadata.copies)
         if self._is_joint:
-            index = min(index, self._on_majority(self.row.moving_to))
-        if index > self.row.sealed:  # an earlier epoch's batch is safe only below a committed batch of this epoch
+            index = min(index, self._majority_index(self.metadata.moving_to))
+        if index > self.metadata.sealed:  # an earlier epoch's batch is safe only below a committed batch of this epoch
             self.commit = max(self.commit, index)
         self._host.on_commit(self)
 
-    def _note_commit(self, now: float, every_s: float) -> bool:
+    def _record_commit(self, now: float, every_s: float) -> bool:
         """Write the commit index to the metadata while a replica lags.
 
         Returns:
             Whether a replica lacks a committed batch that the metadata does not cover yet.
         """
-        row = self.row
-        held = min((it.peak for copy, it in self._followers.items() if copy in row.copies), default=self.commit)
-        if self.commit <= max(held, row.sealed + 1, row.committed[1]):
+        metadata = self.metadata
+        held = min(
+            (it.last_match for replica, it in self._followers.items() if replica in metadata.copies),
+            default=self.commit,
+        )
+        if self.commit <= max(held, metadata.sealed + 1, metadata.committed[1]):
             self._lagged = 0
             return False
-        if now >= self._notes_at:
-            is_lagging = (self._lagged and held < self._lagged) or not self._health.up.issuperset(row.copies)
-            self._lagged, self._notes_at = self.commit, now + (every_s if is_lagging else _RESEND_S_MAX / 4)
+        if now >= self._record_commit_at:
+            is_lagging = (self._lagged and held < self._lagged) or not self._health.up.issuperset(metadata.copies)
+            self._lagged, self._record_commit_at = self.commit, now + (every_s if is_lagging else _RESEND_S_MAX / 4)
             if is_lagging:
-                self._host.propose(row.changed(committed=self._place(self.commit)))
+                self._host.propose(metadata.next_version(committed=self._position(self.commit)))
         return True
 
-    def _tend_copies(self, now: float) -> bool:
+    def _tick_repair(self, now: float) -> bool:
         """Move the log to the wanted replicas: list them, fill them, then switch to them.
 
         Return whether a move is due.
         """
-        row = self.row
-        wanted = wanted_copies(row, self._health)
-        self._pause_for_growth(len(row.copies) < COPIES_DEFAULT <= len(wanted), now)
-        target = () if set(wanted) == set(row.copies) else wanted
-        if not target and not row.moving_to:
+        metadata = self.metadata
+        wanted = wanted_replicas(metadata, self._health)
+        self._pause_for_growth(len(metadata.copies) < REPLICAS_DEFAULT <= len(wanted), now)
+        target = () if set(wanted) == set(metadata.copies) else wanted
+        if not target and not metadata.moving_to:
             return False
-        if self.commit > row.sealed and now >= (self._acts_at or 0.0):
-            self._acts_at = now + _RESEND_S
-            if target != row.moving_to:
-                self._host.propose(row.changed(moving_to=target))
+        if self.commit > metadata.sealed and now >= (self._propose_at or 0.0):
+            self._propose_at = now + _RESEND_S
+            if target != metadata.moving_to:
+                self._host.propose(metadata.next_version(moving_to=target))
             elif self._may_switch():
                 # Record the commit index, because a new replica may be rolled back to before it was filled.
-                self._host.propose(msgspec.structs.replace(switched(row), committed=self._place(self.commit)))
+                self._host.propose(
+                    msgspec.structs.replace(with_move_finished(metadata), committed=self._position(self.commit))
+                )
         return True
 
     def _pause_for_growth(self, is_growing: bool, now: float) -> None:
@@ -660,9 +698,9 @@ class StreamCopy:
             self._growth_began_at = None
         elif self._growth_began_at is None:
             self._growth_began_at = now
-        was_waiting = self._awaits_copies
-        self._awaits_copies = self._growth_began_at is not None and now < self._growth_began_at + _GROWTH_PAUSE_S
-        if was_waiting and not self._awaits_copies:
+        was_waiting = self._awaits_replicas
+        self._awaits_replicas = self._growth_began_at is not None and now < self._growth_began_at + _GROWTH_PAUSE_S
+        if was_waiting and not self._awaits_replicas:
             self._host.on_commit(self)
 
     def _may_switch(self) -> bool:
@@ -671,7 +709,7 @@ class StreamCopy:
         Once the new replicas have caught up, each commit needs a majority of both sets, because the proposal may
         succeed without this leader's knowledge.
         """
-        row = self.row
-        if all(each.match >= each.goal for copy, each in self._followers.items() if copy not in row.copies):
+        metadata = self.metadata
+        if all(each.match >= each.goal for replica, each in self._followers.items() if replica not in metadata.copies):
             self._is_joint = True
-        return self._is_joint and self._on_majority(row.moving_to) >= self.commit
+        return self._is_joint and self._majority_index(metadata.moving_to) >= self.commit

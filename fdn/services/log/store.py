@@ -25,7 +25,7 @@ from fdn.services.log.batch_table import ROW_BYTES, BatchTable
 from fdn.services.log.checksums import LogRecord, state_digest
 from fdn.services.log.future_batches import FutureBatches
 from fdn.services.log.incidents import counted, utc_text, write_incident
-from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, StreamRow, apply_changes, events_of
+from fdn.services.log.records import FOLDED, EventBatch, Incident, LogBase, LogMetadata, apply_changes, events_of
 from fdn.services.log.replication import LogWrite
 
 __all__ = ("FILE", "FORMAT", "StoreWrite", "StreamStore")
@@ -58,10 +58,10 @@ COMMIT;
 _NO_LOG: Final = LogRecord()  # a removed log reads as the empty slot 0
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 
-StoreWrite = LogWrite | StreamRow | Trust | int  # a plain number is the catalog's serial
+StoreWrite = LogWrite | LogMetadata | Trust | int  # a plain number is the catalog's serial
 
 
-class _Facts(msgspec.Struct, frozen=True):
+class _StoreMetadata(msgspec.Struct, frozen=True):
     """The store's own metadata. `progress` uses the two counters, so that it never falls."""
 
     id: str
@@ -90,7 +90,7 @@ class StreamStore:
 
     _db: sqlite3.Connection
     _batches: BatchTable
-    _facts: _Facts
+    _store_metadata: _StoreMetadata
 
     def __init__(self, path: Path, node: str) -> None:
         self.path = path
@@ -108,9 +108,9 @@ class StreamStore:
     @property
     def progress(self) -> tuple[int, int]:
         """A value that no transaction lowers, and that each stored metadata record or batch raises."""
-        return self._facts.versions + self._facts.rewinds, sum(self._tips.values())
+        return self._store_metadata.versions + self._store_metadata.rewinds, sum(self._tips.values())
 
-    def open(self, new_id: str) -> tuple[int, list[StreamRow]]:
+    def open(self, new_id: str) -> tuple[int, list[LogMetadata]]:
         """Open or create the file, and return the catalog's serial and metadata records.
 
         Raises:
@@ -119,21 +119,21 @@ class StreamStore:
         is_new = not self.path.exists() or not self.path.stat().st_size
         db = self._db = self._connect(*_PRAGMAS, *["auto_vacuum=INCREMENTAL"] * is_new)
         self._batches = BatchTable(db)
-        found = self._number("PRAGMA user_version")
+        found = self._query_int("PRAGMA user_version")
         if found > self.FORMAT:
             text = f"{self.path} has format {found}; this fdn reads format {self.FORMAT}"
             raise ConfigError(text, hint="upgrade fdn")
         if not found:
             db.executescript(_SETUP)
-        if not self._number("SELECT count(*) FROM facts"):
+        if not self._query_int("SELECT count(*) FROM facts"):
             with transaction(db):
-                self._set_facts(_Facts(new_id, 0, 0))
+                self._set_store_metadata(_StoreMetadata(new_id, 0, 0))
             self.checkpoint()  # the id outlives a damaged write-ahead log
-        rows = self._read_tables()
+        records = self._read_tables()
         if self.path != IN_MEMORY:
             self._mark = ProgressMark(self.path)
-            self.trust = self._mark.check(self._facts.id, self.progress)
-        return self._facts.serial, rows
+            self.trust = self._mark.check(self._store_metadata.id, self.progress)
+        return self._store_metadata.serial, records
 
     def close(self) -> None:
         """Close the file, if it is open."""
@@ -144,7 +144,7 @@ class StreamStore:
         if hasattr(self, "_db"):
             self._db.close()
 
-    def shapes(self) -> dict[str, tuple[dict[int, int], int]]:
+    def log_ends(self) -> dict[str, tuple[dict[int, int], int]]:
         """Return the index of each epoch's last batch and a committed index, for each log by uid."""
         return {uid: (self._ends(log), log.applied) for uid, log in self._logs.items()}
 
@@ -178,10 +178,10 @@ class StreamStore:
                     for write in writes:
                         if isinstance(write, LogWrite):
                             self._write_log(write)
-                        elif isinstance(write, StreamRow):
-                            self._write_row(write)
+                        elif isinstance(write, LogMetadata):
+                            self._write_metadata(write)
                         elif not isinstance(write, Trust):
-                            self._set_facts(replace(self._facts, serial=write))
+                            self._set_store_metadata(replace(self._store_metadata, serial=write))
         if mark is not None:
             with contextlib.suppress(OSError):  # a mark that lags is never wrong
                 mark.note(self.progress)
@@ -233,7 +233,7 @@ class StreamStore:
         header = self._batches.header(log, index)
         return header.last, header.total_bytes, header.time if index > max(log.compacted, log.base.index) else 0.0
 
-    def sweep(self, logs: Sequence[tuple[StreamRow, int]], wall: float) -> list[tuple[EventBatch, float]]:
+    def sweep(self, logs: Sequence[tuple[LogMetadata, int]], wall: float) -> list[tuple[EventBatch, float]]:
         """Fold state changes and apply retention, for each log up to a committed index.
 
         Returns:
@@ -262,7 +262,7 @@ class StreamStore:
         """Sync the mark, and return some free pages to the file system. Returns whether more can be returned."""
         if self._mark is not None:
             self._mark.sync()
-        spare = self._number("PRAGMA freelist_count") - _SPARE_PAGES - self._number("PRAGMA page_count") // 8
+        spare = self._query_int("PRAGMA freelist_count") - _SPARE_PAGES - self._query_int("PRAGMA page_count") // 8
         if spare <= 0:
             return False
         # Moved pages pass through the write-ahead log, which must leave room for the node's other files.
@@ -277,8 +277,8 @@ class StreamStore:
 
     def usage(self) -> tuple[int, int]:
         """Return the bytes in use, and the bytes that are free in the file and on its disk."""
-        spare = self._number("PRAGMA freelist_count")
-        used = self._number("PRAGMA page_count") - spare
+        spare = self._query_int("PRAGMA freelist_count")
+        used = self._query_int("PRAGMA page_count") - spare
         return used * _PAGE_BYTES, spare * _PAGE_BYTES + self._disk_free_bytes()
 
     def _disk_free_bytes(self) -> int:
@@ -289,32 +289,36 @@ class StreamStore:
     def _connect(self, *pragmas: str) -> sqlite3.Connection:
         return open_database(self.path, *pragmas)
 
-    def _read_tables(self) -> list[StreamRow]:
+    def _read_tables(self) -> list[LogMetadata]:
         """Verify the small tables, and add the checksums that an earlier version has left out."""
         db = self._db
         facts = dict(db.execute("SELECT * FROM facts"))
         # An earlier version raises only `serial`. A lower serial costs one more read of the catalog.
         checked = checksums.decode_checked(facts["checked"], "the store's id") if "checked" in facts else None
-        rows = dict(checksums.decode_row(*it) for it in db.execute("SELECT name, row FROM streams"))
+        records = dict(checksums.decode_metadata(*it) for it in db.execute("SELECT name, row FROM streams"))
         logs = dict(checksums.decode_log(*it) for it in db.execute("SELECT * FROM logs"))
         id, serial, rewinds = checked or (facts["id"], facts["serial"], 0)
-        self._facts = _Facts(id, serial, rewinds, sum(row.version for row in rows))
-        self.me = f"{self._node}/{self._facts.id}"
-        if facts["id"] != self._facts.id:
+        self._store_metadata = _StoreMetadata(id, serial, rewinds, sum(metadata.version for metadata in records))
+        self.me = f"{self._node}/{self._store_metadata.id}"
+        if facts["id"] != self._store_metadata.id:
             raise Corrupt("the store's id fails its checksum")
-        if not {(row.name, row.uid) for row in rows if self.me in row.holders} <= {(it.name, it.uid) for it in logs}:
+        if not {(metadata.name, metadata.uid) for metadata in records if self.me in metadata.all_replicas} <= {
+            (it.name, it.uid) for it in logs
+        }:
             raise Corrupt("the log of a stream is missing")
         for log, is_checked in logs.items():
             self._logs[log.uid] = log if is_checked else replace(log, digest=state_digest(self._items(log).items()))
             self._tips[log.uid] = self._batches.tip(log).index
-        if checked is None or not all(rows.values()) or not all(logs.values()):
+        if checked is None or not all(records.values()) or not all(logs.values()):
             with contextlib.suppress(sqlite3.OperationalError), transaction(db):  # a full disk can still be read
-                self._set_facts(self._facts)
-                for row in rows:
-                    db.execute("REPLACE INTO streams VALUES (?, ?)", (row.name, checksums.encode_row(row)))
+                self._set_store_metadata(self._store_metadata)
+                for metadata in records:
+                    db.execute(
+                        "REPLACE INTO streams VALUES (?, ?)", (metadata.name, checksums.encode_metadata(metadata))
+                    )
                 for log in list(self._logs.values()):
                     self._set_log(log)
-        return list(rows)
+        return list(records)
 
     def _ends(self, log: LogRecord) -> dict[int, int]:
         """Return the index of each epoch's last batch, in rising order."""
@@ -329,19 +333,19 @@ class StreamStore:
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[None]:
-        before = self._facts, self._logs.copy(), self._tips.copy()
+        before = self._store_metadata, self._logs.copy(), self._tips.copy()
         try:
             with transaction(self._db):
                 yield
         except BaseException:
-            self._facts, self._logs, self._tips = before
+            self._store_metadata, self._logs, self._tips = before
             raise
 
-    def _set_facts(self, facts: _Facts) -> None:
+    def _set_store_metadata(self, facts: _StoreMetadata) -> None:
         checked = checksums.encode_checked(facts.id, facts.serial, facts.rewinds)
         values = (facts.id, facts.serial, checked)
         self._db.execute("REPLACE INTO facts VALUES ('id', ?), ('serial', ?), ('checked', ?)", values)
-        self._facts = facts
+        self._store_metadata = facts
 
     def _set_log(self, log: LogRecord) -> None:
         if log.compacted and not self._logs.get(log.uid, _NO_LOG).compacted:
@@ -350,33 +354,35 @@ class StreamStore:
         self._db.execute("REPLACE INTO logs VALUES (?, ?, ?, ?, ?)", values)
         self._logs[log.uid] = log
 
-    def _write_row(self, row: StreamRow) -> None:
+    def _write_metadata(self, metadata: LogMetadata) -> None:
         """Store a metadata record, and create or remove this node's log accordingly."""
-        db, uid = self._db, row.uid if self.me in row.holders else ""
-        former = db.execute("SELECT name, row FROM streams WHERE name = ?", (row.name,)).fetchone()
-        was = checksums.decode_row(*former)[0] if former else StreamRow(row.name)
-        db.execute("REPLACE INTO streams VALUES (?, ?)", (row.name, checksums.encode_row(row)))
-        self._facts = replace(self._facts, versions=self._facts.versions + row.version - was.version)
-        if row.version < was.version:
-            self._note_rewind(was.version - row.version)
+        db, uid = self._db, metadata.uid if self.me in metadata.all_replicas else ""
+        former = db.execute("SELECT name, row FROM streams WHERE name = ?", (metadata.name,)).fetchone()
+        was = checksums.decode_metadata(*former)[0] if former else LogMetadata(metadata.name)
+        db.execute("REPLACE INTO streams VALUES (?, ?)", (metadata.name, checksums.encode_metadata(metadata)))
+        self._store_metadata = replace(
+            self._store_metadata, versions=self._store_metadata.versions + metadata.version - was.version
+        )
+        if metadata.version < was.version:
+            self._note_rewind(was.version - metadata.version)
         if was.uid != uid and was.uid in self._logs:
-            db.execute("DELETE FROM logs WHERE slot = ?", (self._cleared(self._logs.pop(was.uid)).slot,))
+            db.execute("DELETE FROM logs WHERE slot = ?", (self._clear(self._logs.pop(was.uid)).slot,))
             del self._tips[was.uid]
             self._future.pop(was.uid, None)
         if uid and uid not in self._logs:
-            self._set_log(LogRecord(self._number("SELECT coalesce(max(slot), 0) + 1 FROM logs"), row.name, uid))
+            self._set_log(LogRecord(self._query_int("SELECT coalesce(max(slot), 0) + 1 FROM logs"), metadata.name, uid))
             self._tips[uid] = 0
 
     def _write_log(self, write: LogWrite) -> None:
         """Apply one `LogWrite`: its incident, its base or state, its truncation, and then its batches."""
         log, last = self._find(write.uid)
         if write.incident is not None and self.path != IN_MEMORY:
-            self._record(write.incident, log, last)
+            self._record_incident(write.incident, log, last)
         if log is _NO_LOG:
             return
         before, batches = log, write.batches
         if write.base is not None:
-            log, last = replace(self._cleared(log), base=write.base.header), write.base.header.index
+            log, last = replace(self._clear(log), base=write.base.header), write.base.header.index
         if (state := write.base or write.state) is not None:
             self._db.execute("DELETE FROM state WHERE slot = ?", (log.slot,))
             log = self._fold(replace(log, digest=0), state.applied, state.state)
@@ -390,7 +396,7 @@ class StreamStore:
         if log is not before:
             self._set_log(log)
 
-    def _cleared(self, log: LogRecord) -> LogRecord:
+    def _clear(self, log: LogRecord) -> LogRecord:
         """Delete a log's batches and state, and return its empty record."""
         self._batches.remove(log)
         self._db.execute("DELETE FROM state WHERE slot = ?", (log.slot,))
@@ -398,7 +404,7 @@ class StreamStore:
         return LogRecord(log.slot, log.name, log.uid)
 
     def _note_rewind(self, count: int = 1) -> None:
-        self._set_facts(replace(self._facts, rewinds=self._facts.rewinds + count))
+        self._set_store_metadata(replace(self._store_metadata, rewinds=self._store_metadata.rewinds + count))
 
     def _fold(self, log: LogRecord, applied: int, changes: Mapping[str, bytes | None]) -> LogRecord:
         """Change the table `state`, and return the log with the new digest."""
@@ -413,25 +419,29 @@ class StreamStore:
                 digest ^= state_digest([(key, value)])
         return replace(log, applied=applied, digest=digest)
 
-    def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
+    def _sweep(self, metadata: LogMetadata, commit: int, wall: float) -> tuple[EventBatch, float]:
         """Fold, trim and compact one log. Return its new base, and the wall time of its next sweep."""
-        log, last = self._find(row.uid, commit)
+        log, last = self._find(metadata.uid, commit)
         table = self._batches
-        policy = row.policy.without_retention() if row.restoring else row.policy  # the metadata still lacks the gaps
+        # the metadata still lacks the gaps
+        policy = metadata.policy.without_retention() if metadata.restoring else metadata.policy
         old, tip = log, table.header(log, last)
         keep_s = policy.keep or math.inf
-        sequence = max(row.purged or -1, row.before(tip.last, policy.events_max) if policy.events_max else -1)
+        sequence = max(metadata.purged or -1, metadata.before(tip.last, policy.events_max) if policy.events_max else -1)
         size = tip.total_bytes - (policy.bytes_max or math.inf)
-        is_sure = self.is_time_confirmed or len(row.copies) < 2
-        until = (wall if is_sure else min(wall, tip.time)) - keep_s  # the leader has confirmed the time of the tip
-        outlived, outlives_at = self._outlived(log, tip, wall, keep_s) if is_sure else (0, math.inf)
+        is_time_reliable = self.is_time_confirmed or len(metadata.copies) < 2
+        # the leader has confirmed the time of the tip
+        until = (wall if is_time_reliable else min(wall, tip.time)) - keep_s
+        expired_index, expires_at = (
+            self._expired_future_index(log, tip, wall, keep_s) if is_time_reliable else (0, math.inf)
+        )
         base = table.search(
             log,
             tip.index,
-            lambda it: it.time <= until or it.last <= sequence or it.total_bytes <= size or it.index <= outlived,
+            lambda it: it.time <= until or it.last <= sequence or it.total_bytes <= size or it.index <= expired_index,
         )
         due_at = table.header(log, base.index + 1).time + keep_s if base.index < tip.index else math.inf
-        due_at = min(due_at, outlives_at) if is_sure else max(due_at, wall + _UNCONFIRMED_S)
+        due_at = min(due_at, expires_at) if is_time_reliable else max(due_at, wall + _UNCONFIRMED_S)
         if base.total_bytes > (most := log.base.total_bytes + _REMOVE_BYTES_MAX):
             index = table.search(log, base.index, lambda it: it.total_bytes <= most).index
             base, due_at = table.header(log, index + 1), wall
@@ -448,18 +458,18 @@ class StreamStore:
             self._set_log(log)
         return base, due_at
 
-    def _outlived(self, log: LogRecord, tip: EventBatch, wall: float, keep_s: float) -> tuple[int, float]:
+    def _expired_future_index(self, log: LogRecord, tip: EventBatch, wall: float, keep_s: float) -> tuple[int, float]:
         """Return the last batch with a future time that has been here for `keep_s`, and when to check again."""
         if tip.time <= wall + _AHEAD_S or keep_s == math.inf:
             self._future.pop(log.uid, None)
             return 0, math.inf
-        index, due_at = self._future.setdefault(log.uid, FutureBatches()).outlived(tip.index, wall, keep_s)
+        index, due_at = self._future.setdefault(log.uid, FutureBatches()).expired_index(tip.index, wall, keep_s)
         is_future = log.base.index < index <= tip.index and self._batches.header(log, index).time > wall
         return index * is_future, due_at
 
     # -- incidents
 
-    def _record(self, incident: Incident, log: LogRecord, last: int) -> None:
+    def _record_incident(self, incident: Incident, log: LogRecord, last: int) -> None:
         """Write an incident's file, before the log changes. Discarded batches without content need none."""
         name = f"{self.NOUN} {incident.stream}"
         if incident.kind == "rolled_back":
@@ -469,7 +479,7 @@ class StreamStore:
             )
             write_incident(self.path, replace(incident, text=text))
             return
-        summary, records = self._discarded(log, incident.after, last)
+        summary, records = self._describe_discarded(log, incident.after, last)
         if summary:
             since, until = (utc_text(self._batches.header(log, it).time) for it in (incident.after + 1, last))
             span = f"from {since} to {until}" if incident.after >= log.base.index else f"up to {until}"
@@ -478,7 +488,7 @@ class StreamStore:
                 text += f"; the {self.NOUN} may still have the earlier ones"
             write_incident(self.path, replace(incident, text=text), records)
 
-    def _discarded(self, log: LogRecord, after: int, last: int) -> tuple[str, Iterable[Mapping[str, Any]]]:
+    def _describe_discarded(self, log: LogRecord, after: int, last: int) -> tuple[str, Iterable[Mapping[str, Any]]]:
         """Describe the batches after the index `after`, and return the records for the incident's file."""
         before, tip = self._batches.header(log, after), self._batches.header(log, last)
         found = []
@@ -498,7 +508,7 @@ class StreamStore:
 
     # -- reading
 
-    def _number(self, query: str) -> int:
+    def _query_int(self, query: str) -> int:
         return int(self._db.execute(query).fetchone()[0])
 
     def _find(self, uid: str, index_max: float = math.inf) -> tuple[LogRecord, int]:

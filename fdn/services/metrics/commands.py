@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, duration, long_duration
@@ -40,14 +40,14 @@ def command() -> None:
 def ls(invocation: Invocation, /, names: Sequence[str]) -> int:
     """List the metrics that have a value, with their labels. NAMES may contain *."""
     with connected(invocation) as client:
-        result = _existing(client, query_cluster(client, names=names), names)
+        result = _check_names(client, query_cluster(client, names=names), names)
     counts = collections.Counter(each.name for each in result.series)
     rows = [
         {"name": name, "kind": each.kind, "series": counts[name], "labels": list(each.labels), "help": each.help}
         for name, each in {each.name: each for each in result.series}.items()
     ]
     invocation.emit(rows, *map(Column, ("name", "kind", "series", "labels")), Column("help", wide=True))
-    return _report(result)
+    return _report_coverage(result)
 
 
 @examples(
@@ -87,7 +87,7 @@ def query(
     kept = [trim(label) for each in by for label in each.split(",") if trim(label)] if by else None
     with connected(invocation) as client:
         result = query_cluster(client, names=names, where=wanted, by=kept, last_s=last, step_s=step)
-        _existing(client, result, names)
+        _check_names(client, result, names)
         if wanted and not result.series:
             _note_unmatched(query_cluster(client, names=names, by=list(wanted), last_s=last), wanted)
     for label in kept or ():
@@ -118,12 +118,12 @@ def export(invocation: Invocation, /, names: Sequence[str], scale: int) -> int:
     from fdn.services.metrics.otlp import as_otlp
 
     with connected(invocation) as client:
-        result = _existing(client, query_cluster(client, names=names, by=["*", "node"]), names)
+        result = _check_names(client, query_cluster(client, names=names, by=["*", "node"]), names)
     if invocation.is_json:
         invocation.emit(as_otlp(with_coverage(result), invocation.load().settings.cluster, time.time()))
     else:
         click.echo("\n".join(map(printable, as_text(with_coverage(result), scale).split("\n"))), nl=False)
-    return _report(result)
+    return _report_coverage(result)
 
 
 def query_cluster(client: Any, **fields: Any) -> "MetricsResult":
@@ -136,7 +136,7 @@ def query_cluster(client: Any, **fields: Any) -> "MetricsResult":
         if fields.get(f"{name}_s") is not None and fields[f"{name}_s"] < 0.001:
             raise click.BadParameter("expected a duration above 0, such as 5m", param_hint=f"--{name}")
     try:
-        return msgspec.convert(ask(client, QUERY, fields | {"timeout_s": client.timeout / 2}), MetricsResult)
+        return msgspec.convert(send_request(client, QUERY, fields | {"timeout_s": client.timeout / 2}), MetricsResult)
     except NotFound as error:
         raise NotFound("this node's version has no metrics", hint="name a newer node with --join") from error
 
@@ -153,7 +153,7 @@ def emit_merged(
     covered_s = max((time.time() - each.at for each in result.series if each.kind != "gauge"), default=0)
     if last and covered_s > 1.1 * last + _PERIOD_SLACK_S:
         note(f"note: the figures cover up to {covered_s:.0f} s, because a node's history has no finer interval there")
-    return _report(result)
+    return _report_coverage(result)
 
 
 def figure_column(key: str, *, wide: bool = False) -> Column:
@@ -161,20 +161,20 @@ def figure_column(key: str, *, wide: bool = False) -> Column:
     return Column(key, "RATE/S" if key == "rate" else "", wide, lambda it: f"{it:{'.0f' if abs(it) > 999 else '.4g'}}")
 
 
-def _report(result: "MetricsResult") -> int:
+def _report_coverage(result: "MetricsResult") -> int:
     """Print which nodes the result covers, and return the exit status."""
     note(printable(result.coverage))
     return ExitCode.DEGRADED if set(result.missing.values()) - {"left"} or result.stale else ExitCode.OK
 
 
-def _existing(client: Any, result: "MetricsResult", names: Sequence[str]) -> "MetricsResult":
+def _check_names(client: Any, result: "MetricsResult", names: Sequence[str]) -> "MetricsResult":
     """Return `result`, or raise `NotFound` if it is empty because no metric has any of the names."""
     from fdn.metrics.query import MetricsQuery
-    from fdn.services.metrics.components import ON_OCCASION
+    from fdn.services.metrics.builtin_metrics import LAZY_METRICS
 
     if result.series or not names or set(result.missing.values()) - {"left"}:
         return result
-    known = [*ON_OCCASION, *(each.name for each in query_cluster(client, by=[]).series)]
+    known = [*LAZY_METRICS, *(each.name for each in query_cluster(client, by=[]).series)]
     if any(map(MetricsQuery(list(names)).wants, known)):
         return result
     near = difflib.get_close_matches(names[0], known, n=1) or [name for name in known if names[0] in name]

@@ -20,7 +20,7 @@ import msgspec
 
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.readings import MetricValues, Readings, Value, accumulate
-from fdn.services.metrics.selection import MetricsInterval
+from fdn.services.metrics.query_evaluation import MetricsInterval
 
 __all__ = ("DETAIL_S", "MetricsHistory", "PackedInterval", "unpacked")
 
@@ -60,12 +60,12 @@ class MetricsHistory:
 
     def __init__(self, folder: Path | None, bytes_max: int, keep_s: float) -> None:
         self._folder = folder and folder.absolute()
-        self._kept = {  # intervals per tier; the extra ones cover a period that begins inside an interval
+        self._intervals_max = {  # intervals per tier; the extra ones cover a period that begins inside an interval
             "detail": math.ceil(min(keep_s, _DETAILED_S) / DETAIL_S) + 6,
             "coarse": math.ceil(keep_s / _COARSE_S) + 1,
         }
-        self._interval_bytes_max = bytes_max // sum(self._kept.values())
-        self._tiers: dict[str, list[_Entry]] = {tier: [] for tier in self._kept}
+        self._interval_bytes_max = bytes_max // sum(self._intervals_max.values())
+        self._tiers: dict[str, list[_Entry]] = {tier: [] for tier in self._intervals_max}
         self._in_memory: dict[_Entry, bytes] = {}
         self._warned: set[str] = set()
         self._width = 1
@@ -84,14 +84,14 @@ class MetricsHistory:
         """Store the next interval, and drop the oldest. Each half hour is rolled up into one coarse interval."""
         with self._writing:
             coarse = self._tiers["coarse"]
-            loose = [each for each in self._tiers["detail"] if not coarse or each.number > coarse[-1].number]
+            unmerged = [each for each in self._tiers["detail"] if not coarse or each.number > coarse[-1].number]
             entry = _Entry("detail", self.newest + 1, round(interval.start * 1000), round(interval.end * 1000))
-            is_full = len(loose) >= self._kept["detail"]
-            if self._folder and loose and (is_full or _half_hour(entry) != _half_hour(loose[0])):
+            is_full = len(unmerged) >= self._intervals_max["detail"]
+            if self._folder and unmerged and (is_full or _half_hour(entry) != _half_hour(unmerged[0])):
                 total: Readings = {}
-                for each in loose:
+                for each in unmerged:
                     accumulate(total, self._load(each, lambda name: True) or {})
-                self._store(_Entry("coarse", loose[-1].number, loose[0].start_ms, loose[-1].end_ms), total)
+                self._store(_Entry("coarse", unmerged[-1].number, unmerged[0].start_ms, unmerged[-1].end_ms), total)
             self._store(entry, interval.readings)
 
     def read(self, since: float, until: float, wants: Callable[[str], bool], newest: int) -> Iterator[MetricsInterval]:
@@ -125,7 +125,7 @@ class MetricsHistory:
 
     def _store(self, entry: _Entry, readings: Readings) -> None:
         data = self._in_memory[entry] = self._fit(readings)
-        entries, kept = [*self._tiers[entry.tier], entry], self._kept[entry.tier]
+        entries, kept = [*self._tiers[entry.tier], entry], self._intervals_max[entry.tier]
         self._tiers[entry.tier] = entries[-kept:]  # replaced, never changed in place, because other threads read it
         on_disk = [old for old in entries[:-kept] if self._in_memory.pop(old, None) is None]
         if self._folder is None:

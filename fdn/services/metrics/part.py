@@ -15,41 +15,47 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
-from fdn.background import start_task, stop_task
 from fdn.errors import BadRequest, Overloaded
 from fdn.metrics.api import own_readings
 from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
-from fdn.metrics.readings import Labels, MetricValues, Readings, change
+from fdn.metrics.readings import Labels, MetricValues, Readings, readings_delta
 from fdn.metrics.settings import MetricsSettings
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_fields import bounded, read
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.loops.loop_reading import LoopReading
-from fdn.runtime.loops.pausing import pause
+from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.part import Part
-from fdn.services.metrics.components import ChannelTotals, control_readings, data_readings, recorded_readings, refolded
-from fdn.services.metrics.departed import ADOPT, KEPT_S, DepartedHistories, DepartedHistory, newest_within
+from fdn.scopes.background import start_task, stop_task
+from fdn.services.metrics.builtin_metrics import (
+    ChannelTotals,
+    control_readings,
+    data_readings,
+    recorded_readings,
+    relabel_totals,
+)
+from fdn.services.metrics.departed_members import ADOPT, KEPT_S, DepartedHistories, DepartedHistory, newest_within
 from fdn.services.metrics.history import DETAIL_S, MetricsHistory
 from fdn.services.metrics.process import PROCESS_METRICS, process_readings
-from fdn.services.metrics.selection import MetricsInterval, SeriesMerger, select
+from fdn.services.metrics.query_evaluation import MetricsInterval, SeriesMerger, select
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("MetricsPart",)
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Packed: TypeAlias = dict[str, MetricValues | bytes]
-_PATIENCE_S: Final = 1.0  # wait for the user's loop; after it, the data plane's last known values are reported
+_LOOP_TIMEOUT_S: Final = 1.0  # wait for the user's loop; after it, the data plane's last known values are reported
 _MEASURE_S: Final = 0.125
 _STALE_S: Final = 3.0
 _TICK_LATE_S: Final = 2.0
 _READS_MAX: Final = 256
 _SERVICES_REMEMBERED_MAX: Final = 10_000
-_HANDED_BYTES_MAX: Final = 2**18
+_HAND_OVER_BYTES_MAX: Final = 2**18
 _HAND_OVER_S: Final = 0.5
 _RESTARTS: Final = "fdn_node_restarts_total"
 _BOOTS: Final = "fdn_node_boots"
@@ -75,7 +81,7 @@ class MetricsPart(Part):
         self._stored_at = kernel.started_at
         self._stored_number = 0
         self._storing = asyncio.Lock()
-        self._born = kernel.wall() - (kernel.loop.time() - kernel.started_at)
+        self._started_at = kernel.wall() - (kernel.loop.time() - kernel.started_at)
         self._collecting = asyncio.Lock()
         self._selecting = asyncio.Semaphore(2)
         self._reads = 0
@@ -106,7 +112,7 @@ class MetricsPart(Part):
         await stop_task(self._ticks)
         await self._reading.close()
 
-    async def answer(self, name: str, payload: Any) -> Any:
+    async def handle_request(self, name: str, payload: Any) -> Any:
         if name == ADOPT:
             return self._departed.adopt(read(payload, list[DepartedHistory]), self.kernel.wall())
         query = read(payload, MetricsQuery)
@@ -114,7 +120,7 @@ class MetricsPart(Part):
             return msgspec.msgpack.encode(await self.read(query))  # as bytes, which the requester decodes on a thread
         return await self.query(query)
 
-    async def answer_http(self, route: str, request: Any) -> Any:
+    async def handle_http(self, route: str, request: Any) -> Any:
         from fdn.services.metrics.scrape import scrape  # imported late, because it imports aiohttp
 
         run = self.kernel.host.run
@@ -128,23 +134,23 @@ class MetricsPart(Part):
         """
         if query.last_s is None and (query.step_s or query.until):
             raise BadRequest("step and until need a period", hint="give last as well, such as 1h")
-        asked = await self.ask_all(READ, query, members=query.members, timeout_s=bounded(query.timeout_s))
-        missing: dict[str, str] = {name: why.reason for name, why in asked.missing.items()}
-        own = asked.missing.get(self.kernel.identity.name)
-        if not asked.answered and own is not None and own.reason == "failed":
+        result = await self.ask_all(READ, query, members=query.members, timeout_s=bounded(query.timeout_s))
+        missing: dict[str, str] = {name: why.reason for name, why in result.missing.items()}
+        own = result.missing.get(self.kernel.identity.name)
+        if not result.answered and own is not None and own.reason == "failed":
             raise BadRequest(own.detail)
 
         def merge() -> MetricsResult:
             merger, stale = SeriesMerger(), {}
-            for name, answer in asked.answers.items():
+            for name, reply in result.answers.items():
                 try:
-                    found = msgspec.msgpack.decode(answer, type=list[MetricSeries])
+                    found = msgspec.msgpack.decode(reply, type=list[MetricSeries])
                     if stale_s := max((it.stale_s for it in found), default=0.0):
                         stale[name] = stale_s
                     merger.add(found)
                 except (msgspec.DecodeError, TypeError):
                     missing[name] = "failed"
-            answered = tuple(name for name in asked.answered if name not in missing)
+            answered = tuple(name for name in result.answered if name not in missing)
             return MetricsResult(merger.sorted(), answered, missing, stale)
 
         async with self._selecting:
@@ -160,7 +166,7 @@ class MetricsPart(Part):
             raise Overloaded(f"{_READS_MAX} reads of metrics are under way", hint="try again")
         self._reads += 1
         try:
-            await self._reading.refresh(min(_PATIENCE_S, query.timeout_s / 4))
+            await self._reading.refresh(min(_LOOP_TIMEOUT_S, query.timeout_s / 4))
             age_s = min(self._reading.age_s, self.kernel.loop.time() - self.kernel.started_at)
             async with self._selecting:
                 found = await self._select(query)
@@ -184,7 +190,7 @@ class MetricsPart(Part):
         def intervals() -> Iterable[MetricsInterval]:
             if query.last_s is None:
                 current = {name: msgspec.structs.replace(it, ranges={}) for name, it in totals.items()}
-                return [MetricsInterval(self._born, self._born + now - self.kernel.started_at, current)]
+                return [MetricsInterval(self._started_at, self._started_at + now - self.kernel.started_at, current)]
             # The last interval before a stop may end early in its 10 s.
             since, until = min((query.until or end) - query.last_s, first + _TICK_LATE_S), query.until or math.inf
             past = history.read(since, until, query.wants, newest) if history else ()
@@ -211,7 +217,7 @@ class MetricsPart(Part):
         if _RESTARTS not in packed:  # the count outlives the process, and the history already has the earlier restarts
             counted = self._counted_boots - 1 if self._counted_boots else self._restarts() - 1
             stored = stored | {_RESTARTS: MetricValues("counter", {(): max(0, counted)})}
-        return change(totals, refolded(stored, totals, self.kernel), keep_idle=keep_idle)
+        return readings_delta(totals, relabel_totals(stored, totals, self.kernel), keep_idle=keep_idle)
 
     def _restarts(self) -> int:
         return max(self.kernel.identity.generation - 1, len(self._predecessors))
@@ -229,10 +235,10 @@ class MetricsPart(Part):
         me, since = self.kernel.identity, self.kernel.wall() - KEPT_S
         others = [it for it in self.kernel.control.last_view.members.values() if it.reachable and not it.me]
         if serving := [it for it in others if it.state is NodeState.SERVING]:
-            heir = max(serving, key=lambda it: (it.name < me.name, it.name))
+            successor = max(serving, key=lambda it: (it.name < me.name, it.name))
             own = DepartedHistory(me.node, me.name, await self._compute(lambda: history.packed(since)))
-            handed = newest_within([*self._departed.held, own], _HANDED_BYTES_MAX, since)
-            await self.ask_all(ADOPT, handed, members=[heir.node], timeout_s=_HAND_OVER_S)
+            handed = newest_within([*self._departed.histories, own], _HAND_OVER_BYTES_MAX, since)
+            await self.ask_all(ADOPT, handed, members=[successor.node], timeout_s=_HAND_OVER_S)
 
     async def _read_data_plane(self) -> None:
         """Refresh the data plane's metrics. Runs on the user's loop."""
@@ -273,19 +279,19 @@ class MetricsPart(Part):
         is_overdue = age_s > 1 + self.kernel.wall() % DETAIL_S
         while True:
             if not is_overdue:
-                await pause(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
+                await sleep_on(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
             is_overdue = False
             try:
                 await self._store()
             except Exception:
                 _log.exception("an interval of metrics was not stored; the next one includes it")
 
-    async def _store(self, patience_s: float = _PATIENCE_S) -> None:
+    async def _store(self, timeout_s: float = _LOOP_TIMEOUT_S) -> None:
         """End the current interval, and append it to the history."""
         history = self._history
         assert history is not None
         self._samples_problems = True
-        await self._reading.refresh(min(_PATIENCE_S, patience_s))
+        await self._reading.refresh(min(_LOOP_TIMEOUT_S, timeout_s))
         # parts sample their backlogs here, so that the first request for problems finds a trend
         await self.kernel.problems("control")
         async with self._storing:  # a lock of its own, so that queries do not wait for the disk

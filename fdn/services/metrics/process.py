@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from fdn.metrics.control_group import container_values, number_after, read_words
+from fdn.metrics.cgroup import container_values, number_after, read_words
 from fdn.metrics.readings import MetricValues, Readings
 
 __all__ = ("PROCESS_METRICS", "container_values", "process_readings")

@@ -18,7 +18,7 @@ from fdn.transports.offload import offload
 from fdn.values.addresses import parse_listen
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("scrape",)
 
@@ -55,12 +55,12 @@ async def scrape(
         series = with_coverage(result)
         if is_otlp:
             return msgspec.json.encode(as_otlp(series, settings.cluster, kernel.wall()))
-        theirs = [] if is_cluster else _client_families({each.name for each in series})
+        client_families = [] if is_cluster else _client_families({each.name for each in series})
         if is_protobuf:
-            return as_protobuf(series + _flattened(theirs), scale)
+            return as_protobuf(series + _flattened(client_families), scale)
         text = as_text(series, scale).encode()
-        if theirs:
-            text += sys.modules["prometheus_client"].generate_latest(SimpleNamespace(collect=lambda: theirs))
+        if client_families:
+            text += sys.modules["prometheus_client"].generate_latest(SimpleNamespace(collect=lambda: client_families))
         return text
 
     headers = {"Content-Type": "application/json" if is_otlp else PROTOBUF if is_protobuf else TEXT}

@@ -1,8 +1,8 @@
 """`node.models` and `client.models`, the handle for the models that the cluster serves."""
 
-from fdn.handle import Handle
-from fdn.port import Port
 from fdn.services.models.requests import ListModels, ModelInfo
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import Port
 
 __all__ = ("Models",)
 
@@ -19,4 +19,4 @@ class Models(Handle):
         Raises:
             NotFound: No node declares the model `name`.
         """
-        return (await self._port.ask(ListModels(name))).models
+        return (await self._port.send_request(ListModels(name))).models

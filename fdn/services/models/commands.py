@@ -4,13 +4,13 @@ from typing import Final
 
 import click
 
+from fdn.cli.cluster_queries import note_missing, request_cluster_typed
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_members, note_missing
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
-from fdn.port import plain
 from fdn.services.models.requests import ListModels
+from fdn.system_requests.typed import plain
 
 __all__ = ("command",)
 
@@ -63,15 +63,15 @@ def ls(invocation: Invocation, /, name: str) -> None:
     The counters begin at each node's start.
     """
     with connected(invocation) as client:
-        answer = plain(ask_members(client, ListModels(name.strip())))
-    note_missing(answer)
-    replicas = [replica for model in answer["models"] for replica in model["nodes"]]
+        reply = plain(request_cluster_typed(client, ListModels(name.strip())))
+    note_missing(reply)
+    replicas = [replica for model in reply["models"] for replica in model["nodes"]]
     for replica in replicas:
         replica["batch_mean"] = round(replica["batched"] / max(replica["batches"], 1), 2)
-    for model in answer["models"]:
+    for model in reply["models"]:
         failed = (f"{it['node']} failed to load: {it['error']}" for it in model["nodes"] if it["error"])
         model["problem"] = next(failed, "")
     if name.strip():
         invocation.emit(replicas, *_REPLICAS)
     else:
-        invocation.emit(answer["models"], *_MODELS)
+        invocation.emit(reply["models"], *_MODELS)

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fdn.declarations import AppContents, is_rerun, missing_name
+from fdn.declarations import AppContents, is_redefinition, missing_name_error
 from fdn.errors import ConfigError
 from fdn.handlers.services import valid_name
 from fdn.services.models.declaration import declare_model, declare_vote
@@ -65,7 +65,7 @@ def model(
         ConfigError: The class or an option is invalid.
     """
     if not isinstance(name, str):
-        raise missing_name("model", "embed", name)
+        raise missing_name_error("model", "embed", name)
     valid_name(name)
 
     def declare(target: T) -> T:
@@ -119,10 +119,10 @@ def vote(
 def _add_model(app: AppContents, model: Any) -> None:
     """Add a model or vote to an app. It replaces an earlier one only if the same declaration has run again."""
     app._check_unused(f"the model {model.name!r}")
-    twin = next((it for it in app.models if (it.name, it.version) == (model.name, model.version)), None)
-    if twin is not None and twin != model and not is_rerun(twin.target, model.target):
+    existing = next((it for it in app.models if (it.name, it.version) == (model.name, model.version)), None)
+    if existing is not None and existing != model and not is_redefinition(existing.target, model.target):
         raise ConfigError(
             f"the app {app.name!r} declares the model {model.name!r} twice",
             hint="give each declaration its own name, or its own version=",
         )
-    app.models[:] = [*(it for it in app.models if it is not twin), model]
+    app.models[:] = [*(it for it in app.models if it is not existing), model]

@@ -11,7 +11,7 @@ from typing import Any
 from fdn.errors import ConfigError, Corrupt, NotFound
 from fdn.services.models.declaration import WeightSource
 from fdn.services.models.settings import user_cache
-from fdn.settings.paths import folder_fault
+from fdn.settings.path_checks import folder_fault
 
 __all__ = ("cache_fault", "download")
 

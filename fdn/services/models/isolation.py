@@ -9,9 +9,9 @@ from typing import Any
 
 from fdn.errors import Unreachable
 from fdn.messages.interceptors import FunctionRun
-from fdn.runner.limits import RunLimits
-from fdn.runner.place import Place
-from fdn.runner.runner import Runner
+from fdn.runner.function_executor import FunctionExecutor
+from fdn.runner.function_runner import Runner
+from fdn.runner.run_limits import RunLimits
 from fdn.services.models.declaration import DeclaredModel
 
 __all__ = ("IsolatedModel",)
@@ -22,20 +22,20 @@ class IsolatedModel:
 
     def __init__(self, model: DeclaredModel, runner: Runner) -> None:
         self._model = model
-        self._host = _ModelHost(model.target)
+        self._worker = _ModelWorker(model.target)
         self._limits = RunLimits(model.timeout_s)
-        self._loaded_in: list[int] | None = None
-        self._place = Place(runner, f"model {model.name}", pool={"processes": 1}, function=self._host)
+        self._loaded_pids: list[int] | None = None
+        self._executor = FunctionExecutor(runner, f"model {model.name}", pool={"processes": 1}, function=self._worker)
 
     @property
     def is_lost(self) -> bool:
         """Whether the process with the loaded instance has ended."""
-        return bool(self._place.stats()["pids"] != self._loaded_in)
+        return bool(self._executor.stats()["pids"] != self._loaded_pids)
 
     async def load(self, *weights: Any) -> None:
         """Make the instance, and load it without a time limit."""
-        await self._place.run(None, self._host, ("load", *weights))
-        self._loaded_in = self._place.stats()["pids"]
+        await self._executor.run(None, self._worker, ("load", *weights))
+        self._loaded_pids = self._executor.stats()["pids"]
 
     async def sizes(self, inputs: list[Any]) -> list[Any]:
         """Return the size of each input, or the exception that `size` has raised for it."""
@@ -62,13 +62,13 @@ class IsolatedModel:
 
     async def close(self) -> None:
         """End the process."""
-        await self._place.close()
+        await self._executor.close()
 
-    async def _call(self, verb: str, *arguments: Any, about: FunctionRun | None = None) -> Any:
-        return await self._place.run(about, self._host, (verb, *arguments), limits=self._limits)
+    async def _call(self, method: str, *arguments: Any, about: FunctionRun | None = None) -> Any:
+        return await self._executor.run(about, self._worker, (method, *arguments), limits=self._limits)
 
 
-class _ModelHost:
+class _ModelWorker:
     """Holds the model instance inside the worker process, and dispatches calls by method name.
 
     If a method returns a coroutine, the worker process awaits it.
@@ -79,10 +79,10 @@ class _ModelHost:
         self._instance: Any = None
         self._steps: Any = None
 
-    def __call__(self, verb: str, *arguments: Any) -> Any:
-        if verb != "load" and self._instance is None:
+    def __call__(self, method: str, *arguments: Any) -> Any:
+        if method != "load" and self._instance is None:
             raise Unreachable(f"the worker process of {self._target.__name__} was replaced", hint="call again")
-        return getattr(self, verb)(*arguments)
+        return getattr(self, method)(*arguments)
 
     def load(self, *weights: Any) -> Any:
         self._instance = self._target()

@@ -2,17 +2,17 @@
 
 from typing import Any, Final
 
-from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, request_typed
 from fdn.services.models.requests import ListModels
+from fdn.system_requests.typed import plain
 
 __all__ = ("ACTIONS", "FEEDS")
 
 
-async def models(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def models(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Return each version of each model, with its replicas."""
-    answer = plain(await ask_typed(ask, ListModels()))
-    return {"models": {f"{it['name']}/{it['version']}": it for it in answer["models"]}, "missing": answer["missing"]}
+    reply = plain(await request_typed(send_request, ListModels()))
+    return {"models": {f"{it['name']}/{it['version']}": it for it in reply["models"]}, "missing": reply["missing"]}
 
 
 FEEDS: Final = {"models": models}

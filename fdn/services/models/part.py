@@ -19,20 +19,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.errors import ConfigError, Denied, NotFound, Unreachable
 from fdn.handlers.services import Service
 from fdn.parts import PartOf
-from fdn.problems import Problem
-from fdn.registry.description import Description
-from fdn.registry.versions import version_of
-from fdn.runtime.control.responding import answers
+from fdn.registry.description import ServiceDescription
+from fdn.registry.versions import version_key
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import cancel
 from fdn.scopes.context import Context
 from fdn.services.models import placement
 from fdn.services.models.declaration import DeclaredModel, DeclaredVote, share_of
-from fdn.services.models.placement import MODEL_LABEL, Placed
-from fdn.services.models.replica import ModelReplica
+from fdn.services.models.model_replica import ModelReplica
+from fdn.services.models.placement import MODEL_LABEL, ReplicaPlacement
 from fdn.services.models.requests import (
     Inference,
     InferenceReply,
@@ -42,14 +41,15 @@ from fdn.services.models.requests import (
     ReplicaInfo,
     ReportReplicas,
     WeightFiles,
-    WeightsWanted,
+    WeightsRequest,
 )
 from fdn.services.models.router import Router, time_left_s
-from fdn.services.models.votes import hold_vote
-from fdn.services.models.weights import Weights
+from fdn.services.models.votes import run_vote
+from fdn.services.models.weights import ModelWeights
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("ModelStats", "ModelsPart")
 
@@ -67,24 +67,25 @@ class ModelStats:
 
 
 @dataclasses.dataclass
-class _Hosted:
+class _HostedModel:
     """One version of a model on this node, with the state of its autoscaling.
 
     Attributes:
         share: The version's declared share of the traffic, or None.
         share_error: The last exception of the `share` function, so that it is logged once.
-        held: The number of loaded replicas in the cluster at the last tick.
-        busy_s: Rises while the replica has several requests, and falls otherwise. It restarts when `held` changes.
+        loaded_count: The number of loaded replicas in the cluster at the last tick.
+        busy_s: Rises while the replica has several requests, and falls otherwise. It restarts when `loaded_count`
+            changes.
         left_at: The loop time at which the replica began to leave.
     """
 
     router: Router
     replica: ModelReplica
-    weights: Weights | None
+    weights: ModelWeights | None
     share: float | None = None
     share_error: str = ""
-    was_held: bool = False  # whether any node has loaded this version since this node started
-    held: int = 0
+    was_loaded: bool = False  # whether any node has loaded this version since this node started
+    loaded_count: int = 0
     busy_s: float = 0.0
     left_at: float = 0.0
 
@@ -97,7 +98,7 @@ class ModelsPart(Part):
         self._declarations: list[DeclaredModel | DeclaredVote] = []
         self._settings = kernel.settings.section("models")
         self._routers: dict[str, Router] = {}
-        self._hosted: dict[tuple[str, str], _Hosted] = {}
+        self._hosted: dict[tuple[str, str], _HostedModel] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     async def declare(self, declarations: Sequence[DeclaredModel | DeclaredVote]) -> tuple[()]:
@@ -119,11 +120,11 @@ class ModelsPart(Part):
                 hint = "give each declaration its own version=, and let all or none of them generate items"
                 raise ConfigError(f"the declarations of the model {name!r} do not fit together", hint=hint)
             router = Router(name, self.kernel)
-            newest = max((it.version for it in versions), key=version_of)
+            newest = max((it.version for it in versions), key=version_key)
             self._serve(name, router.stream if versions[0].streams else router.call, version=newest)
             self._routers[name] = router
             for model in versions:
-                self._host(model, router)
+                self._add_replica(model, router)
             self._publish(name)
         for vote in self._declarations:
             if isinstance(vote, DeclaredVote):
@@ -157,17 +158,17 @@ class ModelsPart(Part):
         for (name, version), hosted in self._hosted.items():
             replica = hosted.replica
             if replica.error:
-                is_held = any(it.state in ("loaded", "leaving") for it in hosted.router.versions().get(version, ()))
-                sentence, level = f"The {replica.label} failed to load", "warning" if is_held else "critical"
+                is_loaded = any(it.state in ("loaded", "leaving") for it in hosted.router.versions().get(version, ()))
+                sentence, level = f"The {replica.label} failed to load", "warning" if is_loaded else "critical"
                 yield problem("model_load_failed", name, version, sentence, replica.error, level=level)
             elif replica.state == "loading" and (age_s := now - replica.loading_since) > self._settings.load_slow_s:
                 sentence = f"The {replica.label} has been loading for {age_s:.0f} s"
                 reason = "its weights are still arriving, or its `load` has not returned"
                 yield problem("model_load_slow", name, version, sentence, reason, numbers={"loading_s": age_s})
-            elif replica.silent_s > self._settings.run_slow_s:
-                sentence = f"The {replica.label} has been running one batch for {replica.silent_s:.0f} s"
+            elif replica.no_progress_s > self._settings.run_slow_s:
+                sentence = f"The {replica.label} has been running one batch for {replica.no_progress_s:.0f} s"
                 reason = "its `run` has not returned; only isolated=True with timeout= can end it"
-                numbers = {"running_s": replica.silent_s}
+                numbers = {"running_s": replica.no_progress_s}
                 yield problem("model_run_slow", name, version, sentence, reason, numbers=numbers)
         for name, router in self._routers.items():
             if now - router.last_fallback[0] < _FALLBACK_SHOWN_S:
@@ -177,11 +178,11 @@ class ModelsPart(Part):
 
     # -- requests
 
-    @answers(ReportReplicas)
+    @responds_to(ReportReplicas)
     async def _report(self, request: ReportReplicas) -> list[ReplicaInfo]:
         return [self._info(hosted) for hosted in self._hosted.values()]
 
-    @answers(ListModels)
+    @responds_to(ListModels)
     async def _list(self, request: ListModels) -> ModelList:
         index = self.kernel.directory.index
         every = [it for it in index.every() if it.labels.get(MODEL_LABEL) == it.service and it.beyond is None]
@@ -193,12 +194,12 @@ class ModelsPart(Part):
         if not wanted:
             return ModelList([])
         members = {it.node_name for it in wanted}
-        got = await self.ask_all(asked := ReportReplicas(), members=members, timeout_s=request.timeout_s)
+        result = await self.ask_all(member_request := ReportReplicas(), members=members, timeout_s=request.timeout_s)
         found = collections.defaultdict[tuple[str, str], list[ReplicaInfo]](list)
-        for replica in (it for answer in got.answers.values() for it in asked.read_answer(answer)):
+        for replica in (it for reply in result.answers.values() for it in member_request.read_reply(reply)):
             if request.name in ("", replica.model):
                 found[replica.model, replica.version].append(replica)
-        for silent in (it for it in wanted if it.node_name in got.missing):
+        for silent in (it for it in wanted if it.node_name in result.missing):
             for version in placement.placements(silent.service, [silent]):
                 unknown = ReplicaInfo(model=silent.service, version=version, node=silent.node_name, state="unknown")
                 found[silent.service, version].append(unknown)
@@ -206,9 +207,9 @@ class ModelsPart(Part):
             name: placement.traffic_shares(placement.placements(name, index.instances(name))) for name, _ in found
         }
         models = [_summed(found[name, it], shares[name].get(it, 0.0)) for name, it in sorted(found)]
-        return ModelList(models, {name: msgspec.structs.asdict(why) for name, why in got.missing.items()})
+        return ModelList(models, {name: msgspec.structs.asdict(why) for name, why in result.missing.items()})
 
-    def _info(self, hosted: _Hosted) -> ReplicaInfo:
+    def _info(self, hosted: _HostedModel) -> ReplicaInfo:
         replica, is_first = hosted.replica, hosted.replica is next(iter(hosted.router.replicas.values()))
         return ReplicaInfo(
             model=replica.model.name,
@@ -234,30 +235,28 @@ class ModelsPart(Part):
         service = Service(name, target, concurrency=calls.in_flight_max, mailbox_max=calls.mailbox_max, **options)
         self.kernel.dispatcher.add(service)
 
-    def _host(self, model: DeclaredModel, router: Router) -> None:
+    def _add_replica(self, model: DeclaredModel, router: Router) -> None:
         """Create this node's replica of one version, still unloaded."""
         kernel, weights = self.kernel, None
         if model.weights is not None:
-            weights = Weights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
+            weights = ModelWeights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
             kernel.parts.watch_paths(weights.path_faults)
         fetch = weights.fetch if weights else None
         replica = ModelReplica(
             model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name), kernel.runner
         )
         router.replicas[model.version] = replica
-        self._hosted[model.name, model.version] = hosted = _Hosted(router, replica, weights)
+        self._hosted[model.name, model.version] = hosted = _HostedModel(router, replica, weights)
         hosted.share = 0.0 if callable(model.share) else model.share
 
     def _voter(self, vote: DeclaredVote) -> Callable[..., Any]:
         async def voter(value: Any, context: Context) -> dict[str, Any]:
             timeout_s = time_left_s(context)
-            return await hold_vote(
-                vote, lambda it: self.kernel.node.call(it, value, timeout=timeout_s, key=context.key)
-            )
+            return await run_vote(vote, lambda it: self.kernel.node.call(it, value, timeout=timeout_s, key=context.key))
 
         return voter
 
-    def _find(self, model: str, version: str, caller: str) -> _Hosted:
+    def _find(self, model: str, version: str, caller: str) -> _HostedModel:
         """Return this node's version of a model for a request to `fdn.replica`.
 
         The caller must be a router of the model, or be allowed to call the model.
@@ -279,33 +278,33 @@ class ModelsPart(Part):
         for name in self._routers:
             self._publish(name)
 
-    def _scale(self, hosted: _Hosted, now: float) -> None:
+    def _scale(self, hosted: _HostedModel, now: float) -> None:
         """Update the replica's busy time, then load, unload or keep it. Each version is loaded at least once."""
         replica, model, me = hosted.replica, hosted.replica.model, self.kernel.identity.node
         placed = hosted.router.versions().get(model.version, ())
         held = sum(it.state in ("loaded", "leaving") for it in placed)
         step_s = _TICK_S if len(replica.waiting) + len(replica.running) > 1 and replica.state == "loaded" else -_TICK_S
         busy_s = min(max(hosted.busy_s + step_s, 0.0), self._settings.scale_after_s + _TICK_S)
-        hosted.busy_s, hosted.held = busy_s if held == hosted.held else 0.0, held
-        hosted.was_held |= held > 0
+        hosted.busy_s, hosted.loaded_count = busy_s if held == hosted.loaded_count else 0.0, held
+        hosted.was_loaded |= held > 0
         if replica.state in ("loaded", "leaving"):
-            is_idle = not (replica.present or replica.running) and now - replica.used_at >= model.idle_s
+            is_idle = not (replica.request_count or replica.running) and now - replica.used_at >= model.idle_s
             if not placement.should_leave(me, placed, model.replicas_min, model.replicas_max, is_idle):
-                replica.enter("loaded")
+                replica.set_state("loaded")
             elif replica.state == "loaded":
                 hosted.left_at = now
-                replica.enter("leaving")
-            elif not replica.present and now - hosted.left_at >= _LEAVING_S:
+                replica.set_state("leaving")
+            elif not replica.request_count and now - hosted.left_at >= _LEAVING_S:
                 replica.unload()
         elif not self.kernel.is_ready():
             return
         elif replica.state == "failed":
             if now >= replica.retry_at:
                 replica.load()
-        elif placement.should_load(me, placed, max(model.replicas_min, not hosted.was_held), model.replicas_max):
+        elif placement.should_load(me, placed, max(model.replicas_min, not hosted.was_loaded), model.replicas_max):
             replica.load()
 
-    def _read_share(self, hosted: _Hosted) -> None:
+    def _read_share(self, hosted: _HostedModel) -> None:
         """Evaluate a `share` function. If it raises, the last share stays."""
         if callable(share := hosted.replica.model.share):
             try:
@@ -322,38 +321,41 @@ class ModelsPart(Part):
             if model == name:
                 is_busy = hosted.busy_s >= self._settings.scale_after_s
                 wants = (
-                    hosted.held + 1 if is_busy and hosted.held < len(hosted.router.versions().get(version, ())) else 0
+                    hosted.loaded_count + 1
+                    if is_busy and hosted.loaded_count < len(hosted.router.versions().get(version, ()))
+                    else 0
                 )
-                placed = Placed("", version, hosted.replica.state, wants, hosted.share)
+                placed = ReplicaPlacement("", version, hosted.replica.state, wants, hosted.share)
                 labels.update([placement.replica_label(placed)])
         if len(labels) > 1:
-            self.kernel.own_services.redescribe(Description(name, labels))
+            self.kernel.own_services.redescribe(ServiceDescription(name, labels))
 
 
 class _ReplicaService:
     """The system service `fdn.replica`, through which other nodes reach this node's replicas and weights."""
 
-    def __init__(self, find: Callable[[str, str, str], _Hosted]) -> None:
+    def __init__(self, find: Callable[[str, str, str], _HostedModel]) -> None:
         self._find = find
 
-    async def run(self, asked: Inference, context: Context) -> InferenceReply:
-        replica = self._find(asked.model, asked.version, context.caller).replica
-        async with contextlib.aclosing(replica.infer(asked, context.caller)) as replies:
+    async def run(self, inference: Inference, context: Context) -> InferenceReply:
+        replica = self._find(inference.model, inference.version, context.caller).replica
+        async with contextlib.aclosing(replica.infer(inference, context.caller)) as replies:
             return await anext(replies)
 
-    async def generate(self, asked: Inference, context: Context) -> AsyncIterator[InferenceReply]:
-        replica = self._find(asked.model, asked.version, context.caller).replica
-        async with contextlib.aclosing(replica.infer(asked, context.caller)) as replies:
+    async def generate(self, inference: Inference, context: Context) -> AsyncIterator[InferenceReply]:
+        replica = self._find(inference.model, inference.version, context.caller).replica
+        async with contextlib.aclosing(replica.infer(inference, context.caller)) as replies:
             async for reply in replies:
                 yield reply
 
-    async def weights(self, wanted: WeightsWanted, context: Context) -> WeightFiles:
+    async def weights(self, wanted: WeightsRequest, context: Context) -> WeightFiles:
         weights = self._find(wanted.model, wanted.version, context.caller).weights
         return await weights.offer(wanted) if weights else WeightFiles()
 
 
 def _summed(nodes: list[ReplicaInfo], share: float) -> ModelInfo:
     """Sum the replicas of one version into its row for the cluster."""
+
     def total(field: str) -> int:
         return sum(getattr(node, field) for node in nodes)
 

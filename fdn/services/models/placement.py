@@ -16,7 +16,7 @@ from fdn.runtime.data.send_options import rank_by
 __all__ = (
     "MODEL_LABEL",
     "STATES",
-    "Placed",
+    "ReplicaPlacement",
     "cost_of",
     "placements",
     "replica_label",
@@ -33,7 +33,7 @@ _SLOW_FACTOR: Final = 2.0  # a replica counts as slow from here; smaller differe
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class ReplicaPlacement:
     """One version of a model on one node, as the registry shows it.
 
     Attributes:
@@ -48,17 +48,17 @@ class Placed:
     share: float | None = None
 
 
-def replica_label(placed: Placed) -> tuple[str, str]:
+def replica_label(placed: ReplicaPlacement) -> tuple[str, str]:
     """Return the name and value of the label that `placements` reads."""
     wants = f" wants={placed.wants}" if placed.wants else ""
     share = "" if placed.share is None else f" share={placed.share:g}"
     return f"{_LABEL}/{placed.version}".removesuffix("/"), placed.state + wants + share
 
 
-def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[Placed]]:
+def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[ReplicaPlacement]]:
     """Return the candidate replicas of each version, in rank order. Unhealthy nodes count only if none is healthy."""
     local = [it for it in instances if it.beyond is None and MODEL_LABEL in it.labels]
-    rank, found = rank_by(model), collections.defaultdict[str, list[Placed]](list)
+    rank, found = rank_by(model), collections.defaultdict[str, list[ReplicaPlacement]](list)
     for instance in sorted([it for it in local if it.is_well] or local, key=lambda it: rank(it.node)):
         for label, text in instance.labels.items():
             kind, _, version = label.partition("/")
@@ -66,11 +66,11 @@ def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[Plac
             if kind == _LABEL and state in STATES:
                 numbers = {name: _number(value) for name, _, value in (word.partition("=") for word in words)}
                 wants = int(numbers.get("wants", 0))
-                found[version].append(Placed(instance.node, version, state, wants, numbers.get("share")))
+                found[version].append(ReplicaPlacement(instance.node, version, state, wants, numbers.get("share")))
     return dict(sorted(found.items()))
 
 
-def traffic_shares(versions: Mapping[str, Sequence[Placed]]) -> dict[str, float]:
+def traffic_shares(versions: Mapping[str, Sequence[ReplicaPlacement]]) -> dict[str, float]:
     """Return each version's share of the calls. Versions without a declared share divide the rest by their nodes."""
     declared = {name: placed[0].share for name, placed in versions.items()}
     rest = max(0.0, 1 - sum(share or 0 for share in declared.values()))
@@ -97,7 +97,7 @@ def cost_of(work: float, unit_s: float, best_unit_s: float) -> float:
     return work * unit_s / best_unit_s if 0 < best_unit_s * _SLOW_FACTOR < unit_s else work
 
 
-def should_load(node: str, placed: Sequence[Placed], fewest: int, most: float) -> bool:
+def should_load(node: str, placed: Sequence[ReplicaPlacement], fewest: int, most: float) -> bool:
     """Return whether `node` should load: replicas are missing or most ask for one more, and it is next in rank."""
     held = [it for it in placed if it.state in ("loaded", "loading", "leaving")]
     is_busy = 2 * sum(it.wants > len(held) for it in held) > len(held)
@@ -105,7 +105,7 @@ def should_load(node: str, placed: Sequence[Placed], fewest: int, most: float) -
     return node in [it.node for it in placed if it.state == "unloaded"][: max(0, int(missing))]
 
 
-def should_leave(node: str, placed: Sequence[Placed], fewest: int, most: float, is_idle: bool) -> bool:
+def should_leave(node: str, placed: Sequence[ReplicaPlacement], fewest: int, most: float, is_idle: bool) -> bool:
     """Return whether the replica on `node` should unload.
 
     The first `most` loaded replicas in rank order may stay. An idle replica stays only among the first `fewest`.

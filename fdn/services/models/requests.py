@@ -6,7 +6,7 @@ import msgspec
 
 from fdn.messages.blob_reference import Reference
 from fdn.parts import ADMIN, Permission
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
     "Inference",
@@ -17,7 +17,7 @@ __all__ = (
     "ReplicaInfo",
     "ReportReplicas",
     "WeightFiles",
-    "WeightsWanted",
+    "WeightsRequest",
 )
 
 
@@ -153,7 +153,7 @@ class InferenceReply(msgspec.Struct, omit_defaults=True):
     unit_s: float = 0.0
 
 
-class WeightsWanted(msgspec.Struct):
+class WeightsRequest(msgspec.Struct):
     """Requests a model's weights from a node.
 
     Attributes:

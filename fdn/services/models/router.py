@@ -15,16 +15,23 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Unreachable
-from fdn.failures import message_of
 from fdn.messages.payloads import decoder_for
 from fdn.runtime.data.send_options import Key, node_of_key, rank_by
 from fdn.scopes.context import Context, headers
-from fdn.services.models.placement import STATES, Placed, cost_of, placements, traffic_shares, versions_in_order
-from fdn.services.models.replica import ModelReplica
+from fdn.services.models.model_replica import ModelReplica
+from fdn.services.models.placement import (
+    STATES,
+    ReplicaPlacement,
+    cost_of,
+    placements,
+    traffic_shares,
+    versions_in_order,
+)
 from fdn.services.models.requests import Inference, InferenceReply
+from fdn.values.exception_reports import message_of
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("Router", "time_left_s")
 
@@ -37,24 +44,24 @@ _NO_LIMIT_S: Final = 86_400.0
 
 
 @dataclasses.dataclass(slots=True)
-class _Known:
+class _ReplicaLoad:
     """The router's estimate of one replica's load.
 
     Attributes:
         mine: The total size of this router's requests in flight there.
         others: The total size of other routers' requests, as of the last reply.
         unit_s: The replica's seconds per token, or 0 if unknown.
-        heard_at: The loop time of the last reply.
+        replied_at: The loop time of the last reply.
     """
 
     mine: int = 0
     others: int = 0
     unit_s: float = 0.0
-    heard_at: float = -math.inf
+    replied_at: float = -math.inf
 
     def cost(self, size: float, best_unit_s: float, now: float) -> float:
         """Return the estimated cost of one more input. Outdated reports of work and speed are ignored."""
-        age_s = now - self.heard_at
+        age_s = now - self.replied_at
         # The report of others' work holds until about half of that work may be done.
         fresh_s = min(max(self.others * self.unit_s / 2, _WORK_FRESH_S), _SLOW_FRESH_S)
         work = self.mine + size + (self.others if age_s < fresh_s else 0)
@@ -78,10 +85,11 @@ class Router:
         self._kernel = kernel
         self._keys_max: int = kernel.settings.section("models").keys_max
         self._instances: object = None
-        self._versions: dict[str, list[Placed]] = {}
+        self._versions: dict[str, list[ReplicaPlacement]] = {}
         self._shares: dict[str, float] = {}
-        self._known: dict[Any, _Known] = collections.defaultdict(_Known)  # by node and version
-        self._homes = collections.OrderedDict[tuple[Key, str], str]()  # LRU: the sticky node of each key and version
+        self._loads: dict[Any, _ReplicaLoad] = collections.defaultdict(_ReplicaLoad)  # by node and version
+        # LRU: the sticky node of each key and version
+        self._sticky_nodes = collections.OrderedDict[tuple[Key, str], str]()
         self._mean_size = 1.0
 
     @property
@@ -89,28 +97,28 @@ class Router:
         """The name of the model's fallback, or empty."""
         return next((it.model.fallback for it in self.replicas.values() if it.model.fallback), "")
 
-    def versions(self) -> Mapping[str, Sequence[Placed]]:
+    def versions(self) -> Mapping[str, Sequence[ReplicaPlacement]]:
         """Return the candidate replicas of each version, in rank order."""
         if (instances := self._kernel.directory.index.instances(self.name)) is not self._instances:
             self._instances, self._versions = instances, placements(self.name, instances)
             self._shares = traffic_shares(self._versions)
             kept = {(it.node, it.version) for placed in self._versions.values() for it in placed}
-            for gone in self._known.keys() - kept:
-                del self._known[gone]
+            for gone in self._loads.keys() - kept:
+                del self._loads[gone]
         return self._versions
 
     async def call(self, value: Any, context: Context) -> Any:
         """Return the model's result for one input."""
-        async with contextlib.aclosing(self._answers(value, context, streams=False)) as answers:
-            return await anext(answers)
+        async with contextlib.aclosing(self._results(value, context, streams=False)) as results:
+            return await anext(results)
 
     async def stream(self, value: Any, context: Context) -> AsyncIterator[Any]:
         """Yield the items that the model generates for one input."""
-        async with contextlib.aclosing(self._answers(value, context, streams=True)) as answers:
-            async for item in answers:
+        async with contextlib.aclosing(self._results(value, context, streams=True)) as results:
+            async for item in results:
                 yield item
 
-    async def _answers(self, value: Any, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
+    async def _results(self, value: Any, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
         """Yield the result or the items of one call: from the chosen version, another version, or the fallback.
 
         Nothing else is tried after the first item, a `BadRequest` or a passed deadline. A header lists the models that
@@ -120,7 +128,7 @@ class Router:
         has_begun = False
         for version in self._versions_for(context):
             try:
-                async with contextlib.aclosing(self._ask_version(version, value, context, streams)) as items:
+                async with contextlib.aclosing(self._call_version(version, value, context, streams)) as items:
                     async for item in items:
                         has_begun = True
                         yield item
@@ -129,7 +137,7 @@ class Router:
                 if has_begun or isinstance(error, BadRequest | DeadlineExceeded):
                     raise
                 failure = error
-                if not _has_not_run(error):
+                if not _may_fail_over(error):
                     break
         tried = [*context.headers.get(_TRIED_HEADER, "").split(), self.name]
         if not (fallback := self.fallback) or fallback in tried:
@@ -140,8 +148,8 @@ class Router:
         options = {"timeout": time_left_s(context), "key": context.key}
         try:
             if streams:
-                async with node.stream(fallback, value, headers=marked, **options) as answers:
-                    async for item in answers:
+                async with node.stream(fallback, value, headers=marked, **options) as results:
+                    async for item in results:
                         yield item
             else:
                 with headers(marked):
@@ -168,7 +176,7 @@ class Router:
         point = self._kernel.rng.random() if key is None else int.from_bytes(rank_by(key)(self.name)) / 2**64
         return versions_in_order(self._shares, point)
 
-    async def _ask_version(
+    async def _call_version(
         self, version: str, value: Any, context: Context, streams: bool
     ) -> AsyncGenerator[Any, None]:
         """Yield the results from a replica of one version. Try another if it declines, or has not run the input."""
@@ -181,14 +189,14 @@ class Router:
         ):
             node, cost_max, best_unit_s = self._choose(candidates, size, context.key)
             cost_max = cost_max if declines < _DECLINES_MAX else 0.0
-            asked = Inference(self.name, version, value, streams, cost_max, best_unit_s)
-            known, has_begun, is_declined = self._known[node, version], False, False
+            inference = Inference(self.name, version, value, streams, cost_max, best_unit_s)
+            known, has_begun, is_declined = self._loads[node, version], False, False
             known.mine += size
             try:
-                async with contextlib.aclosing(self._send(node, asked, context)) as replies:
+                async with contextlib.aclosing(self._send(node, inference, context)) as replies:
                     async for reply in replies:
                         known.others, known.unit_s = reply.others, reply.unit_s
-                        known.heard_at = self._kernel.loop.time()
+                        known.replied_at = self._kernel.loop.time()
                         self._mean_size += (max(reply.size, 1) - self._mean_size) / 8
                         if not (is_declined := reply.is_declined):
                             has_begun = True
@@ -197,53 +205,55 @@ class Router:
                     return
                 declines += 1
             except Error as error:
-                if has_begun or not _has_not_run(error):
+                if has_begun or not _may_fail_over(error):
                     raise
                 failures[node] = error
             finally:
                 known.mine -= size
         raise next(iter(failures.values()), Unreachable(f"no node has version {version!r} of the model {self.name}"))
 
-    def _choose(self, candidates: Sequence[Placed], size: float, key: Key | None) -> tuple[str, float, float]:
+    def _choose(self, candidates: Sequence[ReplicaPlacement], size: float, key: Key | None) -> tuple[str, float, float]:
         """Return the node for a request, with the fields `cost_max` and `best_unit_s` of its `Inference`."""
         state = min((it.state for it in candidates), key=STATES.index)
         version, nodes = candidates[0].version, [it.node for it in candidates if it.state == state]
         if state != "loaded":
             nodes = nodes[:1]
         if key is not None:
-            home = self._homes.pop((key, version), "")
-            self._homes[key, version] = home = home if home in nodes else node_of_key(key, nodes)
-            if len(self._homes) > self._keys_max:
-                self._homes.popitem(last=False)
-            return home, 0.0, 0.0
+            sticky = self._sticky_nodes.pop((key, version), "")
+            self._sticky_nodes[key, version] = sticky = sticky if sticky in nodes else node_of_key(key, nodes)
+            if len(self._sticky_nodes) > self._keys_max:
+                self._sticky_nodes.popitem(last=False)
+            return sticky, 0.0, 0.0
         if len(nodes) == 1:
             return nodes[0], 0.0, 0.0
-        known, now = [self._known[node, version] for node in nodes], self._kernel.loop.time()
+        known, now = [self._loads[node, version] for node in nodes], self._kernel.loop.time()
         best_unit_s = min((it.unit_s for it in known if it.unit_s), default=0.0)
         # Among equals, a replica that has never replied comes first, so that its speed becomes known.
         first, second, *_ = sorted(
-            (it.cost(size, best_unit_s, now), it.heard_at > -math.inf, rank) for rank, it in enumerate(known)
+            (it.cost(size, best_unit_s, now), it.replied_at > -math.inf, rank) for rank, it in enumerate(known)
         )
         me, own = self._kernel.identity.node, self.replicas.get(version)
         if own and me in nodes and size < first[0] and own.cost(size, best_unit_s) <= first[0] * _SLACK:
             return me, 0.0, 0.0  # no replica is idle, and the local one is about the best: save the network hop
         return nodes[first[2]], second[0] * _SLACK, best_unit_s
 
-    def _send(self, node: str, asked: Inference, context: Context) -> AsyncGenerator[InferenceReply, None]:
+    def _send(self, node: str, inference: Inference, context: Context) -> AsyncGenerator[InferenceReply, None]:
         if node == self._kernel.identity.node:
-            return self.replicas[asked.version].infer(asked, node)
-        return self._send_away(node, asked, time_left_s(context))
+            return self.replicas[inference.version].infer(inference, node)
+        return self._send_remote(node, inference, time_left_s(context))
 
-    async def _send_away(self, node: str, asked: Inference, timeout_s: float) -> AsyncGenerator[InferenceReply, None]:
+    async def _send_remote(
+        self, node: str, inference: Inference, timeout_s: float
+    ) -> AsyncGenerator[InferenceReply, None]:
         kernel = self._kernel
-        if not asked.streams:
+        if not inference.streams:
             with kernel.caller.attempts.begin(node, self.name, None):  # ends the wait if the node becomes suspect
                 decoder = decoder_for(InferenceReply)
-                reply = await kernel.caller.call(f"fdn.replica.run@{node}", asked, timeout_s, decoder, None)
+                reply = await kernel.caller.call(f"fdn.replica.run@{node}", inference, timeout_s, decoder, None)
             yield reply
             return
         target = f"fdn.replica.generate@{node}"
-        async with kernel.node.stream(target, asked, returns=InferenceReply, timeout=timeout_s) as replies:
+        async with kernel.node.stream(target, inference, returns=InferenceReply, timeout=timeout_s) as replies:
             async for reply in replies:
                 yield reply
 
@@ -253,6 +263,6 @@ def time_left_s(context: Context) -> float:
     return min(max(context.remaining_s(), 0.001), _NO_LIMIT_S)
 
 
-def _has_not_run(error: BaseException) -> bool:
+def _may_fail_over(error: BaseException) -> bool:
     """Return whether another replica may take the input. An input that may have killed its node is not passed on."""
     return isinstance(error, Error) and (error.retryable or bool(error.facts.get("abandoned")))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from fdn._dataclass import dataclass
 from fdn.settings.fields import Seconds, duration, within
-from fdn.settings.paths import folder_fault
+from fdn.settings.path_checks import folder_fault
 
 __all__ = ("ModelSettings", "user_cache")
 

@@ -7,18 +7,18 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import as_future, cancel_all
 from fdn.errors import Conflict, Error
 from fdn.messages.encoding import to_encodable
+from fdn.scopes.background import as_future, cancel_all
 from fdn.services.models.declaration import DeclaredVote
 from fdn.values.unset_marks import without_marks
 
-__all__ = ("fingerprint", "hold_vote")
+__all__ = ("fingerprint", "run_vote")
 
 fingerprint: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable, order="deterministic").encode
 
 
-async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) -> dict[str, Any]:
+async def run_vote(vote: DeclaredVote, call_model: Callable[[str], Awaitable[Any]]) -> dict[str, Any]:
     """Call all models at once. Return as soon as a quorum agrees, and cancel the other calls.
 
     Raises:
@@ -27,7 +27,7 @@ async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) ->
     answers: dict[str, Any] = {}
     errors: dict[str, str] = {}
     votes = collections.Counter[bytes]()
-    pending = {as_future(ask(model)): model for model in vote.models}
+    pending = {as_future(call_model(model)): model for model in vote.models}
     try:
         while pending:
             await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
@@ -44,7 +44,7 @@ async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) ->
                     return {"answer": answer, "votes": votes[ballot], "answers": answers, "errors": errors}
     finally:
         await cancel_all(*pending)
-    said = [f"{model} answered {answer!r:.80}" for model, answer in answers.items()]
-    said += [f"{model} failed: {error:.200}" for model, error in errors.items()]
-    message = f"vote {vote.name}: no answer got {vote.quorum} of {len(vote.models)} votes ({'; '.join(said)})"
+    outcomes = [f"{model} answered {answer!r:.80}" for model, answer in answers.items()]
+    outcomes += [f"{model} failed: {error:.200}" for model, error in errors.items()]
+    message = f"vote {vote.name}: no answer got {vote.quorum} of {len(vote.models)} votes ({'; '.join(outcomes)})"
     raise Conflict(message, hint="lower quorum=, or compare only a part of each answer with by=")

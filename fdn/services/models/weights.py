@@ -19,31 +19,31 @@ from typing import TYPE_CHECKING, Final
 
 import blake3
 
-from fdn.background import cancel_all, start_task
 from fdn.consensus.storage.files import replace_file
 from fdn.errors import Conflict, Corrupt, Error, NotFound
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import Reference
-from fdn.repetition import repeat
+from fdn.scopes.background import cancel_all, start_task
 from fdn.services.models import hub
 from fdn.services.models.declaration import DeclaredModel, WeightSource
-from fdn.services.models.placement import STATES, Placed
-from fdn.services.models.requests import WeightFiles, WeightsWanted
-from fdn.settings.paths import folder_fault
+from fdn.services.models.placement import STATES, ReplicaPlacement
+from fdn.services.models.requests import WeightFiles, WeightsRequest
+from fdn.settings.path_checks import folder_fault
+from fdn.system_requests.retry import with_retries
 from fdn.transports.offload import OnDemandExecutor, offload
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
-__all__ = ("Weights",)
+__all__ = ("ModelWeights",)
 
 _log = logging.getLogger(__name__)
 _DOWNLOADS: Final = OnDemandExecutor("fdn-model-hub", 4, daemon=True)  # a download must not delay the exit
 _POLL_S: Final = 0.25
-_ASKED_MAX: Final = 64
+_PEERS_MAX: Final = 64
 
 
-class Weights:
+class ModelWeights:
     """Finds one version's weights for this node, and offers them to other nodes.
 
     Args:
@@ -54,7 +54,11 @@ class Weights:
     """
 
     def __init__(
-        self, model: DeclaredModel, source: WeightSource, kernel: "Kernel", peers: Callable[[], Sequence[Placed]]
+        self,
+        model: DeclaredModel,
+        source: WeightSource,
+        kernel: "Kernel",
+        peers: Callable[[], Sequence[ReplicaPlacement]],
     ) -> None:
         self.origin = ""
         self._model, self._source, self._kernel, self._peers = model, source, kernel, peers
@@ -62,9 +66,9 @@ class Weights:
         self._settings = kernel.settings.section("models")
         self._cache: Path = self._settings.cache_folder()
         key = blake3.blake3(json.dumps([model.name, model.version, *self._identity]).encode()).hexdigest(16)
-        self._record = self._cache / ".copies" / f"{key}.json"  # names the last cached copy and its digests
+        self._manifest = self._cache / ".copies" / f"{key}.json"  # names the last cached copy and its digests
         self._path: Path | None = None
-        self._copied: dict[Path, bytes] = {}  # the expected digest of each file of `_path`
+        self._digests: dict[Path, bytes] = {}  # the expected digest of each file of `_path`
         self._downloading: asyncio.Future[Path] | None = None
         self._hashing: asyncio.Future[None] | None = None
         self._offered: tuple[object, dict[str, Blob]] = (None, {})  # the files' sizes and times, and their blobs
@@ -79,20 +83,20 @@ class Weights:
             NotFound: No path, node, hub or cache has the weights.
         """
         if is_retry:
-            self._path, self._copied = None, {}
-        self._verify({file: await offload(_digest, file) for file in self._copied})
-        if path := self._here():
+            self._path, self._digests = None, {}
+        self._verify({file: await offload(_digest, file) for file in self._digests})
+        if path := self._local_path():
             if not await offload(_listing, path, self._source.files):
                 raise self._no_files(path)
             return path
         me, peers = self._kernel.identity.node, self._peers()
         likely = sorted((it for it in peers if it.node != me), key=lambda it: STATES.index(it.state))
-        asked = [(it.node, False) for it in likely[:_ASKED_MAX]]
+        sources = [(it.node, False) for it in likely[:_PEERS_MAX]]
         if self._source.repository and peers and peers[0].node != me:
-            asked.append((peers[0].node, True))
-        for node, download in asked:
+            sources.append((peers[0].node, True))
+        for node, download in sources:
             try:
-                if (offer := await self._ask(node, download)).files:
+                if (offer := await self._request_offer(node, download)).files:
                     self._path = await self._copy(node, offer)
                     return self._path
             except Error as error:
@@ -106,7 +110,7 @@ class Weights:
             if (cached := await offload(self._cached)) is None:
                 raise
         self.origin = "cache"
-        self._path, self._copied = cached
+        self._path, self._digests = cached
         return cached[0]
 
     def path_faults(self) -> dict[str, str]:
@@ -118,12 +122,12 @@ class Weights:
             return {"HF_HOME": hub.cache_fault(source.repository)}
         return {"models.cache_dir": folder_fault(self._cache)}
 
-    async def offer(self, wanted: WeightsWanted) -> WeightFiles:
+    async def offer(self, request: WeightsRequest) -> WeightFiles:
         """Serve another node's request for the weights. The reply is pending while they are downloaded or hashed."""
-        if wanted.source != self._identity:
+        if request.source != self._identity:
             return WeightFiles()
-        if (path := self._here()) is None:
-            if wanted.download and self._source.repository:
+        if (path := self._local_path()) is None:
+            if request.download and self._source.repository:
                 self._download()
             return WeightFiles(is_pending=self._downloading is not None and not self._downloading.done())
         listing = await offload(_listing, path, self._source.files)
@@ -145,7 +149,7 @@ class Weights:
         """Abandon a download, and end the hashing."""
         await cancel_all(self._downloading, self._hashing)
 
-    def _here(self) -> Path | None:
+    def _local_path(self) -> Path | None:
         """Return the path of the weights if this node has them already, or None."""
         if (path := self._source.path) is not None and path.exists():
             self.origin = "folder"
@@ -154,10 +158,10 @@ class Weights:
 
     def _verify(self, digests: dict[Path, bytes]) -> bool:
         """Return whether the copy in the cache is intact. Forget a damaged copy, so that the next load fetches it."""
-        damaged = [file for file, digest in self._copied.items() if digests.get(file) != digest]
+        damaged = [file for file, digest in self._digests.items() if digests.get(file) != digest]
         if damaged:
             _log.warning("the cached weights of model %s are damaged or missing: %s", self._model.name, damaged[0])
-            self._path, self._copied = None, {}
+            self._path, self._digests = None, {}
         return not damaged
 
     def _no_files(self, where: object) -> NotFound:
@@ -191,18 +195,18 @@ class Weights:
         path = hub.download(source, lambda it: _listing(it, source.files))
         if not (names := _listing(path, source.files)):
             raise self._no_files(source.repository)
-        self._copied = {path / name: _digest(path / name) for name in names}
+        self._digests = {path / name: _digest(path / name) for name in names}
         self._path, self.origin = path, "hub"
         return path
 
     # -- from another node
 
-    async def _ask(self, node: str, download: bool) -> WeightFiles:
+    async def _request_offer(self, node: str, download: bool) -> WeightFiles:
         """Request the weights from a node, and poll while its reply is pending."""
         while True:
-            wanted = WeightsWanted(self._model.name, self._model.version, self._identity, download)
+            request = WeightsRequest(self._model.name, self._model.version, self._identity, download)
             offer: WeightFiles = await self._kernel.node.call(
-                f"fdn.replica.weights@{node}", wanted, returns=WeightFiles
+                f"fdn.replica.weights@{node}", request, returns=WeightFiles
             )
             if not offer.is_pending:
                 return offer
@@ -220,26 +224,26 @@ class Weights:
             if await self._save(reference, folder / name):
                 origin = node.rpartition("-")[0]
         await offload(_keep_newest, folder, self._settings.cached_max)
-        self.origin, self._copied = origin, {folder / name: it.id for name, it in offer.files.items()}
+        self.origin, self._digests = origin, {folder / name: it.id for name, it in offer.files.items()}
         path = folder / next(iter(offer.files)) if offer.is_file else folder
-        await offload(self._remember, path, self._copied)
+        await offload(self._write_manifest, path, self._digests)
         return path
 
-    def _remember(self, path: Path, digests: dict[Path, bytes]) -> None:
+    def _write_manifest(self, path: Path, digests: dict[Path, bytes]) -> None:
         """Record the copy, and drop the records of deleted copies."""
         files = {os.path.relpath(file, self._cache): digest.hex() for file, digest in digests.items()}
         record = json.dumps({"path": os.path.relpath(path, self._cache), "files": files}).encode()
         with contextlib.suppress(OSError, ValueError, KeyError):  # other nodes on this machine share the cache
-            self._record.parent.mkdir(exist_ok=True)
-            replace_file(self._record, record)
-            for other in self._record.parent.glob("*.json"):
+            self._manifest.parent.mkdir(exist_ok=True)
+            replace_file(self._manifest, record)
+            for other in self._manifest.parent.glob("*.json"):
                 if not (self._cache / json.loads(other.read_bytes())["path"]).exists():
                     other.unlink()
 
     def _cached(self) -> tuple[Path, dict[Path, bytes]] | None:
         """Return the recorded copy with its digests, if every file is intact."""
         with contextlib.suppress(OSError, ValueError, KeyError):
-            record = json.loads(self._record.read_bytes())
+            record = json.loads(self._manifest.read_bytes())
             digests = {self._cache / name: bytes.fromhex(it) for name, it in record["files"].items()}
             if all(_digest(file) == digest for file, digest in digests.items()):
                 return self._cache / record["path"], digests
@@ -255,7 +259,7 @@ class Weights:
             return is_missing
 
         # A local conflict means that another node of this machine is saving the file.
-        return await repeat(attempt, _POLL_S, when=lambda error: isinstance(error, Conflict) and not error.node)
+        return await with_retries(attempt, _POLL_S, when=lambda error: isinstance(error, Conflict) and not error.node)
 
 
 def _listing(path: Path, patterns: Iterable[str]) -> dict[str, tuple[int, int]]:

@@ -5,18 +5,18 @@ import contextvars
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from fdn.background import cancel_all, start_task
 from fdn.parts import PartOf
-from fdn.problems import Problem
-from fdn.runner.place import Place
+from fdn.runner.function_executor import FunctionExecutor
 from fdn.runtime.parts.part import Part
-from fdn.services.alerts.relays import stay_recorded
-from fdn.services.outbox.relay import OutboxRelay
-from fdn.services.outbox.table import OutboxTable
+from fdn.scopes.background import cancel_all, start_task
+from fdn.services.alerts.outbox_relays import keep_relays_registered
+from fdn.services.outbox.outbox_relay import OutboxRelay
+from fdn.services.outbox.outbox_table import OutboxTable
 from fdn.services.tasks.part import TasksPart
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("OutboxPart",)
 
@@ -28,7 +28,7 @@ class OutboxPart(Part):
         super().__init__(kernel, declared)
         self._relays: list[OutboxRelay] = []
         self._addresses: set[tuple[str, str]] = set()  # the name and the database address of each outbox
-        self._places: list[Place] = []
+        self._places: list[FunctionExecutor] = []
         self._running: list[asyncio.Task[None]] = []
 
     async def declare(self, declarations: Sequence[OutboxTable]) -> tuple[()]:
@@ -36,7 +36,7 @@ class OutboxPart(Part):
         tasks = await kernel.load(TasksPart)
         for table in declarations:
             self._addresses.add((table.name, table.address))
-            self._places.append(place := Place(kernel.runner, "outbox", threads=1))
+            self._places.append(place := FunctionExecutor(kernel.runner, "outbox", threads=1))
             self._relays.append(
                 OutboxRelay(table, place, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
             )
@@ -48,7 +48,7 @@ class OutboxPart(Part):
 
     async def _stay_recorded(self) -> None:
         """Keep this node listed in the cluster's metadata record of outbox relays, until cancelled."""
-        await self.kernel.host.run(stay_recorded(self.kernel, self._addresses))
+        await self.kernel.host.run(keep_relays_registered(self.kernel, self._addresses))
 
     async def leave(self) -> None:
         await cancel_all(*self._running)

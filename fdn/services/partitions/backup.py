@@ -27,15 +27,15 @@ from fdn.runtime.parts.backup_hooks import (
     paged,
     row_bytes,
 )
-from fdn.services.log.backup import LogAsk, LogBackupServer, LogsBackup, each_of
-from fdn.services.log.holder import CopyHolder
-from fdn.services.log.records import StreamRow
-from fdn.services.partitions.led import LedPartition
+from fdn.services.log.backup import LogBackupRequest, LogBackupServer, LogsBackup, gather_bounded
+from fdn.services.log.records import LogMetadata
+from fdn.services.log.replica_driver import ReplicaDriver
 from fdn.services.partitions.outbox import OUTBOX
 from fdn.services.partitions.part import PartitionsPart
+from fdn.services.partitions.partition_leader import PartitionLeader
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import PartitionStore
-from fdn.services.partitions.tenant import ORDERS, in_steps
+from fdn.services.partitions.tenant import REPLY_CACHE_PREFIX, scan_in_pages
 from fdn.values.text import first_names
 
 __all__ = ("PartitionBackupServer", "PartitionsBackup", "TenantBackup")
@@ -49,7 +49,7 @@ _WAITING_BYTES_MAX: Final = 1024 * 1024  # of restored rows, so that small recor
 _FOLLOW_S: Final = 2.0  # between two reads of a copied partition's log; its leader keeps the log for 15 s
 _NAMES_SHOWN: Final = 5
 _POLL_S: Final = 0.005
-_ASK_S: Final = 3.0
+_REQUEST_TIMEOUT_S: Final = 3.0
 _decode = msgspec.msgpack.decode
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 _RowSum = tuple[str, int, bytes]  # a row's key and checksum, and the value of an outbox entry
@@ -81,43 +81,46 @@ class TenantBackup(PartBackup):
 class PartitionBackupServer(LogBackupServer):
     """The leader's backup operations: `applied`, `page`, `changes`, `keys`, `write`, `sums` and `page_sums`."""
 
-    def _position(self, led: LedPartition, cut: str) -> int:
-        return led.copy.last
+    def _position(self, leader: PartitionLeader, cut: str) -> int:
+        return leader.replica.last
 
-    async def _answer(self, holder: CopyHolder[Any], led: LedPartition, asked: LogAsk) -> Any:
-        store, run, uid = cast("PartitionStore", holder.disk.store), holder.disk.run, asked.uid
-        if asked.verb == "applied":
+    async def _handle_operation(
+        self, driver: ReplicaDriver[Any], leader: PartitionLeader, request: LogBackupRequest
+    ) -> Any:
+        store, run, uid = cast("PartitionStore", driver.disk.store), driver.disk.run, request.uid
+        if request.verb == "applied":
             await run(store.page, uid, _LAST_KEY)  # an empty read, which makes the store keep the log for the backup
             return await run(store.applied, uid)
-        if asked.verb == "page":
-            applied, start = _decode(asked.body, type=tuple[int, str])
+        if request.verb == "page":
+            applied, start = _decode(request.body, type=tuple[int, str])
             if await run(store.applied, uid) < applied:
                 raise NotLeader("the table of this leader is older than that of the former leader")
             return [(key, value) for key, _, value in await run(store.page, uid, start)]
-        if asked.verb == "changes":
-            commit = led.copy.commit
-            base, batches = await run(store.fetch, uid, _decode(asked.body, type=int))
+        if request.verb == "changes":
+            commit = leader.replica.commit
+            base, batches = await run(store.fetch, uid, _decode(request.body, type=int))
             if base is not None:
-                text = f"partition {led.number} has removed changes that the backup needs"
+                text = f"partition {leader.number} has removed changes that the backup needs"
                 raise Conflict(text, hint="write the backup to a faster target, or raise partitions.log_bytes")
             return commit, [(it.index, it.changes) for it in batches if it.index <= commit]
-        if asked.verb == "keys":
-            rows = _page(led, _decode(asked.body, type=str))
+        if request.verb == "keys":
+            rows = _page(leader, _decode(request.body, type=str))
             return [(key, _naming_value(key, value)) for key, value in rows]
-        if asked.verb == "page_sums":
-            return [_row_sum(*row) for row in _page(led, _decode(asked.body, type=str))]
-        if asked.verb == "sums":
-            keys = _decode(asked.body, type=list[str])
-            return [_row_sum(key, value) for key in keys if (value := led.get(key)) is not None]
-        if asked.verb == "write" and led.copy.row.restoring:
-            await led.write(dict(_decode(asked.body, type=list[BackupRow])))
-            return await holder.sweep([led.copy.row.name])  # the leader holds each row in memory until it is folded
-        raise NotFound(f"partition {led.number} takes no backup request {asked.verb[:100]!r} now")
+        if request.verb == "page_sums":
+            return [_row_sum(*row) for row in _page(leader, _decode(request.body, type=str))]
+        if request.verb == "sums":
+            keys = _decode(request.body, type=list[str])
+            return [_row_sum(key, value) for key in keys if (value := leader.get(key)) is not None]
+        if request.verb == "write" and leader.replica.metadata.restoring:
+            await leader.write(dict(_decode(request.body, type=list[BackupRow])))
+            # the leader holds each row in memory until it is folded
+            return await driver.sweep([leader.replica.metadata.name])
+        raise NotFound(f"partition {leader.number} takes no backup request {request.verb[:100]!r} now")
 
 
-def _page(led: LedPartition, start: str) -> Iterator[tuple[str, bytes]]:
+def _page(leader: PartitionLeader, start: str) -> Iterator[tuple[str, bytes]]:
     size = 0
-    for key, value in in_steps(led.scan, start, _LAST_KEY, _SCAN_ROWS):
+    for key, value in scan_in_pages(leader.scan, start, _LAST_KEY, _SCAN_ROWS):
         yield key, value
         if (size := size + len(value)) >= _SCAN_BYTES:
             break
@@ -140,12 +143,12 @@ class PartitionsBackup(LogsBackup):
 
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
-        self._copied: dict[str, tuple[StreamRow, int]] = {}  # the metadata and the last copied index, by partition
+        self._copied: dict[str, tuple[LogMetadata, int]] = {}  # the metadata and the last copied index, by partition
         self._waiting: dict[str, list[BackupRow]] = collections.defaultdict(list)
         self._waiting_bytes = 0
         self._names: Collection[str] = ()
         # By item: the checksums of the written rows, minus those of the rows that were replaced or read back.
-        self._unread: collections.Counter[str] | None = collections.Counter()
+        self._unverified_sums: collections.Counter[str] | None = collections.Counter()
         self._read_at: dict[str, float] = {}  # the last read of each log that the backup still needs
 
     def is_data(self, record: BackupRecord) -> bool:
@@ -153,63 +156,63 @@ class PartitionsBackup(LogsBackup):
 
     async def keep_alive(self) -> None:
         stale_at = self.kernel.loop.time() - _FOLLOW_S
-        rows = [self.logs.catalog.row(name) for name, at in self._read_at.items() if at < stale_at]
-        await each_of(rows, lambda row: self.ask_log(row, "applied", timeout_s=_ASK_S))
+        rows = [self.logs.catalog.metadata(name) for name, at in self._read_at.items() if at < stale_at]
+        await gather_bounded(rows, lambda metadata: self.request_log(metadata, "applied", timeout_s=_REQUEST_TIMEOUT_S))
 
     async def copy(self) -> AsyncIterator[BackupRecord]:
         loop = self.kernel.loop
         follows_at = loop.time() + _FOLLOW_S
-        for row in await self.rows():
-            if row.restoring:
+        for metadata in await self.read_metadata():
+            if metadata.restoring:
                 raise Conflict("the restore of tasks and actors is unfinished", hint="repeat `fdn restore` first")
-            self._read_at[row.name] = loop.time()
-            applied, start = await self.ask_log(row, "applied"), ""
-            while page := await self.ask_log(row, "page", (applied, start), list[BackupRow]):
+            self._read_at[metadata.name] = loop.time()
+            applied, start = await self.request_log(metadata, "applied"), ""
+            while page := await self.request_log(metadata, "page", (applied, start), list[BackupRow]):
                 start = page[-1][0] + "\0"
-                for record in self._records(row, page, is_page=True):
+                for record in self._records(metadata, page, is_page=True):
                     yield record
                 if loop.time() >= follows_at:
                     for former, _ in list(self._copied.values()):
                         async for record in self._changes(former, None):
                             yield record
                     follows_at = loop.time() + _FOLLOW_S
-            self._copied[row.name] = row, applied
+            self._copied[metadata.name] = metadata, applied
 
     async def export(self) -> AsyncIterator[BackupRecord]:
-        for row, index in self.held.values():
-            if self._copied.setdefault(row.name, (row, 0))[0].uid != row.uid or row.restoring:
-                raise Conflict(f"partition {row.name} was replaced during the backup", hint="run the backup again")
-            self._read_at.setdefault(row.name, self.kernel.loop.time())
-            async for record in self._changes(row, index):
+        for metadata, index in self.held.values():
+            if self._copied.setdefault(metadata.name, (metadata, 0))[0].uid != metadata.uid or metadata.restoring:
+                raise Conflict(f"partition {metadata.name} was replaced during the backup", hint="run the backup again")
+            self._read_at.setdefault(metadata.name, self.kernel.loop.time())
+            async for record in self._changes(metadata, index):
                 yield record
-            del self._read_at[row.name]
+            del self._read_at[metadata.name]
 
-    async def _changes(self, row: StreamRow, until: int | None) -> AsyncIterator[BackupRecord]:
+    async def _changes(self, metadata: LogMetadata, until: int | None) -> AsyncIterator[BackupRecord]:
         """Yield the next changes, up to the index `until`, or up to the present commit."""
-        while until is None or self._copied[row.name][1] < until:
-            after = self._copied[row.name][1]
-            self._read_at[row.name] = self.kernel.loop.time()
-            commit, batches = await self.ask_log(row, "changes", after, tuple[int, list[tuple[int, bytes]]])
+        while until is None or self._copied[metadata.name][1] < until:
+            after = self._copied[metadata.name][1]
+            self._read_at[metadata.name] = self.kernel.loop.time()
+            commit, batches = await self.request_log(metadata, "changes", after, tuple[int, list[tuple[int, bytes]]])
             until, merged = commit if until is None else until, dict[str, bytes | None]()
             for index, changes in batches:
                 if index <= until:
                     merged.update(_decode_changes(changes) if changes else {})
-                    self._copied[row.name] = row, index
-            for record in self._records(row, merged.items(), is_page=False):
+                    self._copied[metadata.name] = metadata, index
+            for record in self._records(metadata, merged.items(), is_page=False):
                 yield record
             if not batches and after < until:  # only the followers' disks hold the next batch yet
                 await asyncio.sleep(_POLL_S)
 
-    def _records(self, row: StreamRow, rows: Iterable[BackupRow], *, is_page: bool) -> Iterator[BackupRecord]:
+    def _records(self, metadata: LogMetadata, rows: Iterable[BackupRow], *, is_page: bool) -> Iterator[BackupRecord]:
         """Group rows into one backup record per item. Cached replies are left out."""
         items: dict[str, list[BackupRow]] = collections.defaultdict(list)
         for each in rows:
-            if each[0].partition("/")[2].startswith(ORDERS):  # no sender retries a request after a restore
+            if each[0].partition("/")[2].startswith(REPLY_CACHE_PREFIX):  # no sender retries a request after a restore
                 continue
             items[SHARED if each[0].startswith(_OUTBOX) else self._name_of(each[0], b"")].append(each)
         for name, some in items.items():
             count = sum(self._is_counted(key) for key, _ in some) if is_page else 0
-            yield BackupRecord(self.part, name, row.name, some, count)
+            yield BackupRecord(self.part, name, metadata.name, some, count)
 
     def _tenant(self, name: str) -> TenantBackup:
         if not isinstance(hook := self.run.hook(name), TenantBackup):
@@ -229,24 +232,24 @@ class PartitionsBackup(LogsBackup):
     # -- a restore
 
     async def conflicts(self, names: Collection[str]) -> list[str]:
-        async def used(row: StreamRow) -> list[str]:
-            async for keys in self._present(row, names):
+        async def used(metadata: LogMetadata) -> list[str]:
+            async for keys in self._existing_keys(metadata, names):
                 if found := {name for key, name in keys if self._is_counted(key)}:
                     return list(found)
             return []
 
-        return sorted({name for found in await each_of(await self.rows(), used) for name in found})
+        return sorted({name for found in await gather_bounded(await self.read_metadata(), used) for name in found})
 
     async def prepare(self, names: Collection[str]) -> None:
-        async def clear(row: StreamRow) -> None:
-            async for keys in self._present(row, names):
+        async def clear(metadata: LogMetadata) -> None:
+            async for keys in self._existing_keys(metadata, names):
                 if keys:
-                    await self.ask_log(row, "write", [(key, None) for key, _ in keys])
+                    await self.request_log(metadata, "write", [(key, None) for key, _ in keys])
 
         self._names = names
         await (await self.kernel.load(PartitionsPart)).respond(CreatePartitions(), None)
         await self._reseal(restoring=True)
-        await each_of(await self.rows(), clear)
+        await gather_bounded(await self.read_metadata(), clear)
 
     async def restore(self, record: BackupRecord) -> None:
         if record.kind not in NAMES:
@@ -256,8 +259,8 @@ class PartitionsBackup(LogsBackup):
             if tenant == OUTBOX:
                 if value is not None and not self.run.wants(self._name_of(key, value)):
                     continue
-                folder, _, place = key.rpartition("/")
-                row = f"{folder}/-{place}", value  # sorts before the entries of this cluster's leaders
+                folder, _, position = key.rpartition("/")
+                row = f"{folder}/-{position}", value  # sorts before the entries of this cluster's leaders
             else:
                 row = key, value if value is None else self._tenant(tenant).restored(rest, value)
             self._waiting[record.kind].append(row)
@@ -267,30 +270,34 @@ class PartitionsBackup(LogsBackup):
 
     async def verify(self) -> AsyncGenerator[None, None]:
         await self._flush()
-        for row in await self.rows():
+        for metadata in await self.read_metadata():
             start = ""
-            while page := await self._subtract(row, "page_sums", start):
+            while page := await self._subtract(metadata, "page_sums", start):
                 start = page[-1][0] + "\0"
                 yield
-        if self._unread is None:
+        if self._unverified_sums is None:
             self.run.note_unread("tasks, workflows and actors")
-        elif lost := sorted(name for name in self._names if self._unread[name]):
+        elif lost := sorted(name for name in self._names if self._unverified_sums[name]):
             raise lost_in_restore(f"rows of {first_names(lost, _NAMES_SHOWN)}")
 
-    async def _subtract(self, row: StreamRow, verb: str, body: Any) -> list[_RowSum]:
-        """Request the checksums of stored rows, subtract them from `_unread`, and return them."""
+    async def _subtract(self, metadata: LogMetadata, operation: str, body: Any) -> list[_RowSum]:
+        """Request the checksums of stored rows, subtract them from `_unverified_sums`, and return them."""
         try:
-            sums: list[_RowSum] = [] if self._unread is None else await self.ask_log(row, verb, body, list[_RowSum])
+            sums: list[_RowSum] = (
+                []
+                if self._unverified_sums is None
+                else await self.request_log(metadata, operation, body, list[_RowSum])
+            )
         except NotFound:  # the leader runs a version before 0.5.0
-            self._unread = None
+            self._unverified_sums = None
             return []
         self._count(sums, -1)
         return sums
 
     def _count(self, sums: Iterable[_RowSum], sign: int) -> None:
-        if self._unread is not None:
+        if self._unverified_sums is not None:
             for key, checksum, value in sums:
-                self._unread[self._name_of(key, value)] += sign * checksum
+                self._unverified_sums[self._name_of(key, value)] += sign * checksum
 
     async def commit(self) -> None:
         await self._flush()
@@ -300,26 +307,29 @@ class PartitionsBackup(LogsBackup):
 
     async def _flush(self) -> None:
         """Write the waiting rows to their partitions, and update the checksums that `verify` compares."""
+
         async def write(name: str) -> None:
             for page in paged(dict(self._waiting[name]).items()):
-                await self._subtract(self.logs.catalog.row(name), "sums", [key for key, _ in page])
-                await self.ask_log(self.logs.catalog.row(name), "write", page)
+                await self._subtract(self.logs.catalog.metadata(name), "sums", [key for key, _ in page])
+                await self.request_log(self.logs.catalog.metadata(name), "write", page)
                 self._count((_row_sum(key, value) for key, value in page if value is not None), 1)
 
-        await each_of(list(self._waiting), write)
+        await gather_bounded(list(self._waiting), write)
         self._waiting.clear()
         self._waiting_bytes = 0
 
     async def _reseal(self, *, restoring: bool) -> None:
         """End every leadership. The next one runs its tenants, unless the partition is being restored."""
         await self.declare(
-            list(NAMES), lambda it: it.changed(restoring=restoring, epoch=it.epoch + 1, leader="", boot=0)
+            list(NAMES), lambda it: it.next_version(restoring=restoring, epoch=it.epoch + 1, leader="", boot=0)
         )
-        await self.logs.ask_all(AwaitPartitions(self.logs.catalog.serial), timeout_s=_ASK_S)
+        await self.logs.ask_all(AwaitPartitions(self.logs.catalog.serial), timeout_s=_REQUEST_TIMEOUT_S)
 
-    async def _present(self, row: StreamRow, names: Collection[str]) -> AsyncIterator[list[tuple[str, str]]]:
+    async def _existing_keys(
+        self, metadata: LogMetadata, names: Collection[str]
+    ) -> AsyncIterator[list[tuple[str, str]]]:
         """Yield this cluster's keys that belong to the items `names`, each with its item, in pages."""
         start = ""
-        while page := await self.ask_log(row, "keys", start, list[tuple[str, bytes]]):
+        while page := await self.request_log(metadata, "keys", start, list[tuple[str, bytes]]):
             start = page[-1][0] + "\0"
             yield [(key, name) for key, value in page if (name := self._name_of(key, value)) in names]

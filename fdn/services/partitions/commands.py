@@ -5,7 +5,7 @@ from typing import Final
 import click
 
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
@@ -38,7 +38,7 @@ def command() -> None:
 def ls(invocation: Invocation, /) -> None:
     """List the partitions, with their leaders and copies."""
     with connected(invocation) as client:
-        rows = ask(client, ListPartitions())
+        rows = send_request(client, ListPartitions())
     invocation.emit(rows, *_COLUMNS)
     if not rows and not invocation.is_json:
         note("there are no partitions yet; the first task or actor creates them")
@@ -58,4 +58,4 @@ def recover(invocation: Invocation, /, empty: bool, yes: bool) -> None:
     """
     with connected(invocation) as client:
         confirm("Give up the changes to tasks and actors that only the unavailable copies hold?", yes)
-        invocation.emit(ask(client, RecoverPartitions(empty)), *_COLUMNS)
+        invocation.emit(send_request(client, RecoverPartitions(empty)), *_COLUMNS)

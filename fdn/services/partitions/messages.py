@@ -9,14 +9,14 @@ import msgspec
 
 from fdn.services.log.messages import StreamMessage
 
-__all__ = ("MessageBatcher", "PartitionMessage", "ReadRowPage", "TenantAnswers", "TenantAsk", "TenantAsks")
+__all__ = ("MessageBatcher", "PartitionMessage", "ReadRowPage", "TenantReplies", "TenantRequest", "TenantRequests")
 
 _MESSAGE_BYTES: Final = 512 * 1024  # a message ends with the item that passes this size
 _ITEM_BYTES: Final = 32
 _Item = TypeVar("_Item")
 
 
-class TenantAsk(msgspec.Struct, array_like=True, gc=False):
+class TenantRequest(msgspec.Struct, array_like=True, gc=False):
     """A request to a tenant, for the leader of `epoch` or a later one. A retry has the same `number`.
 
     A list as `request` holds outbox entries. Its reply is an encoded list with nil or an error for each entry.
@@ -27,16 +27,16 @@ class TenantAsk(msgspec.Struct, array_like=True, gc=False):
     epoch: int
     tenant: str
     request: bytes | list[bytes]
-    stands: bool = False  # whether it is a long poll; see `fdn.services.log.standing`
+    stands: bool = False  # whether it is a long poll; see `fdn.services.log.long_polls`
 
 
-class TenantAsks(msgspec.Struct, array_like=True, frozen=True, tag=8):
+class TenantRequests(msgspec.Struct, array_like=True, frozen=True, tag=8):
     """All requests that one member has for one leader at this moment."""
 
-    asks: list[TenantAsk]
+    asks: list[TenantRequest]
 
 
-class TenantAnswers(msgspec.Struct, array_like=True, frozen=True, tag=9):
+class TenantReplies(msgspec.Struct, array_like=True, frozen=True, tag=9):
     """A batch of replies: the numbers of requests, each with its result or its error."""
 
     answers: list[tuple[int, bytes | dict[str, Any]]]
@@ -50,7 +50,7 @@ class ReadRowPage(msgspec.Struct, frozen=True):
     start: str
 
 
-PartitionMessage = StreamMessage | TenantAsks | TenantAnswers
+PartitionMessage = StreamMessage | TenantRequests | TenantReplies
 
 
 class MessageBatcher(Generic[_Item]):

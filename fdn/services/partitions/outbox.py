@@ -13,27 +13,27 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, from_wire
-from fdn.repetition import any_error, repeat
-from fdn.services.partitions.led import LedPartition
-from fdn.services.partitions.tenant import PARTITIONS, OutboxEntry, in_steps
+from fdn.scopes.background import cancel
+from fdn.services.partitions.partition_leader import PartitionLeader
+from fdn.services.partitions.tenant import PARTITIONS, OutboxEntry, scan_in_pages
+from fdn.system_requests.retry import any_error, with_retries
 from fdn.values.backoff import Backoff
 
-__all__ = ("OUTBOX", "AskTenant", "OutboxCourier")
+__all__ = ("OUTBOX", "PartitionOutbox", "RequestTenant")
 
 _log = logging.getLogger(__name__)
 OUTBOX: Final = "!"  # takes the place of the tenant's name in a key
 _ENTRIES_MAX: Final = 256  # in one request
 _BYTES_MAX: Final = 1024 * 1024
-_ASK_S: Final = 30.0
+_REQUEST_TIMEOUT_S: Final = 30.0
 _BACKOFF: Final = Backoff(0.1, 5.0)
 _decode_errors = msgspec.msgpack.Decoder(list[dict[str, Any] | None]).decode
 
-AskTenant = Callable[[int, str, list[bytes], float], Awaitable[bytes]]
+RequestTenant = Callable[[int, str, list[bytes], float], Awaitable[bytes]]
 
 
-class OutboxCourier:
+class PartitionOutbox:
     """Runs one task for each target that has entries. A target is a partition and a tenant.
 
     Attributes:
@@ -41,10 +41,13 @@ class OutboxCourier:
     """
 
     def __init__(
-        self, led: LedPartition, ask: AskTenant, spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+        self,
+        leader: PartitionLeader,
+        request_tenant: RequestTenant,
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
     ) -> None:
-        self._led = led
-        self._ask = ask
+        self._leader = leader
+        self._request_tenant = request_tenant
         self._spawn = spawn
         self._numbers = itertools.count()
         self._tasks: dict[tuple[int, str], asyncio.Task[None]] = {}
@@ -53,8 +56,8 @@ class OutboxCourier:
 
     def resume(self) -> None:
         """Deliver the entries of earlier leaders."""
-        for partition in self._led.folders(f"{OUTBOX}/"):
-            for tenant in self._led.folders(f"{OUTBOX}/{partition}/"):
+        for partition in self._leader.folders(f"{OUTBOX}/"):
+            for tenant in self._leader.folders(f"{OUTBOX}/{partition}/"):
                 self._wake(int(partition), tenant)
 
     def rows_of(self, entries: Iterable[OutboxEntry]) -> dict[str, bytes]:
@@ -63,8 +66,8 @@ class OutboxCourier:
         for entry in entries:
             if not 0 <= entry.partition < PARTITIONS or not entry.tenant.isidentifier():
                 raise BadRequest(f"there is no tenant {entry.tenant!r} in a partition {entry.partition}")
-            place = f"{self._led.epoch:08x}{next(self._numbers):012x}"
-            rows[f"{OUTBOX}/{entry.partition}/{entry.tenant}/{place}"] = entry.request
+            position = f"{self._leader.epoch:08x}{next(self._numbers):012x}"
+            rows[f"{OUTBOX}/{entry.partition}/{entry.tenant}/{position}"] = entry.request
             self._wake(entry.partition, entry.tenant)
         return rows
 
@@ -73,39 +76,41 @@ class OutboxCourier:
         cancel(*self._tasks.values())
 
     def _wake(self, partition: int, tenant: str) -> None:
-        if (partition, tenant) not in self._tasks and not self._led.ended:
+        if (partition, tenant) not in self._tasks and not self._leader.ended:
             self._tasks[partition, tenant] = self._spawn(self._run(partition, tenant))
 
     async def _run(self, partition: int, tenant: str) -> None:
         target = partition, tenant
-        note = functools.partial(self.failures.__setitem__, target)
-        while await repeat(lambda: self._deliver(partition, tenant), _BACKOFF, when=any_error, on_retry=note):
+        record_failure = functools.partial(self.failures.__setitem__, target)
+        while await with_retries(
+            lambda: self._deliver(partition, tenant), _BACKOFF, when=any_error, on_retry=record_failure
+        ):
             self.failures.pop(target, None)
         del self._tasks[target]
         self.failures.pop(target, None)
 
     async def _deliver(self, partition: int, tenant: str) -> bool:
         """Deliver the oldest entries of a target. Return False if it has none, and raise if some must be retried."""
-        led, prefix = self._led, f"{OUTBOX}/{partition}/{tenant}/"
+        leader, prefix = self._leader, f"{OUTBOX}/{partition}/{tenant}/"
         rows: list[tuple[str, bytes]] = []
         size = 0
         start = self._denied_until.pop((partition, tenant), prefix)
-        start = start if start == prefix or led.scan(start, prefix + "~", 1) else prefix
-        for row in in_steps(led.scan, start, prefix + "~", _ENTRIES_MAX):
+        start = start if start == prefix or leader.scan(start, prefix + "~", 1) else prefix
+        for row in scan_in_pages(leader.scan, start, prefix + "~", _ENTRIES_MAX):
             size += len(row[1])
             if rows and size > _BYTES_MAX:
                 break
             rows.append(row)
         if not rows:
             return False
-        await led.committed()
-        answer = await self._ask(partition, tenant, [request for _, request in rows], _ASK_S)
+        await leader.committed()
+        reply = await self._request_tenant(partition, tenant, [request for _, request in rows], _REQUEST_TIMEOUT_S)
         ended, failure = [], None
-        for (key, _), found in zip(rows, _decode_errors(answer), strict=True):
+        for (key, _), found in zip(rows, _decode_errors(reply), strict=True):
             error = None if found is None else from_wire(found)
             if isinstance(error, BadRequest | Conflict | NotFound):
                 _log.error(
-                    "%s has refused a request from partition %d, which is dropped: %s", tenant, led.number, error
+                    "%s has refused a request from partition %d, which is dropped: %s", tenant, leader.number, error
                 )
             elif error is not None:
                 failure = failure or error
@@ -114,7 +119,7 @@ class OutboxCourier:
                 continue
             ended.append(key)
         if ended:
-            led.write(dict.fromkeys(ended))
+            leader.write(dict.fromkeys(ended))
         if failure is not None:
             raise failure
         return True

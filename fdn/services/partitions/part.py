@@ -12,52 +12,52 @@ from fdn._dataclass import dataclass
 from fdn.consensus.storage.database import IN_MEMORY
 from fdn.errors import BadRequest, Corrupt, Error, NotFound, NotLeader, Overloaded, Unreachable, to_wire
 from fdn.parts import PartOf
-from fdn.problems import Problem
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.membership.view import View
 from fdn.runtime.membership.visitors import visitors
 from fdn.runtime.parts.hand_over import StopSafety
 from fdn.services.log.disk import damage_for_caller
-from fdn.services.log.holder import CopyHolder
 from fdn.services.log.leader_requests import LeaderRequests
-from fdn.services.log.logs import LogsPart
-from fdn.services.log.messages import CopyMessage, LeaderAnswer, LeaderRequest
-from fdn.services.log.placement import CopyHealth
-from fdn.services.log.problems import outage, shortfall, slow_store, store_problems
-from fdn.services.log.records import StreamRow, node_of
-from fdn.services.log.replication import StreamCopy
-from fdn.services.partitions.hosting import TenantHost
-from fdn.services.partitions.knowledge import would_know
-from fdn.services.partitions.led import WRITE_BYTES_MAX, LedPartition
+from fdn.services.log.messages import LeaderReply, LeaderRequest, ReplicaMessage
+from fdn.services.log.part import LogsPart
+from fdn.services.log.placement import ReplicaHealth
+from fdn.services.log.problems import describe_degradation, describe_outage, slow_store_problems, store_problems
+from fdn.services.log.records import LogMetadata, node_of
+from fdn.services.log.replica_driver import ReplicaDriver
+from fdn.services.log.replication import LogReplica
+from fdn.services.partitions.controller import PartitionController
 from fdn.services.partitions.messages import (
     MessageBatcher,
     PartitionMessage,
     ReadRowPage,
-    TenantAnswers,
-    TenantAsk,
-    TenantAsks,
+    TenantReplies,
+    TenantRequest,
+    TenantRequests,
 )
+from fdn.services.partitions.new_cluster import is_new_cluster
+from fdn.services.partitions.partition_leader import WRITE_BYTES_MAX, PartitionLeader
 from fdn.services.partitions.placement import adjusted_health
-from fdn.services.partitions.problems import copy_problems, tenant_problems
-from fdn.services.partitions.read_watch import ReadWatch, stuck_problems
+from fdn.services.partitions.problems import replica_problems, tenant_problems
+from fdn.services.partitions.read_watchdog import PartitionReadWatchdog, stuck_problems
 from fdn.services.partitions.requests import (
     NAMES,
     AwaitPartitions,
     CreatePartitions,
     ListPartitions,
     PartitionInfo,
-    ReadPartitionRows,
+    ReadPartitionCatalog,
     RecoverPartitions,
 )
 from fdn.services.partitions.settings import PartitionSettings
 from fdn.services.partitions.snapshots import RowPageReceiver
-from fdn.services.partitions.steward import PartitionSteward
 from fdn.services.partitions.store import FILE, PartitionStore, is_volatile
 from fdn.services.partitions.tenant import PARTITIONS, Table, Tenant
+from fdn.services.partitions.tenant_host import TenantHost
 from fdn.transports.wire.envelope import NIL
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("PartitionStats", "PartitionsPart")
 
@@ -79,7 +79,7 @@ class PartitionStats:
     pages: int  # pages of snapshots received since the start
 
 
-class PartitionsPart(LogsPart[LedPartition]):
+class PartitionsPart(LogsPart[PartitionLeader]):
     """Connects the tenants, their requests and the partitions' logs, on the user's loop.
 
     Attributes:
@@ -99,44 +99,53 @@ class PartitionsPart(LogsPart[LedPartition]):
         self.on_leader: list[Callable[[int], None]] = []
         self.is_created = False
         self.leaders = [""] * PARTITIONS
-        self._batcher: MessageBatcher[TenantAsk] = MessageBatcher(
-            self._loop, lambda node, asks: self._pass(node, TenantAsks(asks))
+        self._batcher: MessageBatcher[TenantRequest] = MessageBatcher(
+            self._loop, lambda node, requests: self._send_batch(node, TenantRequests(requests))
         )
-        late = functools.partial(self._late, hint="see `fdn partition ls` and `fdn problems`")
-        self._asks = LeaderRequests(
-            self._loop, kernel.rng, self.leader_of, self._send_ask, self.watch.doubt, late, self._send, _WINDOW_BYTES
+        timeout_error = functools.partial(self._timeout_error, hint="see `fdn partition ls` and `fdn problems`")
+        self._tenant_requests = LeaderRequests(
+            self._loop,
+            kernel.rng,
+            self.leader_of,
+            self._enqueue_request,
+            self.watchdog.suspect,
+            timeout_error,
+            self._send,
+            _WINDOW_BYTES,
         )
-        self._asks.is_starved = self._is_starved_crowd
+        self._tenant_requests.is_starved = self._should_throttle
         self._is_new = True
         self._host = TenantHost(
             self._loop,
             self._node,
             self.settings,
-            self._tenant,
-            self._pass,
-            self._ask_tenant,
+            self._load_tenant,
+            self._send_batch,
+            self._send_tenant_request,
             self._spawn,
-            self._standing,
+            self._long_polls,
         )
-        self._steward = PartitionSteward(self)
+        self._controller = PartitionController(self)
         self._creating: asyncio.Task[None] | None = None
         folder = kernel.identity.folder
         self._store = PartitionStore(folder / FILE if folder else IN_MEMORY, self._node, self.own_settings.log_bytes)
-        self._snapshots = RowPageReceiver(self._store, self.ask_leader, self._spawn)
+        self._snapshots = RowPageReceiver(self._store, self.send_to_leader, self._spawn)
 
     async def start(self) -> None:
         is_needless = self._store.path == IN_MEMORY and self.has_disks()
         await self._begin(self._store if self._may_store(self._store.path) and not is_needless else None)
         self._gossip()
-        self._spawn(self._steward.run())
+        self._spawn(self._controller.run())
         self._spawn(self._await_members())
-        if self._holder is not None:
+        if self._driver is not None:
             is_reading = self._store.reading.locked
-            watch = ReadWatch(self._loop, self.settings.hang_after_s, is_reading, self._gossip_stuck, self._gossip)
+            watch = PartitionReadWatchdog(
+                self._loop, self.settings.hang_after_s, is_reading, self._gossip_stuck, self._gossip
+            )
             self.kernel.control.watch_stalls(watch.on_stall)
 
     async def close(self) -> None:
-        self._asks.close(self._stopped)
+        self._tenant_requests.close(self._stopped_error)
         await super().close()
 
     def is_safe_to_stop(self) -> StopSafety:
@@ -144,24 +153,26 @@ class PartitionsPart(LogsPart[LedPartition]):
 
     def problems(self) -> Iterator[Problem]:
         if self._disk is not None:
-            yield from store_problems(self.kernel.identity.name, self._disk, self._holder, self._open_failure)
-            yield from slow_store(self, self._disk)
-        yield from stuck_problems(map(self.name_of, self.stuck(self.kernel.view())))
-        yield from copy_problems(self)
+            yield from store_problems(self.kernel.identity.name, self._disk, self._driver, self._open_failure)
+            yield from slow_store_problems(self, self._disk)
+        yield from stuck_problems(map(self.name_of, self.stuck_nodes(self.kernel.view())))
+        yield from replica_problems(self)
         yield from tenant_problems(self._host.hosted.values())
 
     def stats(self) -> PartitionStats:
-        holder = self._holder
-        held = (len(holder.copies), len(holder.led)) if holder else (0, 0)
-        disk = (holder.disk.syncs, holder.disk.used_bytes) if holder else (0, 0)
-        return PartitionStats(*held, len(self._asks), self._messages_sent, *disk, self._snapshots.pages)
+        driver = self._driver
+        held = (len(driver.replicas), len(driver.leaders)) if driver else (0, 0)
+        disk = (driver.disk.syncs, driver.disk.used_bytes) if driver else (0, 0)
+        return PartitionStats(*held, len(self._tenant_requests), self._messages_sent, *disk, self._snapshots.pages)
 
     # -- for tenants
 
     @property
     def is_durable(self) -> bool:
         """Whether the partitions exist, and are stored on disks."""
-        return self.is_created and not any(is_volatile(copy) for row in self.rows() for copy in row.copies)
+        return self.is_created and not any(
+            is_volatile(replica) for metadata in self.all_metadata() for replica in metadata.copies
+        )
 
     async def exists(self) -> bool:
         """Return whether the cluster has partitions. This creates nothing.
@@ -169,71 +180,71 @@ class PartitionsPart(LogsPart[LedPartition]):
         Raises:
             Unreachable: This node knows of none, and reaches no majority of the voters.
         """
-        return await self._find(lambda: self.is_created or self._catch_up.wanted > 0, "tasks and actors")
+        return await self._find(lambda: self.is_created or self._catch_up.wanted_serial > 0, "tasks and actors")
 
-    async def ask(
-        self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None, stands: bool = False
+    async def request_tenant(
+        self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None, is_long_poll: bool = False
     ) -> bytes:
         """Send a request to a tenant on a partition's leader, and return the reply.
 
         The first use creates the partitions.
 
         The request is retried after a failover or a lost reply. So it must name the state that it wants, or carry a
-        request id for `Table.orders`. With `stands` it is a long poll, and `timeout` runs only while no leader confirms
-        it.
+        request id for `Table.reply_cache`. With `is_long_poll` it is a long poll, and `timeout` runs only while no
+        leader confirms it.
 
         Raises:
             DeadlineExceeded: No leader replied within `timeout`, whose default is `calls.timeout_s`.
             Error: The tenant has raised it.
         """
         if self._is_closed:
-            raise self._stopped()
+            raise self._stopped_error()
         if not self.is_created and (self._creating is None or self._creating.done()):
             self._creating = self._spawn(self._create())
         timeout_s = self.kernel.settings.calls.timeout_s if timeout is None else timeout
-        return await self._ask_tenant(partition, tenant, request, timeout_s, stands)
+        return await self._send_tenant_request(partition, tenant, request, timeout_s, is_long_poll)
 
-    def _ask_tenant(
-        self, partition: int, tenant: str, request: bytes | list[bytes], timeout_s: float, stands: bool = False
+    def _send_tenant_request(
+        self, partition: int, tenant: str, request: bytes | list[bytes], timeout_s: float, is_long_poll: bool = False
     ) -> Coroutine[Any, Any, bytes]:
         size = sum(map(len, request)) if isinstance(request, list) else len(request)
         if size > WRITE_BYTES_MAX:
             text = f"a request of {size} bytes exceeds the limit of {WRITE_BYTES_MAX}"
             raise BadRequest(text, hint="send less at once")
-        if len(self._asks) >= self.settings.requests_max:
+        if len(self._tenant_requests) >= self.settings.requests_max:
             text = f"this node waits for streaming.requests_max={self.settings.requests_max} answers of partitions"
             raise Overloaded(text, hint="send less at once")
-        message = TenantAsk(self._asks.next_number(), partition, 0, tenant, request, stands)
-        return self._asks.ask(NAMES[partition], message, size, timeout_s)
+        message = TenantRequest(self._tenant_requests.next_number(), partition, 0, tenant, request, is_long_poll)
+        return self._tenant_requests.send_request(NAMES[partition], message, size, timeout_s)
 
-    def _send_ask(self, node: str, message: TenantAsk, size: int) -> None:
-        message.epoch = self.catalog.row(NAMES[message.partition]).epoch
+    def _enqueue_request(self, node: str, message: TenantRequest, size: int) -> None:
+        message.epoch = self.catalog.metadata(NAMES[message.partition]).epoch
         self._batcher.add(node, message, size)
 
     def leader_of(self, name: int | str) -> str:
         """Return the node id of a partition's leader, or an empty string."""
         return super().leader_of(str(name))
 
-    def led(self, tenant: str) -> dict[int, Tenant]:
+    def local_tenants(self, tenant: str) -> dict[int, Tenant]:
         """Return a tenant's objects on this node, by partition."""
         return {number: it.tenants[tenant] for number, it in self._host.hosted.items() if tenant in it.tenants}
 
-    # -- for `PartitionSteward` and the problem reports
+    # -- for `PartitionController` and the problem reports
 
     @property
     def store(self) -> str:
         """The name of this node's replicas; empty without a store."""
-        return self._holder.me if self._holder else ""
+        return self._driver.me if self._driver else ""
 
-    def rows(self) -> list[StreamRow]:
+    def all_metadata(self) -> list[LogMetadata]:
         """Return the metadata record of each partition."""
-        return [self.catalog.row(name) for name in NAMES]
+        return [self.catalog.metadata(name) for name in NAMES]
 
-    def leaderships(self) -> list[LedPartition]:
+    def leaderships(self) -> list[PartitionLeader]:
         """Return the partitions that this node leads and that are ready."""
-        return [it.led for it in self._host.hosted.values()]
+        return [it.leader for it in self._host.hosted.values()]
 
-    def dead(self) -> set[str]:
+    def dead_nodes(self) -> set[str]:
         """Return the ids of the members that have died or left."""
         return {node for node, member in self.kernel.view().members.items() if member.status in _GONE}
 
@@ -242,60 +253,67 @@ class PartitionsPart(LogsPart[LedPartition]):
         members = (it for it in self.kernel.view().members.values() if not it.is_stateless)
         return any(it.standing and it.standing.storage == "disk" and it.status not in _GONE for it in members)
 
-    def why_late(self, name: str) -> str:
+    def timeout_reason(self, name: str) -> str:
         if not self.is_created:
-            return f"the partitions do not exist yet: {self._steward.obstacle}"
-        return super().why_late(name)
+            return f"the partitions do not exist yet: {self._controller.obstacle}"
+        return super().timeout_reason(name)
 
     # -- requests
 
-    @answers(ListPartitions)
+    @responds_to(ListPartitions)
     async def _list(self, request: ListPartitions) -> list[PartitionInfo]:
         if await self.exists() and not self.is_created:
-            await self._await_serial(self._catch_up.wanted)
-        return await asyncio.gather(*(self._info(row.name) for row in self.rows() if row.uid))
+            await self._await_serial(self._catch_up.wanted_serial)
+        return await asyncio.gather(*(self._info(metadata.name) for metadata in self.all_metadata() if metadata.uid))
 
-    @answers(RecoverPartitions)
+    @responds_to(RecoverPartitions)
     async def _recover(self, request: RecoverPartitions) -> list[PartitionInfo]:
-        before = self.rows()
-        await self._steward.recover(request.empty)
-        if before != self.rows():
+        before = self.all_metadata()
+        await self._controller.recover(request.empty)
+        if before != self.all_metadata():
             text = "the partitions were recovered"
             self.kernel.journal.write(self.NOUN, "partitions", text, key=str(self.catalog.serial))
         return await self._list(ListPartitions())
 
-    @answers(CreatePartitions)
-    async def _create_asked(self, request: CreatePartitions) -> None:
+    @responds_to(CreatePartitions)
+    async def _on_create_request(self, request: CreatePartitions) -> None:
         if not self.is_created:
-            await self._steward.create_once()
+            await self._controller.create_once()
 
-    @answers(AwaitPartitions)
+    @responds_to(AwaitPartitions)
     async def _await_partitions(self, request: AwaitPartitions) -> str:
         self._has_logs.set()
         return await self._await_serial(request.serial)
 
-    @answers(ReadPartitionRows)
-    async def _read_rows(self, request: ReadPartitionRows) -> tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]:
+    @responds_to(ReadPartitionCatalog)
+    async def _read_catalog_page(
+        self, request: ReadPartitionCatalog
+    ) -> tuple[int, list[LogMetadata], dict[str, tuple[str, ...]]]:
         return self._catch_up.page(request.after, {})
 
     async def _info(self, name: str) -> PartitionInfo:
         try:
-            behind, problem = (await self.ask_leader(name, "info", None, timeout_s=_INFO_S))["behind"], ""
+            behind, problem = (await self.send_to_leader(name, "info", None, timeout_s=_INFO_S))["behind"], ""
         except Error:
-            behind, problem = {}, self.why_late(name)
-        row = self.catalog.row(name)
-        storage = "memory" if any(map(is_volatile, row.copies)) else "disk"
-        holders, problem = sorted(map(self.name_of, row.copies)), problem or outage(self, row) or shortfall(self, row)
-        return PartitionInfo(int(name), self.name_of(row.leader), holders, row.epoch, storage, behind, problem)
+            behind, problem = {}, self.timeout_reason(name)
+        metadata = self.catalog.metadata(name)
+        storage = "memory" if any(map(is_volatile, metadata.copies)) else "disk"
+        holders, problem = (
+            sorted(map(self.name_of, metadata.copies)),
+            problem or describe_outage(self, metadata) or describe_degradation(self, metadata),
+        )
+        return PartitionInfo(
+            int(name), self.name_of(metadata.leader), holders, metadata.epoch, storage, behind, problem
+        )
 
     # -- the logs
 
     async def _create(self) -> None:
         await self._until_ready()
         self._has_logs.set()
-        await self._steward.create(lambda: len(self._asks) > 0)
+        await self._controller.create(lambda: len(self._tenant_requests) > 0)
 
-    async def _tenant(self, name: str) -> Callable[[Table], Tenant]:
+    async def _load_tenant(self, name: str) -> Callable[[Table], Tenant]:
         """Load the part `name`, and return its method `lead`, which creates the tenant's object for a partition."""
         part = await self.kernel.load(name) if name in self.kernel.parts.declared else None
         lead: Callable[[Table], Tenant] | None = getattr(part, "lead", None)
@@ -303,52 +321,56 @@ class PartitionsPart(LogsPart[LedPartition]):
             raise Unreachable(f"the leader {self.kernel.identity.name} has no part {name[:100]!r}", hint="upgrade it")
         return lead
 
-    def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[LedPartition]) -> LedPartition:
+    def _create_leader(
+        self, replica: LogReplica, loaded: Any, driver: ReplicaDriver[PartitionLeader]
+    ) -> PartitionLeader:
         def fail(error: Exception) -> NoReturn:
             try:
-                holder.disk.fail(error)
+                driver.disk.fail(error)
             except Corrupt as damage:
-                raise damage_for_caller(damage, copy.row) from error
+                raise damage_for_caller(damage, replica.metadata) from error
 
-        stored = self._store.reader(copy.row.uid, fail)
-        return LedPartition(copy, loaded, stored, self.settings.pending_bytes_max, self.kernel.wall, holder.touch)
+        stored = self._store.reader(replica.metadata.uid, fail)
+        return PartitionLeader(
+            replica, loaded, stored, self.settings.pending_bytes_max, self.kernel.wall, driver.schedule_tick
+        )
 
-    def _on_leading(self, led: LedPartition) -> None:
-        if not led.copy.row.restoring:
-            self._host.on_leading(led)
-        self._steward.changed.set()
+    def _on_leading(self, leader: PartitionLeader) -> None:
+        if not leader.replica.metadata.restoring:
+            self._host.on_leading(leader)
+        self._controller.changed.set()
 
-    def _on_row(self, former: StreamRow, row: StreamRow) -> None:
-        if row.name not in NAMES:
+    def _on_metadata(self, former: LogMetadata, metadata: LogMetadata) -> None:
+        if metadata.name not in NAMES:
             return
-        super()._on_row(former, row)
-        self.leaders[int(row.name)] = self.leader_of(row.name)
-        self.is_created = all(it.uid for it in self.rows())
-        if (row.uid, row.epoch, row.leader) != (former.uid, former.epoch, former.leader):
-            self._asks.on_leader(row.name)
-            if row.leader and node_of(row.leader) != self._node:
-                self._host.on_other_leader(int(row.name), row.epoch)
-            for callback in self.on_leader if row.leader else ():
-                self._loop.call_soon(callback, int(row.name))
-        if row.copies != former.copies:
-            self._loop.call_soon(self._review)
-        self._steward.changed.set()
+        super()._on_metadata(former, metadata)
+        self.leaders[int(metadata.name)] = self.leader_of(metadata.name)
+        self.is_created = all(it.uid for it in self.all_metadata())
+        if (metadata.uid, metadata.epoch, metadata.leader) != (former.uid, former.epoch, former.leader):
+            self._tenant_requests.on_leader(metadata.name)
+            if metadata.leader and node_of(metadata.leader) != self._node:
+                self._host.on_other_leader(int(metadata.name), metadata.epoch)
+            for callback in self.on_leader if metadata.leader else ():
+                self._loop.call_soon(callback, int(metadata.name))
+        if metadata.copies != former.copies:
+            self._loop.call_soon(self._refresh_health)
+        self._controller.changed.set()
 
     def _is_new_cluster(self, view: View) -> bool:
         gate = self.kernel.events.gate
-        may_have_missed = gate.lacks_leader if any(it.founds for it in view.standings()) else gate.is_uninformed
-        return would_know(view, self.kernel.settings) and not may_have_missed
+        may_have_missed = gate.lacks_leader if any(it.founds for it in view.raft_statuses()) else gate.is_uninformed
+        return is_new_cluster(view, self.kernel.settings) and not may_have_missed
 
-    def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
-        return adjusted_health(health, self.rows(), self.dead(), visitors(view.members))
+    def _adjust_health(self, health: ReplicaHealth, view: View) -> ReplicaHealth:
+        return adjusted_health(health, self.all_metadata(), self.dead_nodes(), visitors(view.members))
 
     def on_view(self, view: View) -> None:
         super().on_view(view)
         self._store.log_bytes = 0 if self._disk and self._disk.problem else self.own_settings.log_bytes
-        self._tell_members(view)
-        self._steward.changed.set()
+        self._notify_members(view)
+        self._controller.changed.set()
 
-    def _tell_members(self, view: View) -> None:
+    def _notify_members(self, view: View) -> None:
         generations = {node: it.incarnation[0] for node, it in view.members.items() if it.status not in _GONE}
         self._host.on_members(generations, frozenset(view.members) if self._is_new else None)
 
@@ -357,28 +379,28 @@ class PartitionsPart(LogsPart[LedPartition]):
         kernel = self.kernel
         await asyncio.sleep(kernel.started_at + 2 * kernel.settings.links.redial_max_s - self._loop.time())
         self._is_new = False
-        self._tell_members(kernel.view())
+        self._notify_members(kernel.view())
 
     # -- messages
 
-    def _pass(self, node: str, message: TenantAsks | TenantAnswers) -> None:
+    def _send_batch(self, node: str, message: TenantRequests | TenantReplies) -> None:
         """Send a batched message. One for this node is handled at once: the batcher has already deferred it."""
         (self._on_message if node == self._node else self._send)(node, message)
 
     def _on_message(self, sender: str, message: msgspec.Struct) -> None:
-        if isinstance(message, TenantAsks):
-            for ask in message.asks:
-                self._host.on_ask(sender, ask)
-        elif isinstance(message, TenantAnswers):
+        if isinstance(message, TenantRequests):
+            for tenant_request in message.asks:
+                self._host.on_request(sender, tenant_request)
+        elif isinstance(message, TenantReplies):
             for number, result in message.answers:
-                self._asks.on_answer(sender, number, result, result if isinstance(result, dict) else None)
+                self._tenant_requests.on_reply(sender, number, result, result if isinstance(result, dict) else None)
         else:
-            if isinstance(message, LeaderAnswer):  # it may be the reply to a renewal
-                self._asks.on_answer(sender, message.number, message.body, message.error)
+            if isinstance(message, LeaderReply):  # it may be the reply to a renewal
+                self._tenant_requests.on_reply(sender, message.number, message.body, message.error)
             super()._on_message(sender, message)
 
-    def _on_copy_message(self, holder: CopyHolder[LedPartition], message: CopyMessage) -> None:
-        self._snapshots.on_message(holder, message)
+    def _on_replica_message(self, driver: ReplicaDriver[PartitionLeader], message: ReplicaMessage) -> None:
+        self._snapshots.on_message(driver, message)
 
     def _on_request(self, sender: str, request: LeaderRequest) -> None:
         self._spawn(self._reply(sender, request))
@@ -386,29 +408,29 @@ class PartitionsPart(LogsPart[LedPartition]):
     async def _reply(self, sender: str, request: LeaderRequest) -> None:
         with contextlib.suppress(msgspec.DecodeError):
             try:
-                body = msgspec.Raw(msgspec.msgpack.encode(await self._answer_copy(sender, request)))
+                body = msgspec.Raw(msgspec.msgpack.encode(await self._handle_leader_request(sender, request)))
             except Error as error:
-                self._send(sender, LeaderAnswer(request.number, NIL, to_wire(error, node=self._node)))
+                self._send(sender, LeaderReply(request.number, NIL, to_wire(error, node=self._node)))
             else:
-                self._send(sender, LeaderAnswer(request.number, body))
+                self._send(sender, LeaderReply(request.number, body))
 
-    async def _answer_copy(self, sender: str, request: LeaderRequest) -> Any:
+    async def _handle_leader_request(self, sender: str, request: LeaderRequest) -> Any:
         """Handle the leader requests `info`, `fingerprint` and `page`.
 
         The leader need not be ready, because its first commit may need a follower that is still fetching pages.
         """
-        holder = self._holder
-        if holder is None or (led := holder.led.get(request.stream)) is None:
+        driver = self._driver
+        if driver is None or (leader := driver.leaders.get(request.stream)) is None:
             raise NotLeader(f"this node does not lead partition {request.stream}")
-        uid, run = led.copy.row.uid, holder.disk.run
+        uid, run = leader.replica.metadata.uid, driver.disk.run
         if request.request == "info":
-            return {"behind": {self.name_of(copy): count for copy, count in led.copy.behind().items()}}
+            return {"behind": {self.name_of(replica): count for replica, count in leader.replica.behind().items()}}
         if request.request == "fingerprint" and self._is_trusted(sender):
             return await run(self._store.fingerprint, uid, msgspec.msgpack.decode(request.body, type=int))
         if request.request == "page" and self._is_trusted(sender):
             wanted = msgspec.msgpack.decode(request.body, type=ReadRowPage)
             rows = await run(self._store.page, uid, wanted.start)
-            if (wanted.uid, wanted.epoch) == (uid, led.epoch) and not led.ended:
+            if (wanted.uid, wanted.epoch) == (uid, leader.epoch) and not leader.ended:
                 return rows
             raise Unreachable(f"partition {request.stream} has a new leader")
         raise NotFound(f"the leader of partition {request.stream} has no request {request.request[:100]!r}")

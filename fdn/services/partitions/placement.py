@@ -5,54 +5,56 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from fdn.services.log.placement import COPIES_DEFAULT, CopyHealth, is_majority
-from fdn.services.log.records import StreamPolicy, StreamRow, node_of
+from fdn.services.log.placement import REPLICAS_DEFAULT, ReplicaHealth, is_majority
+from fdn.services.log.records import LogMetadata, StreamPolicy, node_of
 from fdn.services.partitions.store import is_volatile
 
-__all__ = ("adjusted_health", "first_row", "is_wrecked", "next_hand_over")
+__all__ = ("adjusted_health", "has_lost_volatile_majority", "initial_metadata", "next_leader_transfer")
 
 
-def first_row(former: StreamRow, uid: str, stores: Collection[str], copies: int) -> StreamRow:
+def initial_metadata(former: LogMetadata, uid: str, stores: Collection[str], replica_count: int) -> LogMetadata:
     """Return the metadata of a new, empty partition. Leaders are assigned to the stores round-robin."""
     ring, first = sorted(stores), int(former.name)
-    chosen = tuple(ring[(first + step) % len(ring)] for step in range(min(len(ring), copies or COPIES_DEFAULT)))
-    policy = StreamPolicy(copies=copies)
-    return StreamRow(former.name, uid, former.version + 1, policy, former.epoch + 1, copies=chosen, heir=chosen[0])
+    chosen = tuple(
+        ring[(first + step) % len(ring)] for step in range(min(len(ring), replica_count or REPLICAS_DEFAULT))
+    )
+    policy = StreamPolicy(copies=replica_count)
+    return LogMetadata(former.name, uid, former.version + 1, policy, former.epoch + 1, copies=chosen, heir=chosen[0])
 
 
 def adjusted_health(
-    health: CopyHealth, rows: Sequence[StreamRow], dead: Collection[str], visitors: Collection[str] = ()
-) -> CopyHealth:
+    health: ReplicaHealth, records: Sequence[LogMetadata], dead: Collection[str], visitors: Collection[str] = ()
+) -> ReplicaHealth:
     """Return the health for partitions, given the ids of the dead nodes and of the visitors.
 
     A store in memory retires as soon as a disk can replace it. A visitor's store takes no replica, and retires as soon
     as any store can replace it. A dead replica is lost at once if it cannot return. So is one of only two replicas,
     because nothing commits while it is listed.
     """
-    listed = {copy for row in rows for copy in row.copies}
-    in_pairs = {copy for row in rows if len(row.copies) == 2 for copy in row.copies}
-    gone = {copy for copy in listed if node_of(copy) in dead and (copy in in_pairs or is_volatile(copy))}
+    listed = {replica for metadata in records for replica in metadata.copies}
+    in_pairs = {replica for metadata in records if len(metadata.copies) == 2 for replica in metadata.copies}
+    gone = {replica for replica in listed if node_of(replica) in dead and (replica in in_pairs or is_volatile(replica))}
     has_disks = not all(map(is_volatile, health.fit | listed))
     replaced = frozenset(filter(is_volatile, health.up)) if has_disks else frozenset()
-    visiting = frozenset(copy for copy in health.up if node_of(copy) in visitors)
+    visiting = frozenset(replica for replica in health.up if node_of(replica) in visitors)
     fit = health.fit - replaced - visiting
     if fit:
         replaced |= visiting
     return replace(health, fit=fit, lost=health.lost | gone | replaced, retiring=health.retiring | replaced)
 
 
-def is_wrecked(row: StreamRow, dead: Collection[str]) -> bool:
+def has_lost_volatile_majority(metadata: LogMetadata, dead: Collection[str]) -> bool:
     """Return whether a partition in memory has lost its majority, which no restart can bring back."""
-    living = [copy for copy in row.copies if node_of(copy) not in dead]
-    return bool(row.uid) and all(map(is_volatile, row.copies)) and not is_majority(living, row.copies)
+    living = [replica for replica in metadata.copies if node_of(replica) not in dead]
+    return bool(metadata.uid) and all(map(is_volatile, metadata.copies)) and not is_majority(living, metadata.copies)
 
 
-def next_hand_over(rows: Sequence[StreamRow], stores: Collection[str]) -> tuple[StreamRow, str] | None:
+def next_leader_transfer(records: Sequence[LogMetadata], stores: Collection[str]) -> tuple[LogMetadata, str] | None:
     """Return a partition of the busiest leader, and the store that should lead it. One partition moves at a time."""
-    if not stores or any(row.heir or row.moving_to or not row.leader for row in rows):
+    if not stores or any(metadata.heir or metadata.moving_to or not metadata.leader for metadata in records):
         return None
-    loads = collections.Counter(row.leader for row in rows)
+    loads = collections.Counter(metadata.leader for metadata in records)
     busiest = max(loads, key=lambda store: (loads[store], store))
-    moves = [(row, store) for row in rows if row.leader == busiest for store in sorted(stores)]
-    row, heir = min(moves, key=lambda move: (loads[move[1]], move[1] not in move[0].copies))
-    return (row, heir) if loads[busiest] - loads[heir] > 1 else None
+    moves = [(metadata, store) for metadata in records if metadata.leader == busiest for store in sorted(stores)]
+    metadata, successor = min(moves, key=lambda move: (loads[move[1]], move[1] not in move[0].copies))
+    return (metadata, successor) if loads[busiest] - loads[successor] > 1 else None

@@ -5,9 +5,9 @@ from typing import Final
 import msgspec
 
 from fdn.parts import ADMIN, MEMBERS, Permission
-from fdn.port import Request, request
-from fdn.services.log.records import StreamRow
+from fdn.services.log.records import LogMetadata
 from fdn.services.partitions.tenant import PARTITIONS
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
     "NAMES",
@@ -15,7 +15,7 @@ __all__ = (
     "CreatePartitions",
     "ListPartitions",
     "PartitionInfo",
-    "ReadPartitionRows",
+    "ReadPartitionCatalog",
     "RecoverPartitions",
 )
 
@@ -68,7 +68,7 @@ class AwaitPartitions(Request[str]):
 
 
 @request("fdn.partition.rows", MEMBERS, "read")
-class ReadPartitionRows(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
+class ReadPartitionCatalog(Request[tuple[int, list[LogMetadata], dict[str, tuple[str, ...]]]]):
     """Requests a member's catalog serial, and the partitions' metadata records that follow `after`."""
 
     after: str

@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from fdn.errors import Error
-from fdn.services.log.holder import CopyHolder
-from fdn.services.log.messages import CopyMessage, Replicate
-from fdn.services.log.replication import StreamCopy
-from fdn.services.partitions.led import LedPartition
+from fdn.services.log.messages import ReplicaMessage, Replicate
+from fdn.services.log.replica_driver import ReplicaDriver
+from fdn.services.log.replication import LogReplica
 from fdn.services.partitions.messages import ReadRowPage
+from fdn.services.partitions.partition_leader import PartitionLeader
 from fdn.services.partitions.store import CheckedRow, PartitionStore
 
 __all__ = ("RowPageReceiver",)
@@ -36,42 +36,42 @@ class RowPageReceiver:
     def __init__(
         self,
         store: PartitionStore,
-        ask_leader: Callable[[str, str, Any, Any, float], Awaitable[Any]],
+        request_leader: Callable[[str, str, Any, Any, float], Awaitable[Any]],
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
     ) -> None:
         self._store = store
-        self._ask_leader = ask_leader
+        self._request_leader = request_leader
         self._spawn = spawn
         self._running: set[str] = set()
         self.pages = 0
 
-    def on_message(self, holder: CopyHolder[LedPartition], message: CopyMessage) -> None:
+    def on_message(self, driver: ReplicaDriver[PartitionLeader], message: ReplicaMessage) -> None:
         """Pass a message on, after the rows of its base have arrived."""
         if not isinstance(message, Replicate) or message.base is None or not message.base.header.index:
-            holder.on_message(message)
+            driver.on_message(message)
             return
-        copy = holder.copies.get(message.stream)
+        replica = driver.replicas.get(message.stream)
         # An unsynced write may still have to install the previous transfer's pages.
-        if copy is not None and copy.synced == copy.last and message.stream not in self._running:
+        if replica is not None and replica.synced == replica.last and message.stream not in self._running:
             self._running.add(message.stream)
-            self._spawn(self._receive(holder, copy, message))
+            self._spawn(self._receive(driver, replica, message))
 
-    async def _receive(self, holder: CopyHolder[LedPartition], copy: StreamCopy, message: Replicate) -> None:
+    async def _receive(self, driver: ReplicaDriver[PartitionLeader], replica: LogReplica, message: Replicate) -> None:
         """Stage all pages of the leader's table, then pass the held message to the replica."""
-        name, start, is_whole = message.stream, "", False
+        name, start, is_complete = message.stream, "", False
         try:
-            while copy is holder.copies.get(name) and copy.row.epoch == message.epoch:
-                if is_whole:
-                    holder.on_message(message)
+            while replica is driver.replicas.get(name) and replica.metadata.epoch == message.epoch:
+                if is_complete:
+                    driver.on_message(message)
                     break
                 wanted = ReadRowPage(message.uid, message.epoch, start)
-                rows = await self._ask_leader(name, "page", wanted, list[CheckedRow], _PAGE_S)
-                await holder.disk.run(self._store.stage, message.uid, rows, not start)
+                rows = await self._request_leader(name, "page", wanted, list[CheckedRow], _PAGE_S)
+                await driver.disk.run(self._store.stage, message.uid, rows, not start)
                 self.pages += 1
-                start, is_whole = rows[-1][0] + "\0" if rows else "", not rows
+                start, is_complete = rows[-1][0] + "\0" if rows else "", not rows
         except Error as error:  # the leader sends its base again
             _log.info("the transfer of partition %s has failed, and begins again: %s", name, error)
-        if copy.synced == copy.last:  # the replica has not installed the base
+        if replica.synced == replica.last:  # the replica has not installed the base
             with contextlib.suppress(Error):
-                await holder.disk.run(self._store.unstage, message.uid)
+                await driver.disk.run(self._store.unstage, message.uid)
         self._running.remove(name)

@@ -22,7 +22,7 @@ from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
 from fdn.errors import BadRequest, Corrupt, Unreachable
 from fdn.services.log.checksums import LogRecord
 from fdn.services.log.incidents import counted
-from fdn.services.log.records import EventBatch, LogBase, StreamRow
+from fdn.services.log.records import EventBatch, LogBase, LogMetadata
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
 from fdn.services.partitions.lost_work import lost_work
@@ -66,12 +66,12 @@ class PartitionStore(StreamStore):
         self.log_bytes = log_bytes
         self.reading = threading.Lock()
         self._reader: sqlite3.Connection | None = None
-        self._turn = threading.Lock()  # a store in memory has only one connection
+        self._connection_lock = threading.Lock()  # a store in memory has only one connection
         self._reads: dict[str, int] = {}  # the lowest index after which a follower has read since the last sweep
         self._needed: dict[str, tuple[int, float]] = {}  # such an index, and the wall time at which it expires
         self._unverified: list[tuple[str, str]] = []  # uid and key
 
-    def open(self, new_id: str) -> tuple[int, list[StreamRow]]:
+    def open(self, new_id: str) -> tuple[int, list[LogMetadata]]:
         found = super().open(_VOLATILE + new_id[1:] if self.path == IN_MEMORY else new_id)
         self._reader = self._db if self.path == IN_MEMORY else open_reader(self.path)
         with contextlib.suppress(sqlite3.OperationalError):  # a full disk can still be read
@@ -87,8 +87,8 @@ class PartitionStore(StreamStore):
     def reader(self, uid: str, fail: Callable[[Exception], NoReturn]) -> "RowReader":
         """Return the reader of a log's rows, for the user's loop. `fail` gets the errors of the disk."""
         assert self._reader is not None
-        turn = self._turn if self.path == IN_MEMORY else self.reading
-        return RowReader(self._reader, self._find(uid)[0], turn, fail)
+        lock = self._connection_lock if self.path == IN_MEMORY else self.reading
+        return RowReader(self._reader, self._find(uid)[0], lock, fail)
 
     def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes | None]]:  # type: ignore[override]
         """Return the headers of the last folded batch and the last batch, and the changes between them."""
@@ -114,12 +114,12 @@ class PartitionStore(StreamStore):
             Unreachable: The log, and with it the earlier pages, has been removed meanwhile.
         """
         table = f"incoming_{self._find(uid)[0].slot}"
-        has_pages = self._number(f"SELECT count(*) FROM sqlite_master WHERE name = '{table}'")
+        has_pages = self._query_int(f"SELECT count(*) FROM sqlite_master WHERE name = '{table}'")
         if uid not in self._logs or not (is_first or has_pages):
             raise Unreachable("this node's copy was removed during the transfer")
         with self._transaction():
             if is_first:
-                self._renew(table)
+                self._recreate_table(table)
             self._put(table, rows)
 
     def unstage(self, uid: str) -> None:
@@ -147,22 +147,22 @@ class PartitionStore(StreamStore):
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[None]:
-        with self._turn, super()._transaction():
+        with self._connection_lock, super()._transaction():
             yield
 
     def _set_log(self, log: LogRecord) -> None:
         if log.uid not in self._logs:
-            self._renew(f"rows_{log.slot}")
+            self._recreate_table(f"rows_{log.slot}")
         super()._set_log(log)
 
-    def _write_row(self, row: StreamRow) -> None:
-        if self.me not in row.holders and row.uid in self._logs:
-            self._db.execute(f"DROP TABLE IF EXISTS incoming_{self._logs[row.uid].slot}")
-        super()._write_row(row)
+    def _write_metadata(self, metadata: LogMetadata) -> None:
+        if self.me not in metadata.all_replicas and metadata.uid in self._logs:
+            self._db.execute(f"DROP TABLE IF EXISTS incoming_{self._logs[metadata.uid].slot}")
+        super()._write_metadata(metadata)
 
-    def _cleared(self, log: LogRecord) -> LogRecord:
-        self._renew(f"rows_{log.slot}")
-        return super()._cleared(log)
+    def _clear(self, log: LogRecord) -> LogRecord:
+        self._recreate_table(f"rows_{log.slot}")
+        return super()._clear(log)
 
     def _write_log(self, write: LogWrite) -> None:
         super()._write_log(write)
@@ -170,7 +170,7 @@ class PartitionStore(StreamStore):
             self._db.execute(f"DROP TABLE rows_{log.slot}")
             self._db.execute(f"ALTER TABLE incoming_{log.slot} RENAME TO rows_{log.slot}")
 
-    def _discarded(self, log: LogRecord, after: int, last: int) -> tuple[str, Iterable[Mapping[str, Any]]]:
+    def _describe_discarded(self, log: LogRecord, after: int, last: int) -> tuple[str, Iterable[Mapping[str, Any]]]:
         is_trimmed = after < log.base.index  # any row of the table may then have changed
         changes = self._changes(replace(log, applied=log.applied if is_trimmed else after), last)[0]
 
@@ -190,15 +190,15 @@ class PartitionStore(StreamStore):
             summary += ", of which some may be unchanged"
         return summary, itertools.chain(work, ({"key": key, "value": value} for key, value in rows()))
 
-    def _renew(self, table: str) -> None:
+    def _recreate_table(self, table: str) -> None:
         self._db.execute(f"DROP TABLE IF EXISTS {table}")
         self._db.execute(f"CREATE TABLE {table} {_COLUMNS}")
 
     def _put(self, table: str, rows: Sequence[CheckedRow]) -> None:
         for start in range(0, len(rows), _STATEMENT_ROWS):
             some = rows[start : start + _STATEMENT_ROWS]
-            places = ",".join(["(?,?,?)"] * len(some))
-            self._db.execute(f"REPLACE INTO {table} VALUES {places}", [*itertools.chain.from_iterable(some)])
+            placeholders = ",".join(["(?,?,?)"] * len(some))
+            self._db.execute(f"REPLACE INTO {table} VALUES {placeholders}", [*itertools.chain.from_iterable(some)])
 
     def _fold(self, log: LogRecord, applied: int, changes: Mapping[str, bytes | None]) -> LogRecord:
         table, ordered = f"rows_{log.slot}", sorted(changes.items())
@@ -209,17 +209,17 @@ class PartitionStore(StreamStore):
         self._put(table, [(key, _crc(key, value), value) for key, value in ordered if value is not None])
         return replace(log, applied=applied)
 
-    def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
+    def _sweep(self, metadata: LogMetadata, commit: int, wall: float) -> tuple[EventBatch, float]:
         """Fold and trim a log. Returns the header of the last folded batch, and the time of the next sweep."""
-        (log, last), table = self._find(row.uid, commit), self._batches
+        (log, last), table = self._find(metadata.uid, commit), self._batches
         old, tip = log, table.header(log, last)
         while log.applied < tip.index:
             index = self._last_within(log, tip, table.header(log, log.applied).total_bytes + _FOLD_BYTES).index
             index = max(index, log.applied + 1)
             log = self._fold(log, index, self._changes(log, index)[0])
-        if row.uid in self._reads:
-            self._needed[row.uid] = self._reads.pop(row.uid), wall + _NEEDED_S
-        needed, due_at = self._needed.get(row.uid, (0, 0.0))
+        if metadata.uid in self._reads:
+            self._needed[metadata.uid] = self._reads.pop(metadata.uid), wall + _NEEDED_S
+        needed, due_at = self._needed.get(metadata.uid, (0, 0.0))
         size = tip.total_bytes - self.log_bytes
         if due_at > wall:
             size = min(size, max(table.header(log, min(needed, last)).total_bytes, size - _NEEDED_BYTES_MAX))
@@ -252,11 +252,11 @@ class RowReader:
     """The `StoredRows` of one log. It verifies each row that it returns."""
 
     def __init__(
-        self, database: sqlite3.Connection, log: LogRecord, turn: threading.Lock, fail: Callable[[Exception], NoReturn]
+        self, database: sqlite3.Connection, log: LogRecord, lock: threading.Lock, fail: Callable[[Exception], NoReturn]
     ) -> None:
         self._db = database
         self._log = log
-        self._turn = turn
+        self._lock = lock
         self._fail = fail
         select = f"SELECT key, crc, value FROM rows_{log.slot} WHERE key"
         self._get = f"{select} = ?"
@@ -273,7 +273,7 @@ class RowReader:
 
     def _read(self, query: str, values: tuple[str | int, ...]) -> list[tuple[str, bytes]]:
         try:
-            with self._turn:
+            with self._lock:
                 rows = self._db.execute(query, values).fetchall()
             return [(key, _verified(self._log, key, crc, value)) for key, crc, value in rows]
         except UnicodeEncodeError as error:

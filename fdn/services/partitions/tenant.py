@@ -12,22 +12,22 @@ from typing import Final, Protocol
 import msgspec
 
 from fdn.errors import Error
-from fdn.services.log.orders import OrderAnswers
+from fdn.services.log.reply_cache import LogReplyCache
 
-__all__ = ("ORDERS", "PARTITIONS", "OutboxEntry", "Table", "Tenant", "in_steps", "partition_of")
+__all__ = ("PARTITIONS", "REPLY_CACHE_PREFIX", "OutboxEntry", "Table", "Tenant", "partition_of", "scan_in_pages")
 
 PARTITIONS: Final = 8
 # the key prefix of a tenant's cached replies; an earlier release reads it as a task without a name
-ORDERS: Final = "order/\x01"
-_STEP_ROWS: Final = 32
+REPLY_CACHE_PREFIX: Final = "order/\x01"
+_PAGE_ROWS: Final = 32
 
 
-def in_steps(
+def scan_in_pages(
     scan: Callable[[str, str, int], list[tuple[str, bytes]]], start: str, end: str, limit: int
 ) -> Iterator[tuple[str, bytes]]:
     """Yield the first `limit` rows of a range, and hold only a few at a time: a row may have half a megabyte."""
     while limit > 0 and start < end:
-        count = min(limit, _STEP_ROWS)
+        count = min(limit, _PAGE_ROWS)
         rows = scan(start, end, count)
         yield from rows
         if len(rows) < count:
@@ -74,7 +74,7 @@ class Table(Protocol):
         """The error to raise for new work while disks are full or far behind. `write` still works."""
 
     @property
-    def orders(self) -> OrderAnswers:
+    def reply_cache(self) -> LogReplyCache:
         """The cached replies to the tenant's latest idempotent requests. The first use loads them."""
 
     def get(self, key: str) -> bytes | None:
@@ -97,7 +97,7 @@ class Table(Protocol):
 class Tenant(Protocol):
     """A tenant's logic for one partition, on that partition's leader."""
 
-    def answer(self, sender: str, request: bytes) -> Awaitable[bytes]:
+    def handle_request(self, sender: str, request: bytes) -> Awaitable[bytes]:
         """Handle a request of the node `sender`, which may retry it. The end of the leadership cancels the result."""
 
     def on_members(self, alive: frozenset[str]) -> None:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.core import ParameterSource
 
-from fdn.cli.completing import complete_members
+from fdn.cli.completers import complete_members
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected, find_member, member_client, versioned_members
+from fdn.cli.connection import connected, find_member, member_client, send_request, versioned_members
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
@@ -46,10 +46,10 @@ def command(invocation: Invocation, /, yes: bool, cancel: bool, node: str) -> No
     limit_s = invocation.timeout_s if has_timeout or invocation.timeout_s != Invocation().timeout_s else math.inf
     with connected(invocation) as client:
         member = find_member(versioned_members(client), node)
-        _check(member)
+        _check_can_retire(member)
         name, began_at = member["name"], time.monotonic()
         if cancel:
-            status = _ask(client, member, "cancel")
+            status = _send_action(client, member, "cancel")
             if status["state"] in ("retiring", "retired"):
                 raise Conflict(f"node {name} has drained already", hint="restart the node to use it again")
         else:
@@ -60,7 +60,7 @@ def command(invocation: Invocation, /, yes: bool, cancel: bool, node: str) -> No
     invocation.emit(result | {"seconds": round(time.monotonic() - began_at, 1)})
 
 
-def _check(member: dict[str, Any]) -> None:
+def _check_can_retire(member: dict[str, Any]) -> None:
     if member["status"] in ("dead", "left"):
         raise Conflict(
             f"node {member['name']} is not running: its status is {member['status']}",
@@ -74,22 +74,22 @@ def _check(member: dict[str, Any]) -> None:
 
 def _retire(client: "Client", member: dict[str, Any], limit_s: float) -> dict[str, Any]:
     """Start the retirement, and poll until it has ended. Cancel it on Ctrl-C or after `limit_s`."""
-    name, told, ends_at = member["name"], "", time.monotonic() + limit_s
+    name, reported, ends_at = member["name"], "", time.monotonic() + limit_s
     try:
-        status = _ask(client, member, "start")
+        status = _send_action(client, member, "start")
         while status["state"] == "retiring":
-            if (line := _progress(status)) not in ("", told):
-                note(f"{name}: {(told := line)}")
+            if (line := _progress(status)) not in ("", reported):
+                note(f"{name}: {(reported := line)}")
             if time.monotonic() > ends_at:
                 raise DeadlineExceeded(
                     f"node {name} has not retired within {limit_s:g} s: {line or 'it drains'}",
                     hint="keep the machine, and run the command again with a longer --timeout",
                 )
             time.sleep(_POLL_S)
-            status = _ask(client, member, "status")
+            status = _send_action(client, member, "status")
     except (KeyboardInterrupt, DeadlineExceeded):
         with contextlib.suppress(Error):
-            is_serving = _ask(client, member, "cancel")["state"] == "serving"
+            is_serving = _send_action(client, member, "cancel")["state"] == "serving"
             note(f"the retirement is called off: {name} keeps serving" if is_serving else f"{name} has drained already")
         raise
     if status["state"] == "failed":
@@ -108,17 +108,17 @@ def _progress(status: dict[str, Any]) -> str:
     return f"moving {', '.join(shown)}{more}" if shown else ""
 
 
-def _ask(client: "Client", member: dict[str, Any], action: str, attempts: int = _ATTEMPTS) -> dict[str, Any]:
+def _send_action(client: "Client", member: dict[str, Any], action: str, attempts: int = _ATTEMPTS) -> dict[str, Any]:
     """Send one `fdn.node.retire` action, with retries.
 
     Each attempt opens a new connection, because a node that drains disconnects its clients.
     """
     try:
         with member_client(client, member) as own:
-            status: dict[str, Any] = ask(own, "fdn.node.retire", {"action": action})
+            status: dict[str, Any] = send_request(own, "fdn.node.retire", {"action": action})
     except (Unreachable, DeadlineExceeded):
         if attempts == 1:
             raise
         time.sleep(_POLL_S)
-        return _ask(client, member, action, attempts - 1)
+        return _send_action(client, member, action, attempts - 1)
     return status

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
-from fdn.background import start_task, stop_task
 from fdn.errors import Conflict, DeadlineExceeded, Error, to_wire
 from fdn.parts import PartOf
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.parts.hand_over import PendingMove, RetireReport
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import start_task, stop_task
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("RetirementPart", "RetirementStatus")
 
@@ -34,7 +34,7 @@ _BLOCKED_S: Final = 10.0
 _LISTED_MAX: Final = 100  # pending moves in one reply
 
 
-class _Request(msgspec.Struct, forbid_unknown_fields=True):
+class _RetireRequest(msgspec.Struct, forbid_unknown_fields=True):
     action: Literal["start", "status", "cancel", "risks"] = "status"
 
 
@@ -61,20 +61,20 @@ class RetirementPart(Part):
     async def close(self) -> None:
         await stop_task(self._task)
 
-    async def answer(self, name: str, payload: Any) -> Any:
-        action = read(payload or {}, _Request).action
-        return await run_there(self.kernel.loop, self._answer(action))
+    async def handle_request(self, name: str, payload: Any) -> Any:
+        action = read(payload or {}, _RetireRequest).action
+        return await run_there(self.kernel.loop, self._handle_action(action))
 
     async def retire(
         self, timeout_s: float | None, progress: Callable[[Sequence[PendingMove]], object] | None
     ) -> RetireReport:
         """Begin a retirement, or join the running one, and wait for its end. See `fdn.Node.retire`."""
         task, loop = self._begin(), self.kernel.loop
-        began_at, told = loop.time(), self._pending[:0]
+        began_at, reported = loop.time(), self._pending[:0]
         try:
             while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
-                if progress is not None and told != self._pending:
-                    progress(told := self._pending)
+                if progress is not None and reported != self._pending:
+                    progress(reported := self._pending)
                 if timeout_s is not None and loop.time() - began_at > timeout_s:
                     raise DeadlineExceeded(
                         f"node {self.kernel.identity.name} has not retired within {timeout_s:g} s: "
@@ -82,17 +82,17 @@ class RetirementPart(Part):
                         hint="keep the machine, and retire it again with a longer timeout",
                     )
         finally:
-            await self._call_off()
+            await self._cancel()
         if task.cancelled():
             raise Conflict("the retirement was called off, or the node has stopped", hint="keep the node's data_dir")
         return task.result()
 
-    async def _answer(self, action: str) -> RetirementStatus | Sequence[str]:
+    async def _handle_action(self, action: str) -> RetirementStatus | Sequence[str]:
         if action == "risks":
             risks: Sequence[str] = await self.kernel.parts.risks_of_stop()
             return risks
         if action == "cancel":
-            await self._call_off()
+            await self._cancel()
         task = self._begin() if action == "start" else self._task
         if task is None or task.cancelled():
             return RetirementStatus("serving")
@@ -111,7 +111,7 @@ class RetirementPart(Part):
             task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         return task
 
-    async def _call_off(self) -> None:
+    async def _cancel(self) -> None:
         if self._task is not None and not self._is_draining and self._task.cancel():
             await asyncio.wait([self._task])
 
@@ -122,7 +122,7 @@ class RetirementPart(Part):
             # Detect members that have just died, so that none is chosen as a successor.
             await self.ask_all("fdn.node.ping", timeout_s=_BLOCKED_S)
             await kernel.host.call(lambda: kernel.consensus.retire(True))
-            self._note(f"{name} retires")
+            self._journal(f"{name} retires")
             await self._hand_over()
             self._is_draining = True
             await kernel.node.drain()
@@ -131,9 +131,9 @@ class RetirementPart(Part):
             self._pending = ()
             if not self._is_draining:
                 kernel.host.post(kernel.consensus.retire, False)
-            self._note(f"{name} does not retire", str(error) or "the retirement was called off")
+            self._journal(f"{name} does not retire", str(error) or "the retirement was called off")
             raise
-        self._note(f"{name} has retired, and can be stopped")
+        self._journal(f"{name} has retired, and can be stopped")
         return RetireReport(name, tuple(self._seen), round(kernel.loop.time() - began_at, 3))
 
     async def _hand_over(self) -> None:
@@ -160,7 +160,7 @@ class RetirementPart(Part):
                 await asyncio.sleep(_POLL_S)
             self._pending = ()
 
-    def _note(self, text: str, cause: str = "") -> None:
+    def _journal(self, text: str, cause: str = "") -> None:
         _log.info("%s%s", text, cause and f": {cause}")
         self.kernel.journal.write("member", self.kernel.identity.name, text, cause=cause)
 

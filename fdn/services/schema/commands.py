@@ -7,21 +7,23 @@ from typing import Any
 
 import click
 
+from fdn.cli.cluster_queries import request_cluster_typed
 from fdn.cli.connection import connected, member_client, members_of
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.gathered import ask_members
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note, printable
 from fdn.errors import Error
-from fdn.runtime.membership.view import rank
+from fdn.runtime.membership.view import version_key
 from fdn.services.schema.requests import DescribeCluster
 
 __all__ = ("command",)
 
 
 @examples(
-    "fdn schema", "fdn schema shop:app --format typescript --out api.ts", "fdn schema --format python --out stubs.py"
+    "fdn schema",
+    "fdn schema shop:app --format typescript --out api.ts",
+    "fdn schema --format python --out stubs.py",
 )
 @click.command("schema")
 @target_options
@@ -44,11 +46,11 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], form: str, out: Pa
     """
     if invocation.is_json and form != "json":
         raise click.UsageError(f"--json contradicts --format {form}")
-    from fdn.services.schema.document import published
-    from fdn.services.schema.stubs import to_python
+    from fdn.services.schema.python_stubs import to_python
+    from fdn.services.schema.signature_document import published
     from fdn.services.schema.typescript import to_typescript
 
-    document, doubts = (_of_apps(apps), []) if apps else _of_cluster(invocation)
+    document, warnings = (_of_apps(apps), []) if apps else _of_cluster(invocation)
     write = {"typescript": to_typescript, "python": to_python}.get(form)
     text = write(document) if write else json.dumps(published(document), indent=2) + "\n"
     if out is None:
@@ -58,15 +60,15 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], form: str, out: Pa
             out.write_text(text, encoding="utf-8")
         except OSError as error:
             raise click.FileError(str(out), error.strerror) from None
-    for doubt in doubts:
-        note(printable(f"note: {doubt}"))
-    return ExitCode.DEGRADED if doubts else ExitCode.OK
+    for warning in warnings:
+        note(printable(f"note: {warning}"))
+    return ExitCode.DEGRADED if warnings else ExitCode.OK
 
 
 def _of_apps(names: tuple[str, ...]) -> dict[str, Any]:
     import fdn.sync
-    from fdn.hosting.loading import load_app
-    from fdn.services.schema.document import describe_apps
+    from fdn.hosting.app_loader import load_app
+    from fdn.services.schema.signature_document import describe_apps
 
     return describe_apps([load_app(name) for name in names], dict.fromkeys((fdn.Node, fdn.sync.Node)))
 
@@ -74,15 +76,15 @@ def _of_apps(names: tuple[str, ...]) -> dict[str, Any]:
 def _of_cluster(invocation: Invocation) -> tuple[dict[str, Any], list[str]]:
     """Return the cluster's document, and a warning for each missing member and each conflicting signature."""
     with connected(invocation) as client:
-        found = ask_members(client, DescribeCluster())
+        found = request_cluster_typed(client, DescribeCluster())
         # A node of 0.3.0 mistakes another version's description for different code, so ask the newest node again.
         if found.mixed:
             with contextlib.suppress(Error):
                 living = [it for it in members_of(client) if it["status"] == "alive" or it["me"]]
-                newest = max(living, key=lambda it: (rank(it["version"]), it["me"]))
+                newest = max(living, key=lambda it: (version_key(it["version"]), it["me"]))
                 if not newest["me"]:
                     with member_client(client, newest) as own:
-                        found = ask_members(own, DescribeCluster())
-    doubts = [f"no answer from {name} ({why}), so its signatures are missing" for name, why in found.missing.items()]
-    doubts += [f"the members differ in {name}; this is the youngest member's signature" for name in found.mixed]
-    return found.document, doubts
+                        found = request_cluster_typed(own, DescribeCluster())
+    warnings = [f"no answer from {name} ({why}), so its signatures are missing" for name, why in found.missing.items()]
+    warnings += [f"the members differ in {name}; this is the youngest member's signature" for name in found.mixed]
+    return found.document, warnings

@@ -1,6 +1,6 @@
 """Converts Python annotations to JSON Schema, and follows and renames references to `$defs`.
 
-`fdn.services.schema.forms` defines the schemas of scalars, and fdn's extra keywords.
+`fdn.services.schema.scalar_schemas` defines the schemas of scalars, and fdn's extra keywords.
 """
 
 import inspect
@@ -12,29 +12,29 @@ from typing import Any, Final
 
 import msgspec.inspect as kinds
 
-from fdn.messages.bounds import outline_of
-from fdn.messages.descriptions import Constrained, RecordType, alias_paths, describe
-from fdn.messages.models import is_model, is_path
-from fdn.services.schema import forms
-from fdn.services.schema.forms import REF, Schema
+from fdn.messages.meta_bounds import outline_of
+from fdn.messages.pydantic_models import is_model, is_path
+from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe
+from fdn.services.schema import scalar_schemas
+from fdn.services.schema.scalar_schemas import REF, Schema
 from fdn.values.arrays import is_array_type
 
-__all__ = ("REF", "Schema", "TypeDescriber", "needed", "references", "renamed", "summary_of")
+__all__ = ("REF", "Schema", "TypeDescriber", "referenced_definitions", "references", "rename_references", "summary_of")
 
 _PLAIN: Final[dict[type, Schema]] = {
     kinds.NoneType: {"type": "null"},
     kinds.BoolType: {"type": "boolean"},
-    kinds.IntType: forms.INTEGER,
+    kinds.IntType: scalar_schemas.INTEGER,
     kinds.FloatType: {"type": "number"},
     kinds.StrType: {"type": "string"},
     kinds.DateType: {"type": "string", "format": "date"},
     kinds.TimeType: {"type": "string", "format": "time"},
-    kinds.TimeDeltaType: forms.DURATION,
+    kinds.TimeDeltaType: scalar_schemas.DURATION,
     kinds.UUIDType: {"type": "string", "format": "uuid"},
     kinds.DecimalType: {
         "type": ["string", "number"],
         "format": "decimal",
-        "pattern": f"^({forms.DECIMAL_PATTERN}|-?NaN|-?Infinity)$",
+        "pattern": f"^({scalar_schemas.DECIMAL_PATTERN}|-?NaN|-?Infinity)$",
         "x-decimal": True,
     },
 }
@@ -63,19 +63,19 @@ def references(value: Any) -> set[str]:
     return {name for each in inner for name in references(each)}
 
 
-def renamed(value: Any, names: dict[str, str], prefix: str = REF) -> Any:
+def rename_references(value: Any, names: dict[str, str], prefix: str = REF) -> Any:
     """Return a copy whose references begin with `prefix`, and use the new `names`."""
     if isinstance(value, list):
-        return [renamed(it, names, prefix) for it in value]
+        return [rename_references(it, names, prefix) for it in value]
     if not isinstance(value, dict):
         return value
-    copy = {key: renamed(it, names, prefix) for key, it in value.items()}
+    copy = {key: rename_references(it, names, prefix) for key, it in value.items()}
     if name := _reference(value):
         copy["$ref"] = prefix + names.get(name, name)
     return copy
 
 
-def needed(part: Any, definitions: Mapping[str, Schema]) -> dict[str, Schema]:
+def referenced_definitions(part: Any, definitions: Mapping[str, Schema]) -> dict[str, Schema]:
     """Return the definitions that a part of a document refers to, also through other definitions."""
     found: dict[str, Schema] = {}
     wanted = references(part)
@@ -114,13 +114,13 @@ class TypeDescriber:
         """Add a schema's definitions to `definitions`, and return the schema with their new names."""
         names = {}
         for name, body in definitions.items():
-            whole = json.dumps([name, body, needed(body, definitions)], default=repr)
+            whole = json.dumps([name, body, referenced_definitions(body, definitions)], default=repr)
             if whole not in self._names:
                 self._names[whole] = self.reserve(name)
             names[name] = self._names[whole]
         for name, body in definitions.items():
-            self.definitions[names[name]] = renamed(body, names) | {"title": names[name]}
-        return dict(renamed(schema, names))
+            self.definitions[names[name]] = rename_references(body, names) | {"title": names[name]}
+        return dict(rename_references(schema, names))
 
     def reserve(self, wanted: str) -> str:
         """Add an empty definition under a free name, and return that name."""
@@ -146,31 +146,33 @@ class _SchemaWriter:
             return plain | bounds | _lengths(kind, "Length")
         match kind:
             case Constrained():
-                from fdn.services.schema.model_schemas import constraints_of
+                from fdn.services.schema.pydantic_schemas import constraints_of
 
                 return constraints_of(kind, self.schema(kind.type))
             case kinds.Metadata():
                 return self.schema(kind.type) | (kind.extra_json_schema or {})
             case kinds.BytesType() | kinds.ByteArrayType() | kinds.MemoryViewType():
-                return forms.bytes_of(kind.min_length, kind.max_length)
+                return scalar_schemas.bytes_of(kind.min_length, kind.max_length)
             case kinds.DateTimeType():
                 return {"type": "string", "format": "date-time-local" if kind.tz is False else "date-time"}
             case kinds.UnionType():
                 return {"anyOf": [self.schema(it) for it in kind.types]}
             case kinds.LiteralType():
-                return forms.choice(kind.values)
+                return scalar_schemas.choice(kind.values)
             case kinds.CollectionType():
                 return {"type": "array", "items": self.schema(kind.item_type), **_lengths(kind, "Items")}
             case kinds.TupleType():
                 return _tuple([self.schema(it) for it in kind.item_types], len(kind.item_types))
             case kinds.DictType():
-                keys = forms.keys_of(self.schema(kind.key_type), lambda it: self.describer.definitions[_reference(it)])
+                keys = scalar_schemas.keys_of(
+                    self.schema(kind.key_type), lambda it: self.describer.definitions[_reference(it)]
+                )
                 values = self.schema(kind.value_type)
                 return {"type": "object", "additionalProperties": values, **keys, **_lengths(kind, "Properties")}
             case kinds.CustomType() if outline := outline_of(kind):
                 return self.schema(outline)
             case kinds.CustomType() if is_model(kind.cls):
-                from fdn.services.schema.model_schemas import schema_of
+                from fdn.services.schema.pydantic_schemas import schema_of
 
                 model = getattr(kind.cls, "original", kind.cls)
                 return self.describer.adopt(*schema_of(model, is_result=self._is_result))
@@ -185,7 +187,7 @@ class _SchemaWriter:
         cls = kind.cls
         if cls not in self._names:
             name = self._names[cls] = self.describer.reserve(cls.__name__)  # the class may refer to itself
-            body = forms.enum_of(kind.cls) if isinstance(kind, kinds.EnumType) else self._record(kind)
+            body = scalar_schemas.enum_of(kind.cls) if isinstance(kind, kinds.EnumType) else self._record(kind)
             self.describer.definitions[name] = {"title": name, **summary_of(getattr(cls, "__origin__", cls)), **body}
         return {"$ref": REF + self._names[cls]}
 
@@ -194,7 +196,7 @@ class _SchemaWriter:
         required = [it.encode_name for it in kind.fields if it.required]
         is_closed = getattr(kind, "forbid_unknown_fields", isinstance(kind, kinds.NamedTupleType))
         if isinstance(kind, kinds.StructType) and kind.tag_field is not None:
-            fields = {kind.tag_field: {"type": forms.choice([kind.tag])["type"], "const": kind.tag}, **fields}
+            fields = {kind.tag_field: {"type": scalar_schemas.choice([kind.tag])["type"], "const": kind.tag}, **fields}
             required.insert(0, kind.tag_field)
         if isinstance(kind, kinds.NamedTupleType) or getattr(kind, "array_like", False):
             length_min = max((at for at, name in enumerate(fields, 1) if name in required), default=0)
@@ -211,8 +213,8 @@ def _lengths(kind: kinds.Type, noun: str) -> Schema:
 
 
 def _tuple(items: list[Schema], required: int, *, is_closed: bool = True) -> Schema:
-    places = {"prefixItems": items} if items else {}
-    return {"type": "array", **places, "minItems": required, **({"maxItems": len(items)} if is_closed else {})}
+    positions = {"prefixItems": items} if items else {}
+    return {"type": "array", **positions, "minItems": required, **({"maxItems": len(items)} if is_closed else {})}
 
 
 def _default(value: Any) -> Schema:

@@ -3,11 +3,11 @@
 import asyncio
 from typing import Any
 
-from fdn.background import as_future
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.parts.part import Part
-from fdn.services.schema.document import describe_apps, merge, mixed_names
+from fdn.scopes.background import as_future
 from fdn.services.schema.requests import ClusterSchema, DescribeCluster, DescribeMember
+from fdn.services.schema.signature_document import describe_apps, merge, mixed_names
 from fdn.transports.offload import offload
 
 __all__ = ("SchemaPart",)
@@ -18,7 +18,7 @@ class SchemaPart(Part):
 
     _own: "asyncio.Future[dict[str, Any]] | None" = None
 
-    @answers(DescribeMember)
+    @responds_to(DescribeMember)
     async def _member(self, request: DescribeMember) -> tuple[float, dict[str, Any]]:
         kernel = self.kernel
         if self._own is None:
@@ -26,15 +26,15 @@ class SchemaPart(Part):
         own = await asyncio.shield(self._own)  # if this request times out, the next one reuses the work
         return kernel.wall() - (kernel.loop.time() - kernel.started_at), own
 
-    @answers(DescribeCluster)
+    @responds_to(DescribeCluster)
     async def _cluster(self, request: DescribeCluster) -> ClusterSchema:
-        asked = await self.ask_all(DescribeMember(), timeout_s=request.timeout_s)
-        answered = {name: DescribeMember().read_answer(it) for name, it in asked.answers.items()}
-        documents = [document for _, document in sorted(answered.values(), key=lambda it: -it[0])]
+        result = await self.ask_all(DescribeMember(), timeout_s=request.timeout_s)
+        replies = {name: DescribeMember().read_reply(it) for name, it in result.answers.items()}
+        documents = [document for _, document in sorted(replies.values(), key=lambda it: -it[0])]
         view = self.kernel.view()
         by_version: dict[str, list[dict[str, Any]]] = {}
-        for name, (_, document) in answered.items():
+        for name, (_, document) in replies.items():
             member = view.named(name)
             by_version.setdefault(member.version if member else "", []).append(document)
-        missing = {name: str(why.reason) for name, why in asked.missing.items() if why.reason not in ("left", "dead")}
+        missing = {name: str(why.reason) for name, why in result.missing.items() if why.reason not in ("left", "dead")}
         return ClusterSchema(await offload(merge, documents), missing, await offload(mixed_names, by_version))

@@ -1,9 +1,9 @@
 """Stream administration: creates, changes, deletes and describes streams.
 
 The changes come from operators' requests, and from the streams that a node's settings or apps declare. Each stream has
-one metadata record (`StreamRow`) in the catalog, which consensus stores. A change is a function from the current record
-to the new one. After an operator's change, the node waits for the members to learn it, so that they store the stream's
-subjects.
+one metadata record (`LogMetadata`) in the catalog, which consensus stores. A change is a function from the current
+record to the new one. After an operator's change, the node waits for the members to learn it, so that they store the
+stream's subjects.
 """
 
 import asyncio
@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
-from fdn.runtime.control.responding import answers
-from fdn.services.log.placement import COPIES_DEFAULT, ranked, recovered
-from fdn.services.log.records import AppDeclaration, StreamPolicy, StreamRow
+from fdn.runtime.control.request_dispatch import responds_to
+from fdn.services.log.placement import REPLICAS_DEFAULT, ranked, with_survivors
+from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy
+from fdn.services.streams.declaration_merge import policy_of, replaced_values, with_declaration
 from fdn.services.streams.requests import (
     AwaitCatalog,
     CreateStream,
@@ -29,7 +30,6 @@ from fdn.services.streams.requests import (
     StreamInfo,
     UpdateStream,
 )
-from fdn.services.streams.sharing import policy_of, replaced_values, with_declaration
 from fdn.settings.streams import checked_stream
 from fdn.values.entropy import random_bytes
 from fdn.warnings.state import STREAM_OPTION_REPLACED
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 __all__ = ("StreamDeclarations", "no_such_stream")
 
 _log = logging.getLogger(__name__)
-_ASK_S: Final = 3.0
+_REQUEST_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 0.25
 _WARN_AFTER_S: Final = 10.0  # the other nodes of a new cluster may still be starting
 
@@ -60,7 +60,7 @@ class StreamDeclarations:
     def __init__(self, part: "StreamsPart") -> None:
         self._part = part
         self._catalog = part.catalog
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._warned: set[str] = set()
         self._refused: set[str] = set()
         self.pending = dict.fromkeys(part.kernel.settings.streams, "consensus has not answered")
@@ -71,42 +71,42 @@ class StreamDeclarations:
             name: declared.subjects
             for name, declared in self._part.kernel.settings.streams.items()
             if name in self.pending and name not in self._refused
-            if set(declared.subjects) - set(self._catalog.row(name).policy.subjects)
+            if set(declared.subjects) - set(self._catalog.metadata(name).policy.subjects)
         }
 
-    @answers(ListStreams)
+    @responds_to(ListStreams)
     async def _list(self, request: ListStreams) -> list[StreamInfo]:
         await self._part.exists()
         names = [name for name in self._catalog.overlapping(">") if name > request.after]
         return await asyncio.gather(*map(self._info, names[: request.limit]))
 
-    @answers(DescribeStream)
+    @responds_to(DescribeStream)
     async def _describe(self, request: DescribeStream) -> StreamInfo:
         return await self._info(await self._existing(request.name))
 
-    @answers(CreateStream)
-    async def _create_asked(self, request: CreateStream) -> StreamInfo:
+    @responds_to(CreateStream)
+    async def _on_create(self, request: CreateStream) -> StreamInfo:
         await self._create(request.name, policy_of(checked_stream(request.name, request.settings)), replaces=False)
         await self._announce(request.name, "created")
         return await self._info(request.name)
 
-    @answers(UpdateStream)
+    @responds_to(UpdateStream)
     async def _update(self, request: UpdateStream) -> StreamInfo:
         await self._change(request.name, lambda row: self._changed(row, request.settings), "updated")
         return await self._info(request.name)
 
-    @answers(RecoverStream)
+    @responds_to(RecoverStream)
     async def _recover(self, request: RecoverStream) -> StreamInfo:
         await self._change(request.name, self._recovered, "recovered")
         return await self._info(request.name)
 
-    @answers(PurgeStream)
-    async def _purge_asked(self, request: PurgeStream) -> StreamInfo:
+    @responds_to(PurgeStream)
+    async def _on_purge(self, request: PurgeStream) -> StreamInfo:
         await self._purge(await self._existing(request.name))
         await self._announce(request.name, "purged")
         return await self._info(request.name)
 
-    @answers(DeleteStream)
+    @responds_to(DeleteStream)
     async def _delete(self, request: DeleteStream) -> None:
         await self._change(request.name, lambda row: self._changed(row, None), "deleted")
 
@@ -115,16 +115,16 @@ class StreamDeclarations:
             raise no_such_stream(name)
         return name
 
-    async def _change(self, name: str, decide: Callable[[StreamRow], StreamRow], done: str) -> None:
+    async def _change(self, name: str, decide: Callable[[LogMetadata], LogMetadata], done: str) -> None:
         """Apply `decide` to the record of an existing stream, and announce the change. `done` is the journal's verb."""
         await self._existing(name)
-        async with self._turn:
+        async with self._lock:
             await self._catalog.declare(name, decide)
         await self._announce(name, done)
 
     async def _announce(self, name: str, done: str) -> None:
         self._part.kernel.journal.write("stream", name, f"stream {name} was {done}", key=str(self._catalog.serial))
-        await self._tell_members()
+        await self._sync_members()
 
     async def declare_own(self) -> None:
         """Create or update the streams of the node's settings, and retry while the cluster cannot."""
@@ -145,7 +145,7 @@ class StreamDeclarations:
                     del self.pending[name]
                     part.route(name)
             part.announce_planned()
-            await asyncio.sleep(_ASK_S if warned else _RETRY_S)
+            await asyncio.sleep(_REQUEST_TIMEOUT_S if warned else _RETRY_S)
 
     async def _create(self, name: str, policy: StreamPolicy, *, replaces: bool) -> None:
         """Create a stream, and place its replicas.
@@ -157,12 +157,12 @@ class StreamDeclarations:
         catalog, limit = self._catalog, self._part.settings.streams_max
         await self._part.settled()
         apps = self._declared_by_apps(name) if replaces else ()
-        if replaces and _declared(catalog.row(name), policy, apps) == catalog.row(name):
+        if replaces and _declared(catalog.metadata(name), policy, apps) == catalog.metadata(name):
             return
-        asked, stores = self._part.disk_processes(), await self._tell_members()
+        processes_before, stores = self._part.disk_processes(), await self._sync_members()
         is_outdated = False
 
-        def decide(row: StreamRow) -> StreamRow:
+        def decide(row: LogMetadata) -> LogMetadata:
             nonlocal is_outdated
             if (wanted := _declared(row, policy, apps)) == row:
                 return row
@@ -172,12 +172,12 @@ class StreamDeclarations:
                     text = f"stream {name} exists with {_differing(row.policy, policy)}"
                     raise Conflict(text, hint="use `update` to change it")
                 self._report_replaced(row, wanted.policy, apps)
-                return wanted.changed()
+                return wanted.next_version()
             if name not in catalog and len(catalog) >= limit:
                 raise Overloaded(f"the cluster has streaming.streams_max={limit} streams", hint="delete a stream")
-            count = policy.copies or COPIES_DEFAULT
+            count = policy.copies or REPLICAS_DEFAULT
             # Consensus may have replied after an outage, so a short list of stores from before it may be stale.
-            if is_outdated := len(stores) < count and asked != self._part.disk_processes():
+            if is_outdated := len(stores) < count and processes_before != self._part.disk_processes():
                 return row
             # An odd replica count has the same majority with one replica missing, so the last node may join later.
             if len(stores) < max(1, policy.copies // 2 * 2):
@@ -186,18 +186,20 @@ class StreamDeclarations:
                     f"and the cluster has {len(stores)}",
                     hint="start nodes with --data-dir, or lower `copies`",
                 )
-            copies = tuple(ranked(name, stores)[:count])
+            replicas = tuple(ranked(name, stores)[:count])
             if replaces and row.version:
                 _log.warning("[streams.%s] of this node creates the removed stream again", name, extra={"stream": name})
-            return StreamRow(name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=copies, apps=apps)
+            return LogMetadata(
+                name, random_bytes(8).hex(), row.version + 1, policy, epoch=1, copies=replicas, apps=apps
+            )
 
         try:
-            async with self._turn:
+            async with self._lock:
                 await catalog.declare(name, decide)
         except Denied:
             # A node without the permission may declare a policy that is already in force. Only its app's declaration
             # then goes unrecorded.
-            if not apps or _declared(catalog.row(name), policy, apps).policy != catalog.row(name).policy:
+            if not apps or _declared(catalog.metadata(name), policy, apps).policy != catalog.metadata(name).policy:
                 raise
         if is_outdated:
             await self._create(name, policy, replaces=replaces)
@@ -209,14 +211,14 @@ class StreamDeclarations:
             for app, stated in self._part.kernel.node._app_streams.get(name, {}).items()
         )
 
-    def _report_replaced(self, row: StreamRow, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> None:
+    def _report_replaced(self, row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> None:
         """Log the values that a declaration replaces. Under `strict`, raise `Conflict` if it contradicts an app."""
         warnings = self._part.kernel.warnings
         is_own_change = not apps
         for new in apps:
             # this node's other apps, whose stored declarations are about to change too
-            neighbours = {it.app for it in apps} - {new.app}
-            records = tuple(it for it in row.apps if it.app not in neighbours)
+            other_apps = {it.app for it in apps} - {new.app}
+            records = tuple(it for it in row.apps if it.app not in other_apps)
             is_own_change |= any(it.app == new.app and it != new for it in records)
             replaced = list(replaced_values(msgspec.structs.replace(row, apps=records), new))
             place = f"stream {row.name} of the app {new.app}"
@@ -231,63 +233,70 @@ class StreamDeclarations:
 
     async def _purge(self, name: str) -> None:
         """Have the leader forget the events' ids, and then record the purge point in the catalog."""
-        uid = self._catalog.row(name).uid
+        uid = self._catalog.metadata(name).uid
         try:
-            last = await self._part.ask(name, "purge", None)
+            last = await self._part.request_leader(name, "purge", None)
         except NotFound:
-            last = (await self._part.ask(name, "info", None))["last"]
+            last = (await self._part.request_leader(name, "info", None))["last"]
             _log.warning("the leader of stream %s is too old to purge the events' ids", name, extra={"stream": name})
-        async with self._turn:
+        async with self._lock:
             await self._catalog.declare(
-                name, lambda row: row.changed(purged=last) if row.uid == uid and row.purged < last else row
+                name, lambda row: row.next_version(purged=last) if row.uid == uid and row.purged < last else row
             )
 
-    def _recovered(self, row: StreamRow) -> StreamRow:
+    def _recovered(self, row: LogMetadata) -> LogMetadata:
         """Return the stream's record with only the surviving replicas."""
-        if (found := recovered(row, self._part.health.up)) is None:
+        if (found := with_survivors(row, self._part.health.up)) is None:
             raise NoQuorum(f"no copy of stream {row.name} is running", hint="start one of its nodes, or delete it")
         return found
 
-    def _changed(self, row: StreamRow, options: Mapping[str, Any] | None) -> StreamRow:
+    def _changed(self, row: LogMetadata, options: Mapping[str, Any] | None) -> LogMetadata:
         """Return the record with `options` applied, or the tombstone of a deleted stream if `options` is None."""
         if not row.uid:
             raise no_such_stream(row.name)
         if options is None:
-            return StreamRow(row.name, version=row.version + 1)
+            return LogMetadata(row.name, version=row.version + 1)
         policy = policy_of(checked_stream(row.name, {**msgspec.structs.asdict(row.policy), **options}))
         self._check_subjects(row.name, policy)
-        return row if policy == row.policy else row.changed(policy=policy)
+        return row if policy == row.policy else row.next_version(policy=policy)
 
     def _check_subjects(self, name: str, policy: StreamPolicy) -> None:
         for pattern in policy.subjects:
             for other in self._catalog.overlapping(pattern):
-                if other != name and self._catalog.row(other).uid:
+                if other != name and self._catalog.metadata(other).uid:
                     raise Conflict(
                         f"{pattern!r} of stream {name} overlaps the subjects of stream {other}",
                         hint="choose subjects that no other stream stores",
                     )
 
-    async def _tell_members(self) -> list[str]:
+    async def _sync_members(self) -> list[str]:
         """Wait until the members have this node's version of the catalog. Return the stores that can take a replica."""
-        asked = await self._part.ask_all(AwaitCatalog(self._catalog.serial), timeout_s=_ASK_S)
-        for name, why in asked.missing.items():
+        replies = await self._part.ask_all(AwaitCatalog(self._catalog.serial), timeout_s=_REQUEST_TIMEOUT_S)
+        for name, why in replies.missing.items():
             if why.reason == "failed" and name not in self._warned:
                 self._warned.add(name)
                 _log.warning("streams may miss the events that node %s publishes; upgrade it: %s", name, why.detail)
-        return [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
+        return [copy for copy in replies.answers.values() if copy and isinstance(copy, str)]
 
     async def _info(self, name: str) -> StreamInfo:
         part = self._part
         try:
-            counts = await part.ask(name, "info", None, reply=dict[str, Any], timeout_s=_ASK_S)
+            counts = await part.request_leader(name, "info", None, reply=dict[str, Any], timeout_s=_REQUEST_TIMEOUT_S)
         except Error:
-            counts = {"first": 0, "last": 0, "events": 0, "bytes": 0, "behind": {}, "problem": part.why_late(name)}
+            counts = {
+                "first": 0,
+                "last": 0,
+                "events": 0,
+                "bytes": 0,
+                "behind": {},
+                "problem": part.timeout_reason(name),
+            }
         # Only the release 30fc6cd gossips no process id.
         members = part.kernel.view().members.values()
         if old := sorted(it.name for it in members if it.is_outdated and it.pid is None and it.status == "alive"):
             gap = f"events that are published through {', '.join(old)} are not stored, because fdn is too old there"
             counts["problem"] = ", ".join(filter(None, (counts["problem"], gap)))
-        row = self._catalog.row(name)
+        row = self._catalog.metadata(name)
         policy = policy_of(part.kernel.settings.streams[name]) if name in self.pending and not row.uid else row.policy
         fields = {
             "name": name,
@@ -301,7 +310,7 @@ class StreamDeclarations:
         return msgspec.convert(fields, StreamInfo)
 
 
-def _declared(row: StreamRow, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> StreamRow:
+def _declared(row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> LogMetadata:
     """Return a record after a declaration. Apps merge into an existing stream; other declarations set its policy."""
     if apps and row.uid:
         return functools.reduce(with_declaration, apps, row)

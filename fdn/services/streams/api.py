@@ -5,8 +5,6 @@ from collections.abc import Sequence
 from typing import Any, TypedDict, Unpack
 
 from fdn.errors import ConfigError
-from fdn.handle import Handle
-from fdn.port import Port
 from fdn.services.streams.consumers.requests import (
     UpdateGroup,
 )
@@ -20,6 +18,8 @@ from fdn.services.streams.requests import (
     StreamInfo,
     UpdateStream,
 )
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("StreamAdmin", "StreamInfo")
@@ -71,7 +71,9 @@ class StreamAdmin(Handle):
             NoQuorum: Too few members have a `data_dir`, or consensus has no majority.
         """
         limits = {"keep": keep, "events_max": events_max, "bytes_max": bytes_max, "dedup_window": dedup_window}
-        return await self._port.ask(CreateStream(name, _sendable({"subjects": subjects, "copies": copies, **limits})))
+        return await self._port.send_request(
+            CreateStream(name, _sendable({"subjects": subjects, "copies": copies, **limits}))
+        )
 
     async def update(self, name: str, **settings: Unpack[_Changes]) -> StreamInfo:
         """Change the given settings, which are those of `create`. Lower limits remove events at once.
@@ -80,7 +82,7 @@ class StreamAdmin(Handle):
             NotFound: There is no such stream.
             Conflict: Another stream stores one of the subjects.
         """
-        return await self._port.ask(UpdateStream(name, _sendable({**settings})))
+        return await self._port.send_request(UpdateStream(name, _sendable({**settings})))
 
     async def update_group(
         self, stream: str, group: str, *, pattern: str | None = None, ordered_by: str | None = None
@@ -99,7 +101,7 @@ class StreamAdmin(Handle):
             NotFound: There is no such stream or group.
             BadRequest: No subject of the stream matches `pattern`.
         """
-        await self._port.ask(UpdateGroup(stream, group, pattern, ordered_by))
+        await self._port.send_request(UpdateGroup(stream, group, pattern, ordered_by))
 
     async def purge(self, name: str) -> StreamInfo:
         """Remove all events of a stream, with their ids and retries. Settings, positions and dead letters stay.
@@ -107,7 +109,7 @@ class StreamAdmin(Handle):
         Raises:
             NotFound: There is no such stream.
         """
-        return await self._port.ask(PurgeStream(name))
+        return await self._port.send_request(PurgeStream(name))
 
     async def recover(self, name: str) -> StreamInfo:
         """Continue a stream from its running copies, after the permanent loss of a majority.
@@ -118,7 +120,7 @@ class StreamAdmin(Handle):
         Raises:
             NoQuorum: No copy is running.
         """
-        return await self._port.ask(RecoverStream(name))
+        return await self._port.send_request(RecoverStream(name))
 
     async def delete(self, name: str) -> None:
         """Delete a stream with its events, positions and dead letters.
@@ -126,7 +128,7 @@ class StreamAdmin(Handle):
         Raises:
             NotFound: There is no such stream.
         """
-        await self._port.ask(DeleteStream(name))
+        await self._port.send_request(DeleteStream(name))
 
     async def info(self, name: str) -> StreamInfo:
         """Return the settings and the state of a stream.
@@ -134,12 +136,12 @@ class StreamAdmin(Handle):
         Raises:
             NotFound: There is no such stream.
         """
-        return await self._port.ask(DescribeStream(name))
+        return await self._port.send_request(DescribeStream(name))
 
     async def list(self) -> builtins.list[StreamInfo]:
         """Return all streams, sorted by name."""
         found: builtins.list[StreamInfo] = []
-        while page := await self._port.ask(ListStreams(found[-1].name if found else "", 500)):
+        while page := await self._port.send_request(ListStreams(found[-1].name if found else "", 500)):
             found += page
         return found
 

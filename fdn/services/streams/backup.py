@@ -19,16 +19,16 @@ from msgspec.structs import replace
 
 from fdn.errors import Conflict, Error, NoQuorum, NotFound, NotLeader
 from fdn.runtime.parts.backup_hooks import VOID, BackupRecord, BackupRow, BackupRun, lost_in_restore, paged
-from fdn.services.log.backup import LogAsk, LogBackupServer, LogsBackup, each_of
+from fdn.services.log.backup import LogBackupRequest, LogBackupServer, LogsBackup, gather_bounded
 from fdn.services.log.checksums import state_digest
 from fdn.services.log.disk import StreamDisk
-from fdn.services.log.holder import CopyHolder
-from fdn.services.log.placement import COPIES_DEFAULT, ranked
-from fdn.services.log.records import EventBatch, StreamPolicy, StreamRow
-from fdn.services.log.replication import StreamCopy
+from fdn.services.log.placement import REPLICAS_DEFAULT, ranked
+from fdn.services.log.records import EventBatch, LogMetadata, StreamPolicy
+from fdn.services.log.replica_driver import ReplicaDriver
+from fdn.services.log.replication import LogReplica
 from fdn.services.log.settings import StreamingSettings
-from fdn.services.streams.led import LedStream
 from fdn.services.streams.requests import AwaitCatalog
+from fdn.services.streams.stream_leader import StreamLeader
 from fdn.values.entropy import random_bytes
 
 __all__ = ("RestoringStream", "StreamBackupServer", "StreamsBackup")
@@ -39,13 +39,13 @@ _PUBLISHERS: Final = "fdn.p/"  # state keys for publisher processes; not backed 
 _IDS: Final = "fdn.i/"
 _STATE_KEPT_S: Final = 600.0  # how long a leader keeps the state at a cut after the last request for it
 _POLL_S: Final = 0.005
-_ASK_S: Final = 3.0
+_REQUEST_TIMEOUT_S: Final = 3.0
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.decode
 _Events = tuple[int, float, bytes]  # a batch's last sequence number, its time, and its events
 
 
-class _End(msgspec.Struct):
+class _StreamAtCut(msgspec.Struct):
     """A stream's policy and its range of sequence numbers at the cut."""
 
     policy: StreamPolicy
@@ -73,16 +73,16 @@ def _groups_checksum(state: dict[str, bytes]) -> int:
     return state_digest(row for row in state.items() if not row[0].startswith("fdn."))  # remembered ids may expire
 
 
-class RestoringStream(LedStream):
+class RestoringStream(StreamLeader):
     """The leader of a stream that a restore is filling. Its batches keep their times from the backup."""
 
     def __init__(
         self,
-        copy: StreamCopy,
+        copy: LogReplica,
         loaded: Any,
         disk: StreamDisk,
         settings: StreamingSettings,
-        touch: Callable[[StreamCopy], None],
+        touch: Callable[[LogReplica], None],
     ) -> None:
         super().__init__(copy, loaded, disk, settings, lambda: 0.0, touch)
         self._tip = self._sequencer.tip
@@ -94,7 +94,7 @@ class RestoringStream(LedStream):
                 self._add(last, time, events, b"")
         if changes:
             self._add(self._tip.last, 0.0, b"", _encode(changes))
-        while self.copy.settled < self._tip.index and not self.ended:  # noqa: ASYNC110
+        while self.replica.durable_commit < self._tip.index and not self.ended:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         if self.ended:
             raise NotLeader(f"this node has stopped leading stream {self.name}")
@@ -103,8 +103,8 @@ class RestoringStream(LedStream):
         tip = self._tip
         header = tip.index + 1, self.epoch, last, max(time, tip.time), tip.total_bytes + len(events)
         self._tip = EventBatch(*header)
-        self._touch(self.copy)
-        self.copy.append(EventBatch(*header, events, changes), self._loop.time())
+        self._touch(self.replica)
+        self.replica.append(EventBatch(*header, events, changes), self._loop.time())
 
 
 class StreamBackupServer(LogBackupServer):
@@ -116,12 +116,12 @@ class StreamBackupServer(LogBackupServer):
         self._states: dict[tuple[str, str], list[list[BackupRow]]] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
-    def _position(self, led: LedStream, cut: str) -> _End:
+    def _position(self, leader: StreamLeader, cut: str) -> _StreamAtCut:
         """Snapshot a stream's replicated state for a cut, and return the stream's position."""
-        rows = (row for row in led.state.items() if not row[0].startswith(_PUBLISHERS))
-        self._states[cut, led.uid] = list(paged(rows))
+        rows = (row for row in leader.state.items() if not row[0].startswith(_PUBLISHERS))
+        self._states[cut, leader.uid] = list(paged(rows))
         self._keep(cut)
-        return _End(led.copy.row.policy, led.first, led.last, led.copy.row.gaps)
+        return _StreamAtCut(leader.replica.metadata.policy, leader.first, leader.last, leader.replica.metadata.gaps)
 
     def _keep(self, cut: str) -> None:
         if cut in self._timers:
@@ -132,24 +132,28 @@ class StreamBackupServer(LogBackupServer):
         del self._timers[cut]
         self._states = {key: pages for key, pages in self._states.items() if key[0] != cut}
 
-    async def _answer(self, holder: CopyHolder[Any], led: LedStream, asked: LogAsk) -> Any:
-        if asked.verb == "events":
-            start, last, commit = _decode(asked.body, type=int), led.last, led.copy.commit
-            first, _, batches = await holder.disk.run(holder.disk.store.read, led.uid, start, 0.0, 2**62, commit)
+    async def _handle_operation(
+        self, driver: ReplicaDriver[Any], leader: StreamLeader, request: LogBackupRequest
+    ) -> Any:
+        if request.verb == "events":
+            start, last, commit = _decode(request.body, type=int), leader.last, leader.replica.commit
+            first, _, batches = await driver.disk.run(driver.disk.store.read, leader.uid, start, 0.0, 2**62, commit)
             return first, last, [(it.last, it.time, it.events) for it in batches if it.events or it is batches[-1]]
-        if asked.verb == "state":
-            if (pages := self._states.get((asked.cut, led.uid))) is None:
-                raise Conflict(f"stream {led.name} has changed its leader after the cut", hint="run the backup again")
-            self._keep(asked.cut)
-            if (page := _decode(asked.body, type=int)) < len(pages):
+        if request.verb == "state":
+            if (pages := self._states.get((request.cut, leader.uid))) is None:
+                raise Conflict(
+                    f"stream {leader.name} has changed its leader after the cut", hint="run the backup again"
+                )
+            self._keep(request.cut)
+            if (page := _decode(request.body, type=int)) < len(pages):
                 return pages[page]
             pages.clear()
             return []
-        if asked.verb == "fill" and isinstance(led, RestoringStream):
-            return await led.fill(*_decode(asked.body, type=tuple[list[_Events], dict[str, bytes]]))
-        if asked.verb == "state_sum":
-            return await holder.disk.run(lambda: _groups_checksum(holder.disk.store.load(led.uid)[2]))
-        raise NotFound(f"stream {led.name} takes no backup request {asked.verb[:100]!r} now")
+        if request.verb == "fill" and isinstance(leader, RestoringStream):
+            return await leader.fill(*_decode(request.body, type=tuple[list[_Events], dict[str, bytes]]))
+        if request.verb == "state_sum":
+            return await driver.disk.run(lambda: _groups_checksum(driver.disk.store.load(leader.uid)[2]))
+        raise NotFound(f"stream {leader.name} takes no backup request {request.verb[:100]!r} now")
 
 
 class StreamsBackup(LogsBackup):
@@ -162,28 +166,28 @@ class StreamsBackup(LogsBackup):
         # the last sequence number that retention removed before it was copied, by uid
         self._removed: dict[str, int] = {}
         self._stores: list[str] = []
-        self._ends: dict[str, _End] = {}
+        self._ends: dict[str, _StreamAtCut] = {}
         self._written: dict[str, _Checksums] = {}  # the checksums of the restored data, by stream name
 
     async def copy(self) -> AsyncIterator[BackupRecord]:
-        for row in await self.rows():
+        for row in await self.read_metadata():
             for record in self._begin(row):
                 yield record
             try:
                 async for record in self._events(row, None):
                     yield record
             except Error:
-                if self.logs.catalog.row(row.name).uid == row.uid:
+                if self.logs.catalog.metadata(row.name).uid == row.uid:
                     raise
 
     async def export(self) -> AsyncIterator[BackupRecord]:
         for name in sorted(self._uids.keys() - self.held.keys()):
             yield BackupRecord(self.part, _PREFIX + name, VOID)
         for row, position in self.held.values():
-            name, end, number = _PREFIX + row.name, msgspec.convert(position, _End), 0
+            name, end, number = _PREFIX + row.name, msgspec.convert(position, _StreamAtCut), 0
             for record in self._begin(row):
                 yield record
-            while page := await self.ask_log(row, "state", number, list[BackupRow]):
+            while page := await self.request_log(row, "state", number, list[BackupRow]):
                 yield BackupRecord(self.part, name, "state", page)
                 number += 1
             async for record in self._events(row, end.last):
@@ -194,9 +198,9 @@ class StreamsBackup(LogsBackup):
     async def keep_alive(self) -> None:
         for row in {row.leader: row for row, _ in self.held.values()}.values():  # a request renews the whole cut
             with contextlib.suppress(Error):
-                await self.ask_log(row, "state", 0, timeout_s=_ASK_S)
+                await self.request_log(row, "state", 0, timeout_s=_REQUEST_TIMEOUT_S)
 
-    def _begin(self, row: StreamRow) -> Iterator[BackupRecord]:
+    def _begin(self, row: LogMetadata) -> Iterator[BackupRecord]:
         """Yield a stream's `policy` record once. If the stream was created anew, first void its earlier records."""
         if row.restoring:
             raise Conflict(f"the restore of stream {row.name} is unfinished", hint="repeat `fdn restore` first")
@@ -206,11 +210,11 @@ class StreamsBackup(LogsBackup):
             self._uids[row.name], self._copied[row.uid] = row.uid, 0
             yield BackupRecord(self.part, _PREFIX + row.name, "policy", [("", _encode(row.policy))])
 
-    async def _events(self, row: StreamRow, until: int | None) -> AsyncIterator[BackupRecord]:
+    async def _events(self, row: LogMetadata, until: int | None) -> AsyncIterator[BackupRecord]:
         """Yield the next events, up to the sequence number `until`, or up to the stream's present end."""
         while until is None or self._copied[row.uid] < until:
             copied = self._copied[row.uid]
-            first, last, batches = await self.ask_log(row, "events", copied + 1, tuple[int, int, list[_Events]])
+            first, last, batches = await self.request_log(row, "events", copied + 1, tuple[int, int, list[_Events]])
             until = last if until is None else until
             if first > copied + 1:
                 self._removed[row.uid] = self._copied[row.uid] = copied = first - 1
@@ -227,48 +231,50 @@ class StreamsBackup(LogsBackup):
     # -- a restore
 
     async def conflicts(self, names: Collection[str]) -> list[str]:
-        async def has_events(row: StreamRow) -> bool:
+        async def has_events(row: LogMetadata) -> bool:
             with contextlib.suppress(Error):
-                return row.restoring or bool((await self.logs.ask_leader(row.name, "info", None))["events"])
+                return row.restoring or bool((await self.logs.send_to_leader(row.name, "info", None))["events"])
             return True
 
-        rows = [row for row in await self.rows() if _PREFIX + row.name in names]
-        asked = await self.logs.ask_all(AwaitCatalog(self.logs.catalog.serial), timeout_s=_ASK_S)
-        self._stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
+        rows = [row for row in await self.read_metadata() if _PREFIX + row.name in names]
+        replies = await self.logs.ask_all(AwaitCatalog(self.logs.catalog.serial), timeout_s=_REQUEST_TIMEOUT_S)
+        self._stores = [copy for copy in replies.answers.values() if copy and isinstance(copy, str)]
         if not self._stores:
             raise NoQuorum(
                 "streams need a node with a data_dir and free disk space", hint="start nodes with --data-dir"
             )
-        return [_PREFIX + row.name for row, used in zip(rows, await each_of(rows, has_events), strict=True) if used]
+        return [
+            _PREFIX + row.name for row, used in zip(rows, await gather_bounded(rows, has_events), strict=True) if used
+        ]
 
     async def restore(self, record: BackupRecord) -> None:
         name, values = record.name.removeprefix(_PREFIX), [value or b"" for _, value in record.rows]
-        row = self.logs.catalog.row(name)
+        row = self.logs.catalog.metadata(name)
         if record.kind == "policy":
             await self._create(name, _decode(values[0], type=StreamPolicy))
             self._written[name] = _Checksums()
         elif record.kind == "events":
-            await self.ask_log(row, "fill", ([msgspec.Raw(it) for it in values], {}))
+            await self.request_log(row, "fill", ([msgspec.Raw(it) for it in values], {}))
             self._written[name].add(_decode(it, type=_Events) for it in values)
         elif record.kind == "state":
             keys = (key.replace(_IDS, f"{_IDS}-", 1) if key.startswith(_IDS) else key for key, _ in record.rows)
             state = dict(zip(keys, values, strict=True))
-            await self.ask_log(row, "fill", ([], state))
+            await self.request_log(row, "fill", ([], state))
             self._written[name].groups ^= _groups_checksum(state)
         elif record.kind == "end":
-            end = self._ends[name] = _decode(values[0], type=_End)
+            end = self._ends[name] = _decode(values[0], type=_StreamAtCut)
             gap = [(self._floor(end), 0.0, b"")]
-            await self.ask_log(row, "fill", (gap, {}))
+            await self.request_log(row, "fill", (gap, {}))
             self._written[name].add(gap)
 
     async def verify(self) -> AsyncGenerator[None, None]:
         for name in self._ends:
-            row = self.logs.catalog.row(name)
+            row = self.logs.catalog.metadata(name)
             written = self._written[name]
             stored = _Checksums()
             while stored.last < written.last:
                 start = stored.last + 1
-                _, _, batches = await self.ask_log(row, "events", start, tuple[int, int, list[_Events]])
+                _, _, batches = await self.request_log(row, "events", start, tuple[int, int, list[_Events]])
                 stored.add(batches)
                 if stored.last < start:
                     break
@@ -276,42 +282,43 @@ class StreamsBackup(LogsBackup):
             if stored.events != written.events:
                 raise lost_in_restore(f"events of {_PREFIX}{name}")
             try:
-                if await self.ask_log(row, "state_sum") != written.groups:
+                if await self.request_log(row, "state_sum") != written.groups:
                     raise lost_in_restore(f"consumer groups of {_PREFIX}{name}")
             except NotFound:
                 self.run.note_unread("consumer groups")
 
     async def commit(self) -> None:
-        def opened(row: StreamRow) -> StreamRow:
+        def opened(row: LogMetadata) -> LogMetadata:
             end = self._ends[row.name]
             gaps = (*end.gaps, (end.last, self._floor(end)))
             row = replace(row, policy=end.policy, purged=end.first - 1, gaps=gaps)
-            return row.changed(restoring=False, epoch=row.epoch + 1, leader="", boot=0)
+            return row.next_version(restoring=False, epoch=row.epoch + 1, leader="", boot=0)
 
         await self.declare(list(self._ends), opened)
-        await self.logs.ask_all(AwaitCatalog(self.logs.catalog.serial), timeout_s=_ASK_S)
+        await self.logs.ask_all(AwaitCatalog(self.logs.catalog.serial), timeout_s=_REQUEST_TIMEOUT_S)
 
-    def _floor(self, end: _End) -> int:
+    def _floor(self, end: _StreamAtCut) -> int:
         """Return the sequence number at which the gap after the restored events ends."""
         return max(self.run.floor, end.last + 1)
 
     async def _create(self, name: str, policy: StreamPolicy) -> None:
         catalog = self.logs.catalog
-        copies = tuple(ranked(name, self._stores)[: policy.copies or COPIES_DEFAULT])
-        if len(copies) < policy.copies:
+        replicas = tuple(ranked(name, self._stores)[: policy.copies or REPLICAS_DEFAULT])
+        if len(replicas) < policy.copies:
             self.run.notes.append(
-                f"stream {name} has {len(copies)} of its {policy.copies} copies; "
-                f"add nodes, or run `fdn stream update {name} --copies {len(copies)}`"
+                f"stream {name} has {len(replicas)} of its {policy.copies} copies; "
+                f"add nodes, or run `fdn stream update {name} --copies {len(replicas)}`"
             )
 
-        def created(row: StreamRow) -> StreamRow:
+        def created(row: LogMetadata) -> LogMetadata:
             for other in (it for pattern in policy.subjects for it in catalog.overlapping(pattern)):
-                if other != name and catalog.row(other).uid:
+                if other != name and catalog.metadata(other).uid:
                     text = f"the subjects of stream {name} overlap those of stream {other}"
                     raise Conflict(text, hint=f"delete or change {other}, and repeat the restore")
             uid = random_bytes(8).hex()
             whole = policy.without_retention()  # a node before 0.5.0 would apply retention during the restore
-            return StreamRow(name, uid, row.version + 1, whole, epoch=1, copies=copies, restoring=True)
+            return LogMetadata(name, uid, row.version + 1, whole, epoch=1, copies=replicas, restoring=True)
 
         await catalog.declare(name, created)
-        await self.logs.ask_all(AwaitCatalog(catalog.serial), timeout_s=_ASK_S)  # publishers must wait from here on
+        # publishers must wait from here on
+        await self.logs.ask_all(AwaitCatalog(catalog.serial), timeout_s=_REQUEST_TIMEOUT_S)

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.errors import BadRequest
-from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, history, matching
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, history, matching, request_typed
 from fdn.services.streams.consumers.requests import (
     DropDeadLetters,
     GroupQuery,
@@ -21,6 +20,7 @@ from fdn.services.streams.requests import (
     ListStreams,
     ReadCatalog,
 )
+from fdn.system_requests.typed import plain
 
 __all__ = ("ACTIONS", "FEEDS")
 
@@ -32,12 +32,12 @@ _BACKLOG: Final = {
 }
 
 
-async def streams(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def streams(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """One page of the streams whose names follow `after`. A node without streams does not load their code."""
     query = ListStreams(parameters.get("after", ""), _ROWS_MAX)
-    rows = plain(await ask_typed(ask, query)) if await ask("fdn.stream.subjects", {}) else []
-    asked = (ask_typed(ask, ListGroups(row["name"])) for row in rows)
-    for row, groups in zip(rows, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+    rows = plain(await request_typed(ask, query)) if await ask("fdn.stream.subjects", {}) else []
+    requests = (request_typed(ask, ListGroups(row["name"])) for row in rows)
+    for row, groups in zip(rows, await asyncio.gather(*requests, return_exceptions=True), strict=True):
         if isinstance(groups, BaseException):
             row["problem"] = row["problem"] or str(groups)
         else:
@@ -45,13 +45,13 @@ async def streams(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     return {"streams": {row["name"]: row for row in rows}, "next": rows[-1]["name"] if len(rows) == _ROWS_MAX else None}
 
 
-async def stream(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def stream(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The stream `name` with its consumer groups, and its newest dead letters after the first `offset`."""
     name, offset = parameters["name"], int(parameters.get("offset", 0))
     info, groups, dead = await asyncio.gather(
-        ask_typed(ask, DescribeStream(name)),
-        ask_typed(ask, ListGroups(name)),
-        ask_typed(ask, ListDeadLetters(name, limit=_ROWS_MAX, newest=True, offset=offset)),
+        request_typed(ask, DescribeStream(name)),
+        request_typed(ask, ListGroups(name)),
+        request_typed(ask, ListDeadLetters(name, limit=_ROWS_MAX, newest=True, offset=offset)),
     )
     letters = {row["id"]: row for row in dead["letters"]}
     return {
@@ -62,39 +62,39 @@ async def stream(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
 
 
-async def stream_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def stream_search(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The streams whose names contain `text`. It reads the catalog, which needs no reply from any leader."""
     names: list[str] = []
     after = ""
     has_streams = await ask("fdn.stream.subjects", {})
-    while has_streams and (rows := (await ask_typed(ask, ReadCatalog(after)))[1]):
+    while has_streams and (rows := (await request_typed(ask, ReadCatalog(after)))[1]):
         names += [row.name for row in rows if row.uid]
         after = rows[-1].name
     return matching(names, parameters)
 
 
-async def group_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def group_history(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The backlog of each group of the stream `name` over the period."""
     name = parameters["name"]
-    holders = (await ask_typed(ask, DescribeStream(name))).holders
+    holders = (await request_typed(ask, DescribeStream(name))).holders
     return await history(ask, parameters, _BACKLOG, "group", where={"stream": name}, members=holders)
 
 
-async def retry_all(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def retry_all(ask: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Retry every dead letter of one group."""
     if not fields["group"]:
         raise BadRequest("retrying all dead letters needs a group")
-    await ask_typed(ask, RetryDeadLetters(fields["stream"], fields["group"]))
+    await request_typed(ask, RetryDeadLetters(fields["stream"], fields["group"]))
 
 
-async def letter(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def letter(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The error and the traceback of one dead letter, without its payload."""
-    return given(await ask_typed(ask, ShowDeadLetter(*_one_letter(parameters))), "error", "traceback")
+    return given(await request_typed(ask, ShowDeadLetter(*_one_letter(parameters))), "error", "traceback")
 
 
-async def settle(kind: type[GroupQuery[int]], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def settle(kind: type[GroupQuery[int]], ask: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Retry or drop one dead letter."""
-    await ask_typed(ask, kind(*_one_letter(fields)))
+    await request_typed(ask, kind(*_one_letter(fields)))
 
 
 def _one_letter(fields: Mapping[str, Any]) -> tuple[str, str, int]:

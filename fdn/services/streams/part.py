@@ -1,8 +1,8 @@
 """The streams part of a node. It loads on every member of a cluster that has a stream.
 
 It builds on `LogsPart`, which provides the catalog, the replicas and their leaders. On a publishing node, it is the
-`EventSink` of `StreamGate`, with one `StreamOutbox` for each stream. On a stream's leader, it runs a `LedStream`, whose
-requests `LeaderResponder` serves.
+`EventSink` of `StreamGate`, with one `StreamPublishQueue` for each stream. On a stream's leader, it runs a
+`StreamLeader`, whose requests `LeaderResponder` serves.
 """
 
 import asyncio
@@ -20,36 +20,42 @@ from fdn.errors import BadRequest, ConfigError, NotFound, Unreachable
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.published import Published
 from fdn.parts import PARTS, PartOf
-from fdn.port import A, Request
-from fdn.problems import Problem
-from fdn.runtime.control.responding import answers, dispatch
+from fdn.runtime.control.request_dispatch import dispatch, responds_to
 from fdn.runtime.membership.view import View
 from fdn.scopes.context import get_scope, inherited_meta
-from fdn.services.log.holder import CopyHolder
-from fdn.services.log.logs import LogsPart
+from fdn.services.log.message_chunks import stored_body
 from fdn.services.log.messages import (
     LeaderRequest,
     ReadRange,
     StreamMessage,
 )
-from fdn.services.log.pieces import stored_body
-from fdn.services.log.problems import outage, shortfall, slow_store, store_problems, stream_problems
-from fdn.services.log.records import EventPage, NewEvent, StreamRow
-from fdn.services.log.replication import StreamCopy
+from fdn.services.log.part import LogsPart
+from fdn.services.log.problems import (
+    describe_degradation,
+    describe_outage,
+    slow_store_problems,
+    store_problems,
+    stream_problems,
+)
+from fdn.services.log.records import EventPage, LogMetadata, NewEvent
+from fdn.services.log.replica_driver import ReplicaDriver
+from fdn.services.log.replication import LogReplica
 from fdn.services.log.store import FILE, StreamStore
 from fdn.services.streams.admin import StreamDeclarations, no_such_stream
-from fdn.services.streams.led import LedStream
-from fdn.services.streams.outbox import StreamOutbox
+from fdn.services.streams.publish_queue import StreamPublishQueue
 from fdn.services.streams.requests import (
     AwaitCatalog,
     ReadCatalog,
 )
 from fdn.services.streams.responder import LeaderResponder
+from fdn.services.streams.stream_leader import StreamLeader
+from fdn.system_requests.typed import A, Request
 from fdn.transports.wire.envelope import MetaKey
+from fdn.warnings.problems import Problem
 from fdn.warnings.state import report_reused_id
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("StreamReader", "StreamsPart", "StreamsStats")
 
@@ -74,14 +80,14 @@ class StreamsStats:
 class StreamReader(Protocol):
     """A part that keeps state in the streams that this node leads. It imports this module, not the reverse."""
 
-    def on_leading(self, led: LedStream) -> object:
+    def on_leading(self, leader: StreamLeader) -> object:
         """Restore the part's state from a stream that this node has begun to lead."""
 
-    async def answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
+    async def handle_stream_request(self, leader: StreamLeader, sender: str, request: str, body: msgspec.Raw) -> Any:
         """Reply to a member's request named `PART.METHOD`."""
 
 
-class StreamsPart(LogsPart[LedStream]):
+class StreamsPart(LogsPart[StreamLeader]):
     """Connects the publishers' queues and the streams' logs, on the user's loop.
 
     Attributes:
@@ -99,18 +105,18 @@ class StreamsPart(LogsPart[LedStream]):
         self.on_change: list[Callable[[str], None]] = []
         self._gate = kernel.events.gate
         self.settled = self._gate.settled
-        self._object_to = kernel.events.object_to
+        self._check_permission = kernel.events.check_permission
         self._declarations = StreamDeclarations(self)
         self._responder = LeaderResponder(
             self._node,
             self.settings.requests_max,
             self._send,
             self._spawn,
-            self._object_to,
-            self._answer_stream,
-            self._standing,
+            self._check_permission,
+            self._handle_stream_request,
+            self._long_polls,
         )
-        self._outboxes: dict[str, StreamOutbox] = {}
+        self._publish_queues: dict[str, StreamPublishQueue] = {}
         self._numbers = itertools.count(1)
         self._event_bytes_max = min(self.settings.event_bytes_max, kernel.settings.data.body_bytes_max)
 
@@ -132,37 +138,37 @@ class StreamsPart(LogsPart[LedStream]):
 
     def problems(self) -> Iterator[Problem]:
         if self._disk is not None:
-            yield from store_problems(self.kernel.identity.name, self._disk, self._holder, self._open_failure)
-            yield from slow_store(self, self._disk)
+            yield from store_problems(self.kernel.identity.name, self._disk, self._driver, self._open_failure)
+            yield from slow_store_problems(self, self._disk)
         yield from stream_problems(self)
 
     async def leave(self) -> None:
-        if waiting := [future for outbox in self._outboxes.values() for future in outbox.waiting()]:
+        if waiting := [future for queue in self._publish_queues.values() for future in queue.waiting()]:
             await asyncio.wait(waiting, timeout=self.kernel.settings.stop_timeout_s / 2)
 
     def unfinished(self) -> int:
-        return sum(outbox.unacknowledged() for outbox in self._outboxes.values())
+        return sum(queue.unacknowledged() for queue in self._publish_queues.values())
 
     async def close(self) -> None:
-        for outbox in self._outboxes.values():
-            outbox.close(self._stopped())
+        for queue in self._publish_queues.values():
+            queue.close(self._stopped_error())
         await super().close()
 
     def stats(self) -> StreamsStats:
-        holder = self._holder
-        copies, led = (len(holder.copies), len(holder.led)) if holder else (0, 0)
+        holder = self._driver
+        replicas, led_count = (len(holder.replicas), len(holder.leaders)) if holder else (0, 0)
         disk = (holder.disk.syncs, holder.disk.used_bytes) if holder else (0, 0)
-        return StreamsStats(len(self.catalog), copies, led, self.unfinished(), self._messages_sent, *disk)
+        return StreamsStats(len(self.catalog), replicas, led_count, self.unfinished(), self._messages_sent, *disk)
 
     async def respond(self, request: Request[A], timeout_s: float | None) -> A:
         return await dispatch(request, self, self._declarations)
 
-    @answers(AwaitCatalog)
+    @responds_to(AwaitCatalog)
     async def _await_catalog(self, request: AwaitCatalog) -> str:
         return await self._await_serial(request.serial)
 
-    @answers(ReadCatalog)
-    async def _read_catalog(self, request: ReadCatalog) -> tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]:
+    @responds_to(ReadCatalog)
+    async def _read_catalog(self, request: ReadCatalog) -> tuple[int, list[LogMetadata], dict[str, tuple[str, ...]]]:
         return self._catch_up.page(request.after, self._declarations.planned())
 
     # -- for the kernel and for other parts
@@ -174,12 +180,12 @@ class StreamsPart(LogsPart[LedStream]):
         scope = get_scope()
         event = self._new_event(subject, body, key, id, None if scope is None else inherited_meta(scope))
         deadline_at = (scope and scope.deadline_at) or self._loop.time() + self.kernel.settings.calls.timeout_s
-        return (self._outboxes.get(stream) or self._new_outbox(stream)).put(event, deadline_at)
+        return (self._publish_queues.get(stream) or self._new_publish_queue(stream)).put(event, deadline_at)
 
     def store_run(self, stream: str, events: Sequence[RunEvent], deadline_at: float) -> Awaitable[Collection[int]]:
         """Queue several events for their stream. See `fdn.events.stream_gate.EventSink`."""
         new = list(itertools.starmap(self._new_event, events))
-        return (self._outboxes.get(stream) or self._new_outbox(stream)).put_run(new, deadline_at)
+        return (self._publish_queues.get(stream) or self._new_publish_queue(stream)).put_run(new, deadline_at)
 
     def on_reused_id(self, subject: str) -> None:
         """Warn of a dropped event. See `fdn.events.stream_gate.EventSink`."""
@@ -189,8 +195,8 @@ class StreamsPart(LogsPart[LedStream]):
         self, subject: str, body: Any, key: str | bytes | None, id: str, meta: dict[int, Any] | None = None
     ) -> NewEvent:
         if self._is_closed:
-            raise self._stopped()
-        if self._object_to is not None and (denied := self._object_to(self._node, "publish", subject)):
+            raise self._stopped_error()
+        if self._check_permission is not None and (denied := self._check_permission(self._node, "publish", subject)):
             raise denied
         if body is not None and len(body) > self._event_bytes_max:
             raise BadRequest(
@@ -201,10 +207,12 @@ class StreamsPart(LogsPart[LedStream]):
             meta = {**(meta or {}), int(MetaKey.PARTITION_KEY): key}
         return NewEvent(subject, stored_body(body), meta, id)
 
-    def _new_outbox(self, stream: str) -> StreamOutbox:
+    def _new_publish_queue(self, stream: str) -> StreamPublishQueue:
         limit = self.settings.pending_bytes_max
-        self._outboxes[stream] = StreamOutbox(stream, self._requests, self._boot, self._numbers, limit, self.why_late)
-        return self._outboxes[stream]
+        self._publish_queues[stream] = StreamPublishQueue(
+            stream, self._requests, self._boot, self._numbers, limit, self.timeout_reason
+        )
+        return self._publish_queues[stream]
 
     async def read(
         self,
@@ -217,14 +225,18 @@ class StreamsPart(LogsPart[LedStream]):
         wait_s: float = 0.0,
         timeout_s: float | None = None,
     ) -> EventPage:
-        """Read from a stream's leader. `LedStream.read` describes the arguments, and `ask` the errors."""
+        """Read from a stream's leader. `StreamLeader.read` describes the arguments, and `request_leader` the errors."""
         timeout_s = wait_s + self.kernel.settings.calls.timeout_s if timeout_s is None else timeout_s
         wanted = ReadRange(start, since, pattern, limit, wait_s)
-        page: EventPage = await self.ask(name, "read", wanted, reply=EventPage, timeout_s=timeout_s)
+        page: EventPage = await self.request_leader(name, "read", wanted, reply=EventPage, timeout_s=timeout_s)
         return page
 
-    async def ask(self, name: str, request: str, payload: Any, reply: Any = Any, timeout_s: float | None = None) -> Any:
-        """Send a request to a stream's leader, at least once. `PART.METHOD` goes to that part's `answer_stream`.
+    async def request_leader(
+        self, name: str, request: str, payload: Any, reply: Any = Any, timeout_s: float | None = None
+    ) -> Any:
+        """Send a request to a stream's leader, at least once.
+
+        `PART.METHOD` goes to that part's `handle_stream_request`.
 
         Raises:
             NotFound: There is no such stream.
@@ -232,7 +244,7 @@ class StreamsPart(LogsPart[LedStream]):
         """
         if not self._is_closed and not await self.exists(name):
             raise no_such_stream(name)
-        return await self.ask_leader(name, request, payload, reply, timeout_s)
+        return await self.send_to_leader(name, request, payload, reply, timeout_s)
 
     async def exists(self, name: str | None = None) -> bool:
         """Return whether the cluster has this stream, or any stream for None.
@@ -243,14 +255,14 @@ class StreamsPart(LogsPart[LedStream]):
         await self.settled()
         return await self._find(lambda: bool(self.catalog) if name is None else name in self.catalog, "streams")
 
-    def why_late(self, name: str) -> str:
-        if not self.catalog.row(name).uid:
+    def timeout_reason(self, name: str) -> str:
+        if not self.catalog.metadata(name).uid:
             return f"it is not created yet: {self._declarations.pending.get(name, 'see the log of its node')}"
-        return super().why_late(name)
+        return super().timeout_reason(name)
 
     def route(self, name: str) -> None:
         """Route a stream's subjects to it, including those that a member's settings are about to add."""
-        subjects = {*self.catalog.row(name).policy.subjects, *self._catch_up.planned(name)}
+        subjects = {*self.catalog.metadata(name).policy.subjects, *self._catch_up.planned(name)}
         if name in self._declarations.pending:
             subjects.update(self.kernel.settings.streams[name].subjects)
         if not self.catalog.route(name, tuple(sorted(subjects))):
@@ -272,14 +284,14 @@ class StreamsPart(LogsPart[LedStream]):
         await self._until_ready()
         await self._declarations.declare_own()
 
-    def _on_row(self, former: StreamRow, row: StreamRow) -> None:
-        super()._on_row(former, row)
-        if row.name not in self.catalog:
-            if (outbox := self._outboxes.pop(row.name, None)) is not None:
-                outbox.close(no_such_stream(row.name))
-            self._requests.fail(row.name, lambda: no_such_stream(row.name))
+    def _on_metadata(self, former: LogMetadata, metadata: LogMetadata) -> None:
+        super()._on_metadata(former, metadata)
+        if metadata.name not in self.catalog:
+            if (queue := self._publish_queues.pop(metadata.name, None)) is not None:
+                queue.close(no_such_stream(metadata.name))
+            self._requests.fail(metadata.name, lambda: no_such_stream(metadata.name))
         for callback in self.on_change:
-            self._loop.call_soon(callback, row.name)
+            self._loop.call_soon(callback, metadata.name)
 
     def _is_new_cluster(self, view: View) -> bool:
         return not self._gate.is_uninformed
@@ -289,48 +301,53 @@ class StreamsPart(LogsPart[LedStream]):
 
     # -- on a stream's leader
 
-    def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[LedStream]) -> LedStream:
-        name = copy.row.name
-        _log.info("this node leads stream %s in epoch %d", name, copy.row.epoch, extra={"stream": name})
-        if copy.row.restoring:
+    def _create_leader(self, replica: LogReplica, loaded: Any, driver: ReplicaDriver[StreamLeader]) -> StreamLeader:
+        name = replica.metadata.name
+        _log.info("this node leads stream %s in epoch %d", name, replica.metadata.epoch, extra={"stream": name})
+        if replica.metadata.restoring:
             from fdn.services.streams.backup import RestoringStream
 
-            return RestoringStream(copy, loaded, holder.disk, self.settings, touch=holder.touch)
-        return LedStream(copy, loaded, holder.disk, self.settings, self.kernel.wall, holder.touch)
+            return RestoringStream(replica, loaded, driver.disk, self.settings, touch=driver.schedule_tick)
+        return StreamLeader(replica, loaded, driver.disk, self.settings, self.kernel.wall, driver.schedule_tick)
 
-    def _on_leading(self, led: LedStream) -> None:
-        if not led.copy.row.restoring:
-            self._spawn(self._resume_consumers(led))
+    def _on_leading(self, leader: StreamLeader) -> None:
+        if not leader.replica.metadata.restoring:
+            self._spawn(self._resume_consumers(leader))
 
     def _on_request(self, sender: str, request: LeaderRequest) -> None:
-        led = self._holder.led.get(request.stream) if self._holder else None
-        if led is not None and led.copy.row.restoring and request.request != "fingerprint":
-            led = None  # refused with `NotLeader` during a restore; the sender retries
-        self._responder.on_request(sender, request, led)
+        leader = self._driver.leaders.get(request.stream) if self._driver else None
+        if leader is not None and leader.replica.metadata.restoring and request.request != "fingerprint":
+            leader = None  # refused with `NotLeader` during a restore; the sender retries
+        self._responder.on_request(sender, request, leader)
 
-    async def _answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
+    async def _handle_stream_request(self, leader: StreamLeader, sender: str, request: str, body: msgspec.Raw) -> Any:
         """Reply to `fingerprint` and `info`, and pass any other request to the part that its name begins with."""
         if request == "fingerprint" and self._disk is not None and self._is_trusted(sender):
-            return await self._disk.run(self._disk.store.fingerprint, led.uid, msgspec.msgpack.decode(body, type=int))
+            return await self._disk.run(
+                self._disk.store.fingerprint, leader.uid, msgspec.msgpack.decode(body, type=int)
+            )
         if request == "info":
             return {
-                "first": led.first,
-                "last": led.last,
-                "events": led.copy.row.count(led.first - 1, led.last),
-                "bytes": led.size,
-                "behind": {self.name_of(copy): count for copy, count in led.copy.behind().items()},
-                "problem": outage(self, led.copy.row) or shortfall(self, led.copy.row),
+                "first": leader.first,
+                "last": leader.last,
+                "events": leader.replica.metadata.count(leader.first - 1, leader.last),
+                "bytes": leader.size,
+                "behind": {self.name_of(replica): count for replica, count in leader.replica.behind().items()},
+                "problem": describe_outage(self, leader.replica.metadata)
+                or describe_degradation(self, leader.replica.metadata),
             }
         name = request.partition(".")[0]
         part = await self.kernel.load(name) if any(each.name == name for each in PARTS) else None
         if not isinstance(part, StreamReader):
-            raise NotFound(f"the leader of stream {led.name} has no request {request[:100]!r}", hint="upgrade the node")
-        return await part.answer_stream(led, sender, request, body)
+            raise NotFound(
+                f"the leader of stream {leader.name} has no request {request[:100]!r}", hint="upgrade the node"
+            )
+        return await part.handle_stream_request(leader, sender, request, body)
 
-    async def _resume_consumers(self, led: LedStream) -> None:
+    async def _resume_consumers(self, leader: StreamLeader) -> None:
         """Let the consumers part report the lag of stored groups, also while no consumer runs."""
-        if not all(key.startswith("fdn.") for key in led.state):
+        if not all(key.startswith("fdn.") for key in leader.state):
             with contextlib.suppress(Unreachable):
                 consumers = await self.kernel.load("consumers")
-                if isinstance(consumers, StreamReader) and not led.ended:
-                    consumers.on_leading(led)
+                if isinstance(consumers, StreamReader) and not leader.ended:
+                    consumers.on_leading(leader)

@@ -6,8 +6,8 @@ from typing import Any, Self
 from fdn._dataclass import dataclass
 from fdn.errors import BadRequest
 from fdn.parts import ADMIN, FREE, Permission
-from fdn.port import A, Request, request
-from fdn.services.log.records import StreamRow
+from fdn.services.log.records import LogMetadata
+from fdn.system_requests.typed import A, Request, request
 
 __all__ = (
     "AwaitCatalog",
@@ -64,7 +64,7 @@ class StreamInfo:
     problem: str
 
 
-class _OfStream(Request[A]):
+class _StreamRequest(Request[A]):
     """A request about the stream `name`."""
 
     name: str
@@ -76,7 +76,7 @@ class _OfStream(Request[A]):
         return super().from_payload(payload)
 
 
-class _Declaration(_OfStream[StreamInfo]):
+class _Declaration(_StreamRequest[StreamInfo]):
     """A request with a stream's settings, which the node checks as it checks its own.
 
     On the wire, the settings and the name form one flat map.
@@ -112,22 +112,22 @@ class UpdateStream(_Declaration):
 
 
 @request("fdn.stream.purge", ADMIN, "never", audited=True, trusts_own_node=True)
-class PurgeStream(_OfStream[StreamInfo]):
+class PurgeStream(_StreamRequest[StreamInfo]):
     """Removes all events of a stream."""
 
 
 @request("fdn.stream.recover", ADMIN, "never", audited=True, trusts_own_node=True)
-class RecoverStream(_OfStream[StreamInfo]):
+class RecoverStream(_StreamRequest[StreamInfo]):
     """Continues a stream from its running replicas."""
 
 
 @request("fdn.stream.delete", ADMIN, "never", audited=True, trusts_own_node=True)
-class DeleteStream(_OfStream[None]):
+class DeleteStream(_StreamRequest[None]):
     """Deletes a stream."""
 
 
 @request("fdn.stream.info", ADMIN, "read", trusts_own_node=True)
-class DescribeStream(_OfStream[StreamInfo]):
+class DescribeStream(_StreamRequest[StreamInfo]):
     """Requests the settings and the state of a stream."""
 
 
@@ -150,7 +150,7 @@ class AwaitCatalog(Request[str]):
 
 
 @request("fdn.stream.rows", FREE, "read")  # a member that cannot learn the streams could publish nothing
-class ReadCatalog(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
+class ReadCatalog(Request[tuple[int, list[LogMetadata], dict[str, tuple[str, ...]]]]):
     """Requests a member's catalog version, its records after the name `after`, and its planned streams' subjects."""
 
     after: str

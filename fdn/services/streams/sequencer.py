@@ -61,7 +61,7 @@ class Sequencer:
         seen = sorted((_decode_publisher(value)[0], key) for key, value in state.items() if key.startswith(_PUBLISHER))
         self._publishers = collections.OrderedDict.fromkeys(key for _, key in seen)
 
-    def repeated(self, origin: str, submission: Submission) -> list[int] | None:
+    def earlier_result(self, origin: str, submission: Submission) -> list[int] | None:
         """Return the stored result if a submission is a retry or is superseded, or None if it is new."""
         known = self.state.get(f"{_PUBLISHER}{origin}/{submission.boot}")
         if known is None:
@@ -75,7 +75,7 @@ class Sequencer:
         If another subject has used the id, the result also has the negative `~position`, which older nodes ignore.
         The result holds once the next batch is committed.
         """
-        if (earlier := self.repeated(origin, submission)) is not None:
+        if (earlier := self.earlier_result(origin, submission)) is not None:
             return earlier
         self._expire(wall, window_s)
         events, duplicates = [], []

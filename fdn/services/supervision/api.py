@@ -6,10 +6,8 @@ from typing import Any, Final, TypedDict, TypeVarTuple, Unpack, get_args, overlo
 import msgspec
 
 from fdn.errors import UNANSWERED, BadRequest, Conflict, DeadlineExceeded, Overloaded
-from fdn.handle import Handle
-from fdn.messages.attachments import TooLarge, encode_rest
-from fdn.messages.changes import stored_changes
-from fdn.port import A, Port, Request, plain
+from fdn.messages.attachments import TooLarge, encode_hook
+from fdn.messages.lossy_values import stored_changes
 from fdn.scopes.context import get_scope
 from fdn.services.supervision.call_types import ChildSupplied
 from fdn.services.supervision.requests import (
@@ -26,6 +24,8 @@ from fdn.services.supervision.requests import (
     SpawnTree,
     StopTree,
 )
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import A, Port, Request, plain
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
 from fdn.values.unset_marks import without_marks
@@ -81,7 +81,7 @@ class Child:
             raise BadRequest(f"{function!r} is not a registered child", hint="declare it with @app.child")
         function = str(function if declared is None else declared.name)
         try:
-            arguments = without_marks(msgspec.msgpack.encode([args, dict(kwargs or {})], enc_hook=encode_rest))
+            arguments = without_marks(msgspec.msgpack.encode([args, dict(kwargs or {})], enc_hook=encode_hook))
         except (TypeError, ValueError, OverflowError, NotImplementedError, TooLarge) as error:
             hint = "pass small values that a call could send"
             raise BadRequest(f"the arguments of {function} cannot be stored: {error}", hint=hint) from None
@@ -165,7 +165,7 @@ class ChildTree(Handle):
             NotFound: No tree has this name.
             Overloaded: The list has more than 2,000 entries.
         """
-        listed = await self._ask(ListChildren(self.name))
+        listed = await self._send_request(ListChildren(self.name))
         if listed.omitted:
             raise Overloaded(f"the list lacks room for {listed.omitted} children", hint="ask for one tree, or split it")
         return listed.children
@@ -185,7 +185,7 @@ class ChildTree(Handle):
 
         async def read(wait_s: float) -> DeathPage:
             try:
-                return await self._ask(ReadDeaths(self.name, after, wait_s), wait_s)
+                return await self._send_request(ReadDeaths(self.name, after, wait_s), wait_s)
             except DeadlineExceeded:  # the trees have no leader now; deaths are stored, so none is missed
                 return DeathPage()
 
@@ -211,7 +211,7 @@ class ChildTree(Handle):
             Conflict: The tree has ended, or stops.
             Overloaded: The cluster would exceed `supervision.children_max` children.
         """
-        await self._ask(ScaleTree(self.name, child, count))
+        await self._send_request(ScaleTree(self.name, child, count))
 
     async def change(self, supervisor: Supervisor) -> None:
         """Give the running tree a new description, and return when a majority has stored it.
@@ -229,7 +229,7 @@ class ChildTree(Handle):
             hint = f"pass fdn.Supervisor({self.name!r}, ...)"
             raise BadRequest(f"the tree {self.name} needs a supervisor of its own name", hint=hint)
         supervisor._warn_of_changes(self._port)
-        await self._ask(ChangeTree(supervisor._spec))
+        await self._send_request(ChangeTree(supervisor._spec))
 
     async def stop(self, timeout: Duration = "1m") -> None:
         """Stop the children, the last first, and return when all have ended.
@@ -239,19 +239,21 @@ class ChildTree(Handle):
             DeadlineExceeded: A child has not ended within `timeout`. The stop goes on.
         """
 
-        def ask(wait_s: float) -> Awaitable[bool]:
-            return self._ask(StopTree(self.name, wait_s), _WAIT_S)
+        def request_stop(wait_s: float) -> Awaitable[bool]:
+            return self._send_request(StopTree(self.name, wait_s), _WAIT_S)
 
-        if not await self._port.poll(ask, timeout_s=to_seconds("timeout", timeout), wait_s=_WAIT_S, outage_s=0):
+        if not await self._port.poll(
+            request_stop, timeout_s=to_seconds("timeout", timeout), wait_s=_WAIT_S, outage_s=0
+        ):
             raise DeadlineExceeded(f"the tree {self.name} still stops", hint=f"see `fdn actor tree {self.name}`")
 
-    async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
+    async def _send_request(self, request: Request[A], wait_s: float = 0.0) -> A:
         """Send a request to this cluster, or call the exported service of the federated cluster that runs the tree."""
         timeout_s = self._port.timeout_s + wait_s
         if not self._service:
-            return await self._port.ask(request, timeout_s)
+            return await self._port.send_request(request, timeout_s)
         target = f"{self._service}.{request.NAME.rpartition('.')[2]}"
-        return request.read_answer(await self._port.call(target, request, Any, timeout_s))
+        return request.read_reply(await self._port.call(target, request, Any, timeout_s))
 
 
 class Children(Handle):
@@ -359,7 +361,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
     tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
     scope = get_scope()
     try:
-        await tree._ask(SpawnTree(spec, token, dict(scope.headers or {}) if scope is not None else {}))
+        await tree._send_request(SpawnTree(spec, token, dict(scope.headers or {}) if scope is not None else {}))
     except Conflict:
         if not change:
             raise

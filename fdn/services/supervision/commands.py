@@ -5,12 +5,12 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
-from fdn.port import plain
 from fdn.services.supervision.requests import ListChildren
+from fdn.system_requests.typed import plain
 
 __all__ = ("tree",)
 
@@ -51,7 +51,7 @@ def tree(invocation: Invocation, /, name: str, stop: bool, scale: tuple[str, ...
             handle.scale(child, count)
         if stop:
             handle.stop()
-        listed = ask(client, ListChildren(name.strip()))
+        listed = send_request(client, ListChildren(name.strip()))
     invocation.emit(plain(listed.children), *_COLUMNS)
     if listed.omitted:
         click.echo(f"{listed.omitted} further children are not listed; name one tree", err=True)
@@ -66,7 +66,7 @@ def _count_of(text: str) -> tuple[str, int]:
 
 def _supervisor(text: str) -> Any:
     """Import the `fdn.Supervisor` that `--change MODULE:NAME` names."""
-    from fdn.hosting.loading import load_apps
+    from fdn.hosting.app_loader import load_apps
 
     module, _, attribute = text.partition(":")
     if not module or not attribute:

@@ -9,8 +9,8 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.handlers.services import valid_name
-from fdn.messages.payloads import MISFITS, decoder_of, is_async_handler
-from fdn.runner.surroundings import node_classes
+from fdn.messages.payloads import DECODE_ERRORS, decoder_of, is_async_handler
+from fdn.runner.run_hooks import node_classes
 from fdn.values import annotations
 
 __all__ = ("ChildContext", "ChildFunction", "declare_child")
@@ -84,11 +84,11 @@ class ChildFunction:
             args, kwargs = _split(encoded) if encoded else ([], {})
             bound = self._signature.bind(*args, **kwargs).arguments
             return {name: decoder_of(self._hints.get(name, Any)).decode(raw) for name, raw in bound.items()}
-        except (TypeError, *MISFITS) as error:
+        except (TypeError, *DECODE_ERRORS) as error:
             hint = f"it takes ({', '.join(self._signature.parameters)})"
             raise BadRequest(f"the arguments of the child {self.name} do not fit: {error}", hint=hint) from None
 
-    def given(self, injected: Mapping[type, object], context: ChildContext) -> dict[str, Any]:
+    def injected_arguments(self, injected: Mapping[type, object], context: ChildContext) -> dict[str, Any]:
         """Return the arguments that fdn supplies."""
         return {name: context if kind is ChildContext else injected[kind] for name, kind in self._injected.items()}
 

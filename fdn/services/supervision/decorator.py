@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from fdn.declarations import AppContents, is_rerun
+from fdn.declarations import AppContents, is_redefinition
 from fdn.errors import ConfigError
 from fdn.services.supervision.declaration import declare_child
 
@@ -32,7 +32,7 @@ def child(self: AppContents, name: "str | H" = "", /, *, isolated: bool = False)
     def declare(function: H) -> H:
         chosen = name if isinstance(name, str) and name else function.__name__
         self._check_unused(f"the child {chosen!r}")
-        kept = [it for it in self.children if it.name != chosen or not is_rerun(it.function, function)]
+        kept = [it for it in self.children if it.name != chosen or not is_redefinition(it.function, function)]
         if any(it.name == chosen for it in (*kept, *self.services)):
             hint = "give each child and service its own name"
             raise ConfigError(f"the app {self.name!r} declares {chosen!r} twice", hint=hint)

@@ -7,7 +7,7 @@ import msgspec
 from fdn.services.partitions.tenant import partition_of
 from fdn.services.supervision.requests import DeathKind
 
-__all__ = ("CAPABILITY", "PARTITION", "TENANT", "ChildRun", "HostReport", "LedgerMessage", "RunEnd", "TreeRequest")
+__all__ = ("CAPABILITY", "PARTITION", "TENANT", "ChildRun", "HostReport", "RunEnd", "TreeRequest", "TreeStoreMessage")
 
 TENANT: Final = "supervision"
 PARTITION: Final = partition_of(TENANT)
@@ -58,7 +58,7 @@ class TreeRequest(msgspec.Struct, tag="TreeRequest"):
         name: The request's name.
         payload: The encoded request.
         function: If set, the request may touch only a tree that runs nothing but this function.
-        order: The request id, with which a retry acts once. See `fdn.services.log.orders`.
+        order: The request id, with which a retry acts once. See `fdn.services.log.reply_cache`.
     """
 
     name: str
@@ -67,4 +67,4 @@ class TreeRequest(msgspec.Struct, tag="TreeRequest"):
     order: str = ""
 
 
-LedgerMessage: TypeAlias = HostReport | TreeRequest
+TreeStoreMessage: TypeAlias = HostReport | TreeRequest

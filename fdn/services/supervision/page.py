@@ -2,16 +2,16 @@
 
 from typing import Any, Final
 
-from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, request_typed
 from fdn.services.supervision.requests import ListChildren
+from fdn.system_requests.typed import plain
 
 __all__ = ("ACTIONS", "FEEDS")
 
 
-async def supervision(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def supervision(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """Each supervisor and child, by path."""
-    listed = await ask_typed(ask, ListChildren())
+    listed = await request_typed(ask, ListChildren())
     children = {each.path: plain(each) | {"order": order} for order, each in enumerate(listed.children)}
     return {"children": children, "omitted": listed.omitted}
 

@@ -1,6 +1,6 @@
 """The part `supervision`: runs the node's children, and forwards requests to the leader of the trees.
 
-On the node that leads the trees' partition, it also provides their `TreeLedger`.
+On the node that leads the trees' partition, it also provides their `TreeStore`.
 """
 
 import math
@@ -9,21 +9,18 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from fdn.declarations import Declared
+from fdn.declarations import DeclaredService
 from fdn.errors import BadRequest, NotFound, VersionMismatch
 from fdn.parts import PartOf
-from fdn.port import A, Request
-from fdn.problems import Problem
-from fdn.registry.description import Description
+from fdn.registry.description import ServiceDescription
 from fdn.registry.instance import Instance
-from fdn.registry.matching import match_of
+from fdn.registry.matching import parse_match
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import Table
+from fdn.services.supervision.child_host import ChildHost
 from fdn.services.supervision.declaration import ChildFunction
-from fdn.services.supervision.host import ChildHost
-from fdn.services.supervision.ledger import TreeLedger
 from fdn.services.supervision.messages import CAPABILITY, PARTITION, TENANT, TreeRequest
 from fdn.services.supervision.requests import (
     ChangeTree,
@@ -37,9 +34,12 @@ from fdn.services.supervision.requests import (
     StopTree,
 )
 from fdn.services.supervision.settings import SupervisionSettings
+from fdn.services.supervision.tree_store import TreeStore
+from fdn.system_requests.typed import A, Request
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("SupervisionPart",)
 
@@ -54,17 +54,17 @@ class SupervisionPart(Part):
         super().__init__(kernel, declared)
         self._settings: SupervisionSettings = kernel.settings.section("supervision")
         self._host = ChildHost(
-            kernel.generation, kernel.wall(), self._settings, kernel.injected, self._ask_leader, kernel.runner
+            kernel.generation, kernel.wall(), self._settings, kernel.injected, self._request_leader, kernel.runner
         )
 
-    async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[Declared]:
+    async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[DeclaredService]:
         return map(self._serve, declarations)
 
-    def _serve(self, declared: ChildFunction) -> Declared:
+    def _serve(self, declared: ChildFunction) -> DeclaredService:
         """Add an app's child, and return the service that represents it in the registry."""
         declared.check()
         self._host.functions[declared.name] = declared
-        return Declared(
+        return DeclaredService(
             name=declared.name,
             target=_ChildService(self, declared.name),
             version="",
@@ -72,14 +72,14 @@ class SupervisionPart(Part):
             concurrency=None,
             mailbox_max=None,
             threads=0,
-            description=Description(declared.name),
+            description=ServiceDescription(declared.name),
             checks=(),
             retries=0,
         )
 
-    def lead(self, table: Table) -> TreeLedger:
+    def lead(self, table: Table) -> TreeStore:
         """Return the tenant of the partition that this node has begun to lead."""
-        return TreeLedger(table, self._settings, self.kernel.wall, self._candidates)
+        return TreeStore(table, self._settings, self.kernel.wall, self._candidates)
 
     async def respond(self, request: Request[A], timeout_s: float | None, function: str = "") -> A:
         """Validate an `fdn.child.*` request, forward it to the leader of the trees, and return the result.
@@ -100,26 +100,26 @@ class SupervisionPart(Part):
                 raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")
             return cast("A", ChildList())
         message = TreeRequest(
-            request.NAME, msgspec.Raw(msgspec.msgpack.encode(request)), function, partitions.new_order()
+            request.NAME, msgspec.Raw(msgspec.msgpack.encode(request)), function, partitions.new_request_id()
         )
         timeout_s = timeout_s or self.kernel.settings.calls.timeout_s + getattr(request, "wait_s", 0.0)
-        answer = await self._ask_leader(msgspec.msgpack.encode(message), timeout_s)
-        return request.read_answer(msgspec.msgpack.decode(answer))
+        reply = await self._request_leader(msgspec.msgpack.encode(message), timeout_s)
+        return request.read_reply(msgspec.msgpack.decode(reply))
 
     def on_ready(self) -> None:
         if self._host.functions:
             self._host.start()
 
     def on_view(self, view: View) -> None:
-        for ledger in self._ledgers():
-            ledger.look(unplaced_only=True)
+        for store in self._stores():
+            store.advance_all(unplaced_only=True)
 
     def idle_s(self) -> float:
-        return min((ledger.idle_s() for ledger in self._ledgers()), default=math.inf)
+        return min((store.idle_s() for store in self._stores()), default=math.inf)
 
     def skip(self, seconds: float) -> None:
-        for ledger in self._ledgers():
-            ledger.look()
+        for store in self._stores():
+            store.advance_all()
 
     async def drain(self) -> None:
         await self._host.drain()
@@ -134,14 +134,16 @@ class SupervisionPart(Part):
         await self._host.close()
 
     def problems(self) -> Iterable[Problem]:
-        return [each for ledger in self._ledgers() for each in ledger.problems()]
+        return [each for store in self._stores() for each in store.problems()]
 
-    def _ledgers(self) -> list[TreeLedger]:
+    def _stores(self) -> list[TreeStore]:
         partitions: PartitionsPart | None = self.kernel.started("partitions")
-        return cast("list[TreeLedger]", [*partitions.led(TENANT).values()] if partitions else [])
+        return cast("list[TreeStore]", [*partitions.local_tenants(TENANT).values()] if partitions else [])
 
-    async def _ask_leader(self, message: bytes, timeout_s: float) -> bytes:
-        return await (await self.kernel.load(PartitionsPart)).ask(PARTITION, TENANT, message, timeout=timeout_s)
+    async def _request_leader(self, message: bytes, timeout_s: float) -> bytes:
+        return await (await self.kernel.load(PartitionsPart)).request_tenant(
+            PARTITION, TENANT, message, timeout=timeout_s
+        )
 
     def _instances(self, function: str) -> list[Instance]:
         found = self.kernel.directory.index.instances(function)
@@ -149,13 +151,13 @@ class SupervisionPart(Part):
 
     def _candidates(self, spec: ChildSpec) -> list[tuple[Any, Instance]]:
         """Return the instances that may run a child, each with its rank: `match` preferences first, then lag."""
-        members, match, found = self.kernel.view().members, match_of(spec.match) if spec.match else None, []
+        members, match, found = self.kernel.view().members, parse_match(spec.match) if spec.match else None, []
         for each in self._instances(spec.function):
             if each.is_well and each.node in members and spec.on in ("", each.node_name, each.node):
                 tagged = msgspec.structs.replace(each, labels=members[each.node].tags)
                 if match is None or match.test(tagged):
-                    wishes = match.score(tagged) if match else 0
-                    found.append(((-wishes, members[each.node].lag_ms > _LAGGING_MS), each))
+                    score = match.score(tagged) if match else 0
+                    found.append(((-score, members[each.node].lag_ms > _LAGGING_MS), each))
         return found
 
     def _check(self, spec: ChildSpec, depth: int) -> None:
@@ -168,7 +170,7 @@ class SupervisionPart(Part):
         for each in spec.children:
             self._check(each, depth + 1)
         if spec.match:
-            match_of(spec.match)
+            parse_match(spec.match)
         if spec.on and self.kernel.view().named(spec.on) is None:
             raise NotFound(f"no member is named {spec.on!r}", hint="`fdn members` lists them")
         if (declared := self._host.functions.get(spec.function)) is not None:

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from fdn.parts import ADMIN, Permission
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
     "ChangeTree",

@@ -12,9 +12,9 @@ node, the task's *holder*, under a fencing token. The holder executes one *run* 
 | `face/` | the public API: declaring, submitting and inspecting tasks |
 | `decisions/` | the leader's state machine, without I/O |
 | `worker/` | pulls tasks to a node, and runs them |
-| `part`, `leader` | handle users' requests on any node, and drive the queues of one partition |
+| `part`, `task_leader` | handle users' requests on any node, and drive the queues of one partition |
 | `requests`, `messages` | a user's requests to a node, and a node's requests to a partition's leader |
-| `records`, `arguments`, `values` | the stored form of tasks, arguments and results |
+| `records`, `arguments`, `value_encoding` | the stored form of tasks, arguments and results |
 | `context`, `infos`, `schedules` | the types and functions that all three folders share |
 """
 

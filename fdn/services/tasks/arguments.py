@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.messages.former_spellings import former_spellings
+from fdn.messages.legacy_encodings import legacy_variants
 from fdn.services.tasks.equality import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
@@ -24,13 +24,13 @@ from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 __all__ = (
     "NO_ARGUMENTS",
     "RawArguments",
+    "apply_declared_times",
     "arguments_digest",
     "canonical_key",
-    "complete_times",
     "conflicting_id",
-    "former_arguments",
-    "has_arguments",
+    "has_equal_arguments",
     "key_digests",
+    "legacy_encodings",
     "needs_file",
     "split_arguments",
     "unique_key",
@@ -38,12 +38,12 @@ __all__ = (
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
-_FORMER_MAX: Final = 16  # legacy encodings tried per submission, so that the leader stays responsive
+_LEGACY_ENCODINGS_MAX: Final = 16  # legacy encodings tried per submission, so that the leader stays responsive
 _NIL: Final = b"\xc0"
 split_arguments: Final = msgspec.msgpack.Decoder(RawArguments).decode
 
 
-def has_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
+def has_equal_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
     """Return whether two submissions have equal arguments, whether they pass them by position or by name."""
     if known.file is not None or task.file is not None:
         return _digest_of(known) == _digest_of(task)
@@ -51,11 +51,11 @@ def has_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolic
         return True
     values = _values(known.packed, policy, ())
     return values == _values(task.packed, policy, ()) or any(
-        values == _values(it, policy, ()) for it in former_arguments(task, policy)
+        values == _values(it, policy, ()) for it in legacy_encodings(task, policy)
     )
 
 
-def former_arguments(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
+def legacy_encodings(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
     """Yield the legacy encodings of the arguments, which lack the dataclass defaults listed in `task.filled`.
 
     A parameter with a `ValueShape` stays unchanged, because its shape supplies the defaults.
@@ -66,7 +66,7 @@ def former_arguments(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
     with contextlib.suppress(ValueError, TypeError, RecursionError):  # such a value is compared by its bytes
         named = {str(key): it for key, it in _by_name(task.packed, policy).items()}
         values = [it if key in shapes else msgspec.msgpack.decode(it) for key, it in named.items()]
-        for former in former_spellings(values, task.filled, _FORMER_MAX):
+        for former in legacy_variants(values, task.filled, _LEGACY_ENCODINGS_MAX):
             yield msgspec.msgpack.encode(((), dict(zip(named, former, strict=True))))
 
 
@@ -78,7 +78,7 @@ def conflicting_id(task: NewTask) -> str:
     return f"{task.id[:230]}~{_digest_of(task).hex()[:12]}"
 
 
-def complete_times(task: NewTask, policy: QueuePolicy) -> None:
+def apply_declared_times(task: NewTask, policy: QueuePolicy) -> None:
     """Give a submission the declared `debounce` and `expires`, unless it has its own."""
     if task.debounce_s is None:
         task.debounce_s = policy.debounce_s
@@ -103,11 +103,11 @@ def key_digests(record: TaskRecord, packed: bytes, policy: QueuePolicy) -> tuple
         value = (record.headers or {}).get(policy.per.removeprefix(HEADER))
     else:
         value = plain_value(_by_name(packed, policy).get(policy.per, policy.per_default))
-    usual = value
+    normalised = value
     with contextlib.suppress(RecursionError):
-        usual = canonical(value, read_shape(policy.shape).fields.get(policy.per), keeps_types=False)
-    own = _digest(value, 12)
-    return own, own if usual is value else _digest(usual, 12)
+        normalised = canonical(value, read_shape(policy.shape).fields.get(policy.per), keeps_types=False)
+    digest = _digest(value, 12)
+    return digest, digest if normalised is value else _digest(normalised, 12)
 
 
 def unique_key(task: NewTask, packed: bytes, policy: QueuePolicy, parameters: tuple[str, ...]) -> str:

@@ -36,7 +36,7 @@ class RetryAfter(Exception):
 
     _arguments = b""  # encoded at once, so that they arrive intact from a worker process
     # The message and the hint of an encoding error. Raising it in `__init__` would retry with the old arguments.
-    _fault = ("", "")
+    _arguments_error = ("", "")
 
     def __init__(
         self, pause: Duration, *, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None
@@ -48,16 +48,16 @@ class RetryAfter(Exception):
         self.pause_s = min(max(0.0, to_seconds("pause", pause, longest=None, required=True)), 3e9)
         super().__init__(self.pause_s)
         if args is not None or kwargs is not None:
-            from fdn.services.tasks.values import pack_value
+            from fdn.services.tasks.value_encoding import pack_value
 
             if not isinstance(args, tuple | list | None) or not isinstance(kwargs, Mapping | None):
-                self._fault = "RetryAfter takes a tuple as args=, and a dict as kwargs=", "pass args=(item,)"
+                self._arguments_error = "RetryAfter takes a tuple as args=, and a dict as kwargs=", "pass args=(item,)"
                 return
             named = None if kwargs is None else {str(key): it for key, it in kwargs.items()}
             try:
                 self._arguments = pack_value("the arguments of RetryAfter", (args, named))
             except BadRequest as error:
-                self._fault = error.message, error.hint
+                self._arguments_error = error.message, error.hint
 
     def __str__(self) -> str:
         return f"the task asks for a retry in {self.pause_s:g} s, which needs one of its retries="

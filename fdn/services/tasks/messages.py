@@ -3,28 +3,27 @@
 A message may arrive twice, or late. `name` is the task name, which selects the partition. Two fields recur:
 
 - `order` is a request id, which makes the request idempotent: a duplicate gets the first reply. See
-  `fdn.services.log.orders`. The leader stores the id with the message's class name, so keep the names of these classes.
-- `accepts` lists the warnings that the sender accepts. See `fdn.services.tasks.objections`.
+  `fdn.services.log.reply_cache`. The leader stores the id with the message's class name, so keep the names of these
+  classes.
+- `accepts` lists the warnings that the sender accepts. See `fdn.services.tasks.warning_rejections`.
 """
 
 from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.services.tasks.records import FlowRow, ParentLink, QueuePolicy, ShareRow, StepRow
-from fdn.services.tasks.requests import FlowAnswer, ListTasks, NewSchedule, NewTask, StoredFile, TaskProgress
+from fdn.services.tasks.records import ParentLink, QueuePolicy, ShareRow, StepRow, WorkflowRow
+from fdn.services.tasks.requests import ListTasks, NewSchedule, NewTask, StoredFile, TaskProgress, WorkflowReply
 
 __all__ = (
     "ISOLATED_FROM_CRASHES",
     "PULL_WAIT_S",
     "TENANT",
+    "AddChild",
     "AddTasks",
     "AddTasksOnce",
-    "AdoptChild",
-    "AskCredits",
-    "AskParent",
-    "AwaitAnswer",
     "AwaitEnds",
+    "AwaitWorkflowReply",
     "CancelChild",
     "ChangeSchedule",
     "CountQueues",
@@ -32,19 +31,21 @@ __all__ = (
     "DropQueue",
     "EndChild",
     "FindTask",
-    "GiveCredits",
+    "IssueCredits",
     "LoadGroup",
     "LoadSchedules",
     "LoadSteps",
     "LoadTaskChunk",
-    "NoteFlow",
-    "NoteWaits",
-    "PullAnswer",
+    "PullReply",
     "PullTasks",
     "RecordRuns",
     "RecordSteps",
     "ReleaseChild",
     "ReportRuns",
+    "ReportWaits",
+    "ReportWorkflowNote",
+    "RequestChildRelease",
+    "RequestCredits",
     "RewindFlow",
     "RunReport",
     "ScanTasks",
@@ -191,7 +192,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
         crashes: `ISOLATED_FROM_CRASHES` for a task that is suspected of crashing nodes, and otherwise 0.
         probation_s: After a crash, the time for which the run must survive to clear the suspicion; otherwise 0.
         is_fresh: Whether the task has no history to load. Version 0.2.0 never sets it.
-        has_bare_keys: With `is_fresh`, the value for the workflow's `FlowRow`.
+        has_bare_keys: With `is_fresh`, the value for the workflow's `WorkflowRow`.
         is_constrained: Whether pydantic's constraints outside a model apply to the arguments.
         is_unvalidated: Whether the arguments are new input, which no validator outside a model has seen.
     """
@@ -215,7 +216,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     is_unvalidated: bool = False
 
 
-class PullAnswer(msgspec.Struct, array_like=True):
+class PullReply(msgspec.Struct, array_like=True):
     """The reply to a pull: new grants, and the tokens of runs that must stop. The pull was open for `waited_s`."""
 
     grants: list[TaskGrant] = []
@@ -272,7 +273,7 @@ class ReportRuns(_Message, tag="report"):
     reports: list[RunReport]
 
 
-class NoteWaits(_Message, tag="waits"):
+class ReportWaits(_Message, tag="waits"):
     """Reports the name and the id of each task that a node's runs wait for, by token, for deadlock detection."""
 
     waits: dict[int, list[tuple[str, str]]]
@@ -316,7 +317,7 @@ class LoadGroup(_Message, tag="group"):
     after: str
 
 
-class AskCredits(_Message, tag="ask"):
+class RequestCredits(_Message, tag="ask"):
     """Reports one task name's state and demand to the shared limit `name`.
 
     Attributes:
@@ -336,7 +337,7 @@ class AskCredits(_Message, tag="ask"):
     policy_by: str = ""
 
 
-class GiveCredits(_Message, tag="give"):
+class IssueCredits(_Message, tag="give"):
     """Sends a task name the total of the credits that its shared limit has issued to it."""
 
     epoch: int
@@ -359,7 +360,7 @@ class StepPage(msgspec.Struct, omit_defaults=True):
         packed: The workflow's arguments, if they were requested, and if `file` does not hold them.
     """
 
-    head: FlowRow
+    head: WorkflowRow
     steps: list[StepRow]
     is_last: bool
     now: float = 0.0
@@ -385,9 +386,9 @@ class RecordSteps(_Message, tag="record"):
     returned: list[str] = []  # the keys of received signals that become unread again
     limit_s: float = 0.0  # the workflow's time limit
     labels: dict[str, str] | None = None  # None changes nothing
-    exposed: dict[str, FlowAnswer] | None = None
-    answers: dict[str, FlowAnswer] = {}  # the replies to the updates whose handlers were interrupted, by id
-    timers: dict[str, tuple[int, float]] = {}  # adds to `FlowRow.timers`
+    exposed: dict[str, WorkflowReply] | None = None
+    answers: dict[str, WorkflowReply] = {}  # the replies to the updates whose handlers were interrupted, by id
+    timers: dict[str, tuple[int, float]] = {}  # adds to `WorkflowRow.timers`
 
 
 class RecordRuns(_Message, tag="records"):
@@ -396,8 +397,8 @@ class RecordRuns(_Message, tag="records"):
     records: list[RecordSteps]
 
 
-class NoteFlow(_Message, tag="note_flow"):
-    """Adds a warning to a workflow's `FlowRow.warnings`, or sets `FlowRow.cleanup` for the run with `token`."""
+class ReportWorkflowNote(_Message, tag="note_flow"):
+    """Adds a warning to a workflow's `WorkflowRow.warnings`, or sets `WorkflowRow.cleanup` for the run with `token`."""
 
     id: str
     warning: str = ""
@@ -420,8 +421,11 @@ class DeliverSignal(_Message, tag="signal"):
     accepts: list[str] | None = None
 
 
-class AwaitAnswer(_Message, tag="answer"):
-    """A long poll for the `FlowAnswer` to an update or a query. A nil reply means that the sender should poll again."""
+class AwaitWorkflowReply(_Message, tag="answer"):
+    """A long poll for the `WorkflowReply` to an update or a query.
+
+    A nil reply means that the sender should poll again.
+    """
 
     id: str
     update_id: str = ""
@@ -440,7 +444,7 @@ class RewindFlow(_Message, tag="rewind"):
     order: str = ""
 
 
-class AdoptChild(_Message, tag="adopt"):
+class AddChild(_Message, tag="adopt"):
     """Stores a child task, or retries it for a new link. The child inherits `is_constrained` from its parent."""
 
     task: NewTask
@@ -464,7 +468,7 @@ class EndChild(_Message, tag="child"):
     is_too_large: bool = False
 
 
-class AskParent(_Message, tag="parent"):
+class RequestChildRelease(_Message, tag="parent"):
     """Notifies a workflow that its child has passed `keep`. `ReleaseChild` follows if no retry can need the child."""
 
     link: ParentLink
@@ -492,24 +496,24 @@ ToTaskLeader: TypeAlias = (
     | DropQueue
     | PullTasks
     | ReportRuns
-    | NoteWaits
+    | ReportWaits
     | TraceWaits
     | SetPause
     | ChangeSchedule
     | LoadSchedules
     | LoadGroup
-    | AskCredits
-    | GiveCredits
+    | RequestCredits
+    | IssueCredits
     | LoadSteps
     | RecordSteps
     | RecordRuns
-    | NoteFlow
+    | ReportWorkflowNote
     | DeliverSignal
-    | AwaitAnswer
+    | AwaitWorkflowReply
     | RewindFlow
-    | AdoptChild
+    | AddChild
     | CancelChild
     | EndChild
-    | AskParent
+    | RequestChildRelease
     | ReleaseChild
 )

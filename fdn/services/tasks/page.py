@@ -9,13 +9,18 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, NotFound
-from fdn.port import plain
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, history, matching, selection
-from fdn.services.tasks.face.definition import read_span
+from fdn.services.dashboard.details.queries import (
+    Parameters,
+    SystemRequester,
+    history,
+    matching,
+    request_typed,
+    selection,
+)
+from fdn.services.tasks.face.bulk_changes import cancel_or_retry_all
+from fdn.services.tasks.face.definition import parse_duration_option
 from fdn.services.tasks.face.groups import progress_of, size_of
-from fdn.services.tasks.face.steering import steer_all
 from fdn.services.tasks.face.submission import new_task_id
-from fdn.services.tasks.periods import PERIOD_PAGE_MAX, spared_text
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -36,7 +41,9 @@ from fdn.services.tasks.requests import (
     StepInfo,
     TaskInfo,
 )
-from fdn.services.tasks.values import pack_arguments, pack_value
+from fdn.services.tasks.time_filter import TIME_FILTER_PAGE_MAX, skipped_text
+from fdn.services.tasks.value_encoding import pack_arguments, pack_value
+from fdn.system_requests.typed import plain
 
 __all__ = ("ACTIONS", "FEEDS")
 
@@ -47,12 +54,16 @@ _BYTES_SHOWN_MAX: Final = 64
 _CRON_FIELDS: Final = 5
 
 
-async def task_names(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task_names(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The counts, nodes and limits of the task `name`, or of each name."""
-    return {"names": {row.name: plain(row) for row in await ask_typed(ask, CountTasks(parameters.get("name", "")))}}
+    return {
+        "names": {
+            row.name: plain(row) for row in await request_typed(send_request, CountTasks(parameters.get("name", "")))
+        }
+    }
 
 
-async def tasks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def tasks(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """One page of the tasks that `name`, `state`, `error`, `node`, `label` and the time range select.
 
     `before` is the cursor: the `next` of the previous page.
@@ -60,7 +71,7 @@ async def tasks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     query = _query(parameters, _ROWS_MAX)
     found: list[TaskInfo] = []
     for _ in range(_SEARCHED_PAGES_MAX):
-        page = await ask_typed(ask, query)
+        page = await request_typed(send_request, query)
         found += page.tasks
         query.before = page.next
         if len(found) >= _ROWS_MAX or not page.next:
@@ -68,33 +79,33 @@ async def tasks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     return {"tasks": [_row(info) for info in found], "next": query.before}
 
 
-async def task(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The task `id`, with its arguments and result as text, and a workflow's steps."""
-    info = await ask_typed(ask, GetTask(parameters["id"], parameters.get("name", "")))
+    info = await request_typed(send_request, GetTask(parameters["id"], parameters.get("name", "")))
     arguments = [*map(_text, info.args), *(f"{name}={_text(value)}" for name, value in info.kwargs.items())]
     is_shown = info.state == "succeeded" and (info.result is not None or info.result_bytes <= 1)
-    steps = [*map(_step, await ask_typed(ask, ListSteps(info.name, info.id)))]
+    steps = [*map(_step, await request_typed(send_request, ListSteps(info.name, info.id)))]
     details = {"arguments": arguments, "steps": steps, "result": _text(info.result) if is_shown else None}
     return _row(info) | details | {"end": info.finished_at or time.time()}
 
 
-async def task_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task_search(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The task or workflow whose id is `text`, if there is one."""
     try:
-        info = await ask_typed(ask, GetTask(parameters["text"]))
+        info = await request_typed(send_request, GetTask(parameters["text"]))
     except (BadRequest, NotFound):  # not every text is a valid id
         return {"found": []}
     return {"found": [{"task": info.name, "id": info.id, "state": info.state}]}
 
 
-async def task_name_search(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task_name_search(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The names of tasks and workflows that contain `text`."""
-    return matching([row.name for row in await ask_typed(ask, CountTasks())], parameters)
+    return matching([row.name for row in await request_typed(send_request, CountTasks())], parameters)
 
 
-async def task_schedules(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task_schedules(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The stored schedules of the task `name` whose ids follow `after`."""
-    page = await ask_typed(ask, ListSchedules(parameters["name"], parameters.get("after", "")))
+    page = await request_typed(send_request, ListSchedules(parameters["name"], parameters.get("after", "")))
     rows = [
         {
             "name": it.id,
@@ -108,12 +119,12 @@ async def task_schedules(ask: SystemAsk, parameters: Parameters) -> dict[str, An
     return {"schedules": rows}
 
 
-async def task_group(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task_group(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The progress of the group `group` of the task `name`. `is_whole` is false for a group that is too large."""
     request, states = ListGroup(parameters["name"], parameters["group"]), list[str]()
     size = 0
     for _ in range(_CHANGED_PAGES_MAX):
-        page = await ask_typed(ask, request)
+        page = await request_typed(send_request, request)
         states += page.states.values()
         size = max(size, size_of(page))
         request.after = page.next
@@ -122,23 +133,23 @@ async def task_group(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     return {**plain(progress_of(states, 0 if request.after else size)), "is_whole": not request.after}
 
 
-async def task_runs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task_runs(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The runs of the task `name`, or of all tasks, by outcome over the period."""
-    return await history(ask, parameters, {"fdn_task_runs_total": "runs"}, "outcome", where=_named(parameters))
+    return await history(send_request, parameters, {"fdn_task_runs_total": "runs"}, "outcome", where=_named(parameters))
 
 
-async def task_backlog(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def task_backlog(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The waiting tasks of the task `name`, or of each name, over the period."""
     where = {"state": "waiting", **_named(parameters)}
-    return await history(ask, parameters, {"fdn_task_stored": "waiting"}, "task", where=where)
+    return await history(send_request, parameters, {"fdn_task_stored": "waiting"}, "task", where=where)
 
 
-async def pause(is_paused: bool, ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def pause(is_paused: bool, send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Pause or resume a name."""
-    await ask_typed(ask, PauseTasks(fields["task"], is_paused))
+    await request_typed(send_request, PauseTasks(fields["task"], is_paused))
 
 
-async def schedule(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def schedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Store a schedule. `when` is a cron expression or a period, and `arguments` is a JSON list."""
     try:
         args = json.loads(fields["arguments"].strip() or "[]")
@@ -150,30 +161,32 @@ async def schedule(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
     if when.startswith("@") or len(when.split()) >= _CRON_FIELDS:
         given.cron, given.timezone = when, fields["timezone"].strip()
     else:
-        given.every_s = read_span("every", when, 0.01)
-    await ask_typed(ask, PutSchedule(fields["task"], given))
+        given.every_s = parse_duration_option("every", when, 0.01)
+    await request_typed(send_request, PutSchedule(fields["task"], given))
 
 
-async def unschedule(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def unschedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Delete a stored schedule."""
-    await ask_typed(ask, DeleteSchedule(fields["task"], fields["id"]))
+    await request_typed(send_request, DeleteSchedule(fields["task"], fields["id"]))
 
 
-async def change_one(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def change_one(
+    kind: type[CancelTasks | RetryTasks], send_request: SystemRequester, fields: Mapping[str, Any]
+) -> None:
     """Retry or cancel one task."""
-    if not await ask_typed(ask, kind(fields["task"], [fields["id"]])):
-        state = (await ask_typed(ask, GetTask(fields["id"], fields["task"]))).state
+    if not await request_typed(send_request, kind(fields["task"], [fields["id"]])):
+        state = (await request_typed(send_request, GetTask(fields["id"], fields["task"]))).state
         raise BadRequest(f"nothing was changed, because the task is {state} by now")
 
 
-async def retry_from(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def retry_from(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Retry a workflow from one of its steps."""
-    if not await ask_typed(ask, ResumeWorkflow(fields["task"], fields["id"], fields["step"])):
-        state = (await ask_typed(ask, GetTask(fields["id"], fields["task"]))).state
+    if not await request_typed(send_request, ResumeWorkflow(fields["task"], fields["id"], fields["step"])):
+        state = (await request_typed(send_request, GetTask(fields["id"], fields["task"]))).state
         raise BadRequest(f"nothing was changed, because the workflow is {state} by now")
 
 
-async def signal(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def signal(send_request: SystemRequester, fields: Mapping[str, Any]) -> None:
     """Send a signal to a workflow. The value is JSON if it parses as JSON, and else text."""
     text = fields["value"].strip()
     try:
@@ -183,24 +196,30 @@ async def signal(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
             raise BadRequest(f"the value is not JSON: {error}", hint="put text in double quotes") from None
         value = text
     packed = pack_value("the signal's value", value)
-    await ask_typed(ask, SignalWorkflow(fields["task"], fields["id"], fields["signal"].strip(), new_task_id(), packed))
+    await request_typed(
+        send_request, SignalWorkflow(fields["task"], fields["id"], fields["signal"].strip(), new_task_id(), packed)
+    )
 
 
-async def change_all(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+async def change_all(
+    kind: type[CancelTasks | RetryTasks], send_request: SystemRequester, fields: Mapping[str, Any]
+) -> None:
     """Retry or cancel the tasks that a list's filters select."""
     if not fields["state"]:
         raise BadRequest("changing all tasks needs a state")
     query = _query(
         {key: value for key, value in fields.items() if value} | {"name": fields.get("task") or ""}, PAGE_MAX
     )
-    count, spared = await steer_all(functools.partial(ask_typed, ask), kind, query, time.time(), _CHANGED_PAGES_MAX)
+    count, skipped = await cancel_or_retry_all(
+        functools.partial(request_typed, send_request), kind, query, time.time(), _CHANGED_PAGES_MAX
+    )
     if query.before:
         raise BadRequest(
             f"only the newest {_CHANGED_PAGES_MAX * query.limit:,} tasks were looked at and changed",
             hint="`fdn task retry` and `fdn task cancel` have no limit",
         )
-    if spared:
-        raise BadRequest(f"the order has changed {count:,} of the listed tasks, and {spared_text(spared)}")
+    if skipped:
+        raise BadRequest(f"the order has changed {count:,} of the listed tasks, and {skipped_text(skipped)}")
 
 
 def _named(parameters: Parameters) -> dict[str, str]:
@@ -216,7 +235,7 @@ def _query(parameters: Parameters, limit: int) -> ListTasks:
     if key and not sign:
         raise BadRequest(f"the label {key!r} has no value", hint="write NAME=VALUE")
     labels = {key: value} if sign else {}
-    limit = min(limit, PERIOD_PAGE_MAX) if since else limit
+    limit = min(limit, TIME_FILTER_PAGE_MAX) if since else limit
     return ListTasks.from_payload(texts | bounds | {"states": states, "limit": limit, "labels": labels})
 
 

@@ -18,8 +18,7 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
 from fdn.parts import PartOf
-from fdn.problems import Problem
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.scopes.context import HEADERS_BYTES_MAX, unpack_headers
@@ -27,24 +26,25 @@ from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
 from fdn.services.tasks import messages, requests
 from fdn.services.tasks.arguments import split_arguments
-from fdn.services.tasks.decisions.views import counts_of, step_infos
+from fdn.services.tasks.decisions.task_views import counts_of, step_infos
 from fdn.services.tasks.face.definition import TaskDefinition, read_timing, valid_task_name
 from fdn.services.tasks.face.submission import new_task_id, valid_task_id
-from fdn.services.tasks.leader import TaskLeader
+from fdn.services.tasks.maintenance_pacer import MaintenancePacer
 from fdn.services.tasks.messages import TENANT
-from fdn.services.tasks.objections import KINDS, accept, objected
-from fdn.services.tasks.periods import Period
 from fdn.services.tasks.problems import deadlock_problem, queue_problems, refusal_problem
 from fdn.services.tasks.records import UPDATE
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
-from fdn.services.tasks.rests import ChoreRests
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.values import chunks_of, file_of, outline_of, pack_arguments, too_large
-from fdn.services.tasks.worker.held_runs import RunnerHost, unconfirmed
-from fdn.services.tasks.worker.runner import TaskRunner
+from fdn.services.tasks.task_leader import TaskLeader
+from fdn.services.tasks.time_filter import TaskTimeFilter
+from fdn.services.tasks.value_encoding import chunks_of, file_of, outline_of, pack_arguments, too_large
+from fdn.services.tasks.warning_rejections import KINDS, accept_warning, warning_kind_of
+from fdn.services.tasks.worker.run_state import RunnerHost, upgrade_required
+from fdn.services.tasks.worker.task_runner import TaskRunner
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("TasksPart", "TasksStats")
 
@@ -102,7 +102,7 @@ class TasksPart(Part):
         )
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
-        self._rests = ChoreRests()
+        self._pacer = MaintenancePacer()
         self._has_warned = False
         self._is_ready = False
 
@@ -170,7 +170,7 @@ class TasksPart(Part):
             self._is_upgraded,
             self._has_stopped,
             kernel.identity.node,
-            self._rests,
+            self._pacer,
             kernel.warnings,
         )
 
@@ -181,9 +181,9 @@ class TasksPart(Part):
         for runner in self._runners.values():
             runner.set_default_slots(slots, threads)
 
-    def full_settings(self) -> set[str]:
+    def saturated_settings(self) -> set[str]:
         """Return the names of the settings whose slots are mostly taken, so that self-tuning can raise them."""
-        return {runner.full_setting for runner in self._runners.values()} - {""}
+        return {runner.saturated_setting for runner in self._runners.values()} - {""}
 
     def run_counts(self) -> "dict[str, Counter[str]]":
         """Return each task's runs on this node, by outcome."""
@@ -240,29 +240,32 @@ class TasksPart(Part):
         for name, runner in self._runners.items():
             if runner.refusal is not None:
                 yield refusal_problem(name, self.kernel.identity.name, runner.refusal)
-            if runner.waits.deadlocked is not None:
-                yield deadlock_problem(name, *runner.waits.deadlocked)
+            if runner.deadlocks.deadlocked is not None:
+                yield deadlock_problem(name, *runner.deadlocks.deadlocked)
 
     # -- users' requests
 
-    @answers(requests.SubmitTasks, requests.EnqueueTasks)
+    @responds_to(requests.SubmitTasks, requests.EnqueueTasks)
     async def _submit(self, request: requests.SubmitTasks) -> list[str]:
         name = valid_task_name(request.name)
         tasks = [await self._normalised(name, task) for task in request.tasks]
         merged = (
-            await self._send_heeding(messages.AddTasks(name, tasks, order=self._order(request)), request.accepts) or {}
+            await self._send_with_warnings(
+                messages.AddTasks(name, tasks, order=self._request_id(request)), request.accepts
+            )
+            or {}
         )
         return [merged.get(task.id, task.id) for task in tasks]
 
-    @answers(requests.PauseTasks)
+    @responds_to(requests.PauseTasks)
     async def _pause(self, request: requests.PauseTasks) -> bool:
-        self._need_upgrade("a pause")
-        message = messages.SetPause(valid_task_name(request.name), request.is_paused, self._order(request))
+        self._require_upgrade("a pause")
+        message = messages.SetPause(valid_task_name(request.name), request.is_paused, self._request_id(request))
         return msgspec.msgpack.decode(await self._send(message), type=bool)
 
-    @answers(requests.PutSchedule)
+    @responds_to(requests.PutSchedule)
     async def _schedule(self, request: requests.PutSchedule) -> None:
-        self._need_upgrade("a stored schedule")
+        self._require_upgrade("a stored schedule")
         given = request.schedule
         try:
             read_timing(given.cron, given.timezone, given.every_s or None)
@@ -273,43 +276,45 @@ class TasksPart(Part):
             raise BadRequest("the schedule has no times", hint="pass cron= or every=")
         _check_headers(request.name, given.headers)
         given.id = valid_task_id(given.id, _SCHEDULE_ID_MAX)
-        await self._send(messages.ChangeSchedule(valid_task_name(request.name), given.id, given, self._order(request)))
+        await self._send(
+            messages.ChangeSchedule(valid_task_name(request.name), given.id, given, self._request_id(request))
+        )
 
-    @answers(requests.DeleteSchedule)
+    @responds_to(requests.DeleteSchedule)
     async def _unschedule(self, request: requests.DeleteSchedule) -> bool:
         message = messages.ChangeSchedule(
-            valid_task_name(request.name), valid_task_id(request.id), None, self._order(request)
+            valid_task_name(request.name), valid_task_id(request.id), None, self._request_id(request)
         )
         return await self._may_have_schedules(message.name) and msgspec.msgpack.decode(await self._send(message))
 
-    @answers(requests.ListSchedules)
+    @responds_to(requests.ListSchedules)
     async def _schedules(self, request: requests.ListSchedules) -> list[requests.TaskSchedule]:
         message = messages.LoadSchedules(valid_task_name(request.name), request.after)
         if not await self._may_have_schedules(message.name):
             return []
         return await self._collect(message, list[requests.TaskSchedule])
 
-    @answers(requests.ListGroup)
+    @responds_to(requests.ListGroup)
     async def _group(self, request: requests.ListGroup) -> requests.GroupPage:
-        self._need_upgrade("the handle of a group")
+        self._require_upgrade("the handle of a group")
         group = request.group and valid_task_id(request.group)
         message = messages.LoadGroup(valid_task_name(request.name), group, _trimmed(request.ids), request.after)
         if not await self._exists():
             return requests.GroupPage()
         return msgspec.msgpack.decode(await self._send(message), type=requests.GroupPage)
 
-    @answers(requests.PutTaskChunk)
+    @responds_to(requests.PutTaskChunk)
     async def _put(self, request: requests.PutTaskChunk) -> None:
         await self._send(
             messages.StoreTaskChunk(valid_task_name(request.name), request.file, request.index, request.data)
         )
 
-    @answers(requests.ReadTaskChunk)
+    @responds_to(requests.ReadTaskChunk)
     async def _read(self, request: requests.ReadTaskChunk) -> bytes:
         message = messages.LoadTaskChunk(valid_task_name(request.name), request.file, request.index)
         return msgspec.msgpack.decode(await self._send(message), type=bytes)
 
-    @answers(requests.GetTask)
+    @responds_to(requests.GetTask)
     async def _get(self, request: requests.GetTask) -> TaskInfo:
         task_id = valid_task_id(request.id)
         if request.name and request.wait_s:
@@ -323,16 +328,16 @@ class TasksPart(Part):
             raise Conflict(f"the tasks {names} have the id {task_id!r}", hint="pass the task's name too")
         return found[0]
 
-    @answers(requests.AwaitTasks)
+    @responds_to(requests.AwaitTasks)
     async def _await(self, request: requests.AwaitTasks) -> list[TaskEnd]:
         ids = _trimmed(request.ids)
         message = messages.AwaitEnds(valid_task_name(request.name), ids, request.wait_s)
         if not await self._exists():
             return [TaskEnd(task_id, "unknown") for task_id in ids]
-        answer = await self._send(message, request.wait_s + self.kernel.settings.calls.timeout_s)
-        return msgspec.msgpack.decode(answer, type=list[TaskEnd])
+        reply = await self._send(message, request.wait_s + self.kernel.settings.calls.timeout_s)
+        return msgspec.msgpack.decode(reply, type=list[TaskEnd])
 
-    @answers(requests.ListTasks)
+    @responds_to(requests.ListTasks)
     async def _list(self, request: requests.ListTasks) -> TaskPage:
         """Merge the partitions' pages. After the first round, read only the partition whose cursor lags most."""
         numbers = [partition_of(valid_task_name(request.name))] if request.name else [*range(PARTITIONS)]
@@ -341,7 +346,7 @@ class TasksPart(Part):
         queries = self._queries_for(request)
         scans = list(itertools.product(numbers, range(len(queries))))
         cursors, found = dict.fromkeys(scans, request.before), dict[str, TaskInfo]()
-        period = Period(request.since, request.until, self.kernel.wall())
+        time_filter = TaskTimeFilter(request.since, request.until, self.kernel.wall())
         now = asyncio.get_running_loop().time
         ends_at = now() + _LIST_S
 
@@ -349,8 +354,8 @@ class TasksPart(Part):
             number, place = scan
             query = msgspec.structs.replace(queries[place], before=cursors.pop(scan))
             message = messages.ScanTasks(request.name, query)
-            page = _decode_scan(await self._partitions.ask(number, TENANT, _encode(message)))
-            found.update((cursor, info) for cursor, info in page if info and period.lists(info, request.limit))
+            page = _decode_scan(await self._partitions.request_tenant(number, TENANT, _encode(message)))
+            found.update((cursor, info) for cursor, info in page if info and time_filter.lists(info, request.limit))
             if len(page) == request.limit:
                 cursors[scan] = page[-1][0]
 
@@ -363,21 +368,21 @@ class TasksPart(Part):
             scans = [max(cursors, key=cursors.__getitem__)]
         return TaskPage([found[it] for it in merged], merged[-1] if len(merged) == request.limit else edge)
 
-    @answers(requests.CountTasks)
+    @responds_to(requests.CountTasks)
     async def _count(self, request: requests.CountTasks) -> list[TaskCounts]:
         return sorted(await self._collect(messages.CountQueues(request.name), list[TaskCounts]), key=lambda it: it.name)
 
-    @answers(requests.CancelTasks, requests.RetryTasks)
-    async def _steer(self, request: requests.CancelTasks | requests.RetryTasks) -> list[str]:
+    @responds_to(requests.CancelTasks, requests.RetryTasks)
+    async def _cancel_or_retry(self, request: requests.CancelTasks | requests.RetryTasks) -> list[str]:
         name, is_cancel = valid_task_name(request.name), isinstance(request, requests.CancelTasks)
-        order = messages.SteerTasks(
-            name, "cancel" if is_cancel else "retry", _trimmed(request.ids), self._order(request)
+        message = messages.SteerTasks(
+            name, "cancel" if is_cancel else "retry", _trimmed(request.ids), self._request_id(request)
         )
         if isinstance(request, requests.RetryTasks) and await self._exists():
-            return list(await self._send_heeding(order, request.accepts))
-        return await self._collect(order, list[str])
+            return list(await self._send_with_warnings(message, request.accepts))
+        return await self._collect(message, list[str])
 
-    @answers(requests.ListSteps)
+    @responds_to(requests.ListSteps)
     async def _steps(self, request: requests.ListSteps) -> list[requests.StepInfo]:
         message = messages.LoadSteps(valid_task_name(request.name), valid_task_id(request.id))
         steps = []
@@ -388,45 +393,47 @@ class TasksPart(Part):
                 return step_infos(message.name, message.id, page.head, steps)
             message.after = page.steps[-1].key
 
-    @answers(requests.SignalWorkflow)
+    @responds_to(requests.SignalWorkflow)
     async def _signal(self, request: requests.SignalWorkflow) -> None:
         name, signal = valid_task_name(request.name), valid_task_name(request.signal)
         task_id, signal_id = valid_task_id(request.id), valid_task_id(request.signal_id)
         message = messages.DeliverSignal(name, task_id, signal, signal_id, request.packed, reopens=request.reopen)
         await self._deliver(message, request)
 
-    @answers(requests.UpdateWorkflow)
-    async def _update(self, request: requests.UpdateWorkflow) -> requests.FlowAnswer:
+    @responds_to(requests.UpdateWorkflow)
+    async def _update(self, request: requests.UpdateWorkflow) -> requests.WorkflowReply:
         if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.3.0"):
             raise Conflict("an update needs version 0.3.0 on all nodes", hint="run `fdn upgrade confirm`")
         name, signal = valid_task_name(request.name), UPDATE + valid_task_name(request.update)
         task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
         packed = _encode((update_id, msgspec.Raw(request.packed)))
-        is_other = await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request)
-        answer = await self._answer(messages.AwaitAnswer(name, task_id, update_id), request.wait_s)
-        return msgspec.structs.replace(answer, is_of_other_update=is_other)
+        is_id_reused = await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request)
+        reply = await self._await_workflow_reply(messages.AwaitWorkflowReply(name, task_id, update_id), request.wait_s)
+        return msgspec.structs.replace(reply, is_of_other_update=is_id_reused)
 
-    @answers(requests.QueryWorkflow)
-    async def _query(self, request: requests.QueryWorkflow) -> requests.FlowAnswer:
+    @responds_to(requests.QueryWorkflow)
+    async def _query(self, request: requests.QueryWorkflow) -> requests.WorkflowReply:
         name, task_id = valid_task_name(request.name), valid_task_id(request.id)
-        return await self._answer(messages.AwaitAnswer(name, task_id, query=request.query), request.wait_s)
+        return await self._await_workflow_reply(
+            messages.AwaitWorkflowReply(name, task_id, query=request.query), request.wait_s
+        )
 
-    @answers(requests.ReadHistory)
+    @responds_to(requests.ReadHistory)
     async def _history(self, request: requests.ReadHistory) -> bytes:
         name, task_id = valid_task_name(request.name), valid_task_id(request.id)
         return await self._send(messages.LoadSteps(name, task_id, request.after, has_arguments=not request.after))
 
-    @answers(requests.ResumeWorkflow)
+    @responds_to(requests.ResumeWorkflow)
     async def _resume(self, request: requests.ResumeWorkflow) -> bool:
         name, task_id = valid_task_name(request.name), valid_task_id(request.id)
-        order = messages.RewindFlow(name, task_id, request.step.strip(), request.force, request.keep, request.undo)
-        order.order = self._order(request)
-        answer = await self._send(order)
-        return msgspec.msgpack.decode(answer, type=bool)
+        message = messages.RewindFlow(name, task_id, request.step.strip(), request.force, request.keep, request.undo)
+        message.order = self._request_id(request)
+        reply = await self._send(message)
+        return msgspec.msgpack.decode(reply, type=bool)
 
-    @answers(requests.ForgetTaskName)
+    @responds_to(requests.ForgetTaskName)
     async def _forget(self, request: requests.ForgetTaskName) -> None:
-        message = messages.DropQueue(valid_task_name(request.name), self._order(request))
+        message = messages.DropQueue(valid_task_name(request.name), self._request_id(request))
         while await self._exists() and not msgspec.msgpack.decode(await self._send(message)):
             pass
 
@@ -446,8 +453,8 @@ class TasksPart(Part):
             queries.append(msgspec.structs.replace(request, states=others))
         return queries
 
-    def _order(self, request: requests.TaskOrder[Any]) -> str:
-        return request.order or self._partitions.new_order()
+    def _request_id(self, request: requests.IdempotentTaskRequest[Any]) -> str:
+        return request.order or self._partitions.new_request_id()
 
     async def _deliver(
         self, message: messages.DeliverSignal, request: requests.SignalWorkflow | requests.UpdateWorkflow
@@ -456,9 +463,9 @@ class TasksPart(Part):
         if (start := request.start) is not None:
             start.id = message.id
             message.start = await self._normalised(message.name, start)
-        return await self._send_heeding(message, request.accepts) is True
+        return await self._send_with_warnings(message, request.accepts) is True
 
-    async def _send_heeding(
+    async def _send_with_warnings(
         self, message: messages.AddTasks | messages.SteerTasks | messages.DeliverSignal, accepts: list[str] | None
     ) -> Any:
         """Send a message that the leader may reject with a warning, and return the decoded reply.
@@ -472,22 +479,24 @@ class TasksPart(Part):
             try:
                 return msgspec.msgpack.decode(await self._send(message))
             except Conflict as error:
-                if (kind := objected(error)) is None or (accepts is not None and not warnings.refuses(kind)):
+                if (kind := warning_kind_of(error)) is None or (accepts is not None and not warnings.refuses(kind)):
                     raise
-                accept(error, message.accepts, warnings)
+                accept_warning(error, message.accepts, warnings)
 
-    async def _answer(self, message: messages.AwaitAnswer, wait_s: float) -> requests.FlowAnswer:
+    async def _await_workflow_reply(
+        self, message: messages.AwaitWorkflowReply, wait_s: float
+    ) -> requests.WorkflowReply:
         """Poll for a workflow's reply after each of its changes, until it has replied or `wait_s` has passed."""
-        began, answer = self.kernel.loop.time(), requests.FlowAnswer()
+        began, reply = self.kernel.loop.time(), requests.WorkflowReply()
         while True:
             packed = await self._send(message, message.wait_s + self.kernel.settings.calls.timeout_s)
-            answer = msgspec.msgpack.decode(packed, type=requests.FlowAnswer | None) or answer
-            message.wait_s = began + min(wait_s, _CATCH_UP_S if answer.packed else wait_s) - self.kernel.loop.time()
-            if answer.state != "pending" or message.wait_s < 0.001:
-                return answer
+            reply = msgspec.msgpack.decode(packed, type=requests.WorkflowReply | None) or reply
+            message.wait_s = began + min(wait_s, _CATCH_UP_S if reply.packed else wait_s) - self.kernel.loop.time()
+            if reply.state != "pending" or message.wait_s < 0.001:
+                return reply
 
     def _leaders(self) -> list[TaskLeader]:
-        return [it for it in self._partitions.led(TENANT).values() if isinstance(it, TaskLeader)]
+        return [it for it in self._partitions.local_tenants(TENANT).values() if isinstance(it, TaskLeader)]
 
     def _is_upgraded(self) -> bool:
         return self.kernel.identity.may_write("0.3.0")
@@ -500,9 +509,9 @@ class TasksPart(Part):
             await self._collect(messages.CountQueues(name), list[TaskCounts])
         return self._takes_new_options() and await self._exists()
 
-    def _need_upgrade(self, feature: str) -> None:
+    def _require_upgrade(self, feature: str) -> None:
         if not self._takes_new_options():
-            raise unconfirmed(feature)
+            raise upgrade_required(feature)
 
     def _has_stopped(self, node: str, generation: int, since: float) -> bool:
         """Return whether a member's process has stopped on purpose since a time, and has not crashed.
@@ -526,22 +535,24 @@ class TasksPart(Part):
         return bool(self._runners) or await self._partitions.exists()
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
-        number, stands = partition_of(message.name), isinstance(message, messages.PullTasks) and message.stands
-        return await self._partitions.ask(number, TENANT, _encode(message), timeout=timeout_s, stands=stands)
+        number, is_long_poll = partition_of(message.name), isinstance(message, messages.PullTasks) and message.stands
+        return await self._partitions.request_tenant(
+            number, TENANT, _encode(message), timeout=timeout_s, is_long_poll=is_long_poll
+        )
 
     async def _collect(self, message: messages.ToTaskLeader, kind: type[list[_T]]) -> list[_T]:
         """Send a message to its name's partition, or to all partitions for an empty name, and join the replies."""
         numbers = [partition_of(valid_task_name(message.name))] if message.name else range(PARTITIONS)
         if not await self._exists():
             return []
-        asked = (self._partitions.ask(number, TENANT, _encode(message)) for number in numbers)
-        return [it for answer in await _all_of(asked) for it in msgspec.msgpack.decode(answer, type=kind)]
+        replies = (self._partitions.request_tenant(number, TENANT, _encode(message)) for number in numbers)
+        return [it for reply in await _all_of(replies) for it in msgspec.msgpack.decode(reply, type=kind)]
 
     async def _normalised(self, name: str, task: NewTask) -> NewTask:
         """Give a submission an id and packed arguments, and move large arguments into a file."""
         task.id = valid_task_id(task.id) if task.id else new_task_id()
         if task.needs_upgrade:
-            self._need_upgrade("a unique, debounced or expiring task")
+            self._require_upgrade("a unique, debounced or expiring task")
             task.unique = task.unique and (task.unique is True or valid_task_id(task.unique))
         if task.packed:
             try:

@@ -10,23 +10,23 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Error
-from fdn.problems import Problem
 from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES
-from fdn.services.tasks.decisions.misfits import has_unfit_arguments
-from fdn.services.tasks.decisions.queue import TaskQueue
-from fdn.services.tasks.decisions.timetable import timing_of
-from fdn.services.tasks.decisions.views import counts_of, error_text, options_of
+from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
+from fdn.services.tasks.decisions.periodic_scheduler import timing_of
+from fdn.services.tasks.decisions.task_queue import TaskQueue
+from fdn.services.tasks.decisions.task_views import counts_of, error_text, options_of
 from fdn.services.tasks.records import STAMP_DIGITS, position_of, stamp_of
 from fdn.services.tasks.requests import TaskCounts
 from fdn.services.tasks.schedules import next_due
 from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings.problems import Problem
 
 __all__ = ("deadlock_problem", "queue_problems", "refusal_problem")
 
 _WITHOUT_NODE_S: Final = 10.0  # a restart or a failover takes less time, and so raises no problem
 _ERRORS_IN_A_ROW_MIN: Final = 10
-_EXPIRY_LEAD_MIN: Final = 10
+_EXCESS_EXPIRIES_MIN: Final = 10
 _COUNTED_MAX: Final = 1000
 _LATE_S_MIN: Final = 30.0
 _LATE_PERIODS: Final = 2
@@ -36,8 +36,8 @@ _LONG_S_MIN: Final = 60.0
 _LONG_FACTOR: Final = 10.0  # a run is long at this multiple of the name's usual run time
 
 
-def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: float) -> Iterator[Problem]:
-    """Yield the problems of one task name, which this node has led for `led_s` seconds."""
+def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, leading_s: float) -> Iterator[Problem]:
+    """Yield the problems of one task name, which this node has led for `leading_s` seconds."""
     counts = counts_of(queue, now)
     name, waiting, age_s = counts.name, counted(counts.waiting, "task"), counts.oldest_waiting_s
     numbers = {"waiting_tasks": counts.waiting, "oldest_waiting_s": age_s}
@@ -52,16 +52,16 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
             numbers=numbers,
         )
     elif not counts.nodes:
-        if min(age_s, led_s) >= _WITHOUT_NODE_S:
+        if min(age_s, leading_s) >= _WITHOUT_NODE_S:
             yield Problem(
                 kind="task_without_node",
                 subject=name,
                 sentence=f"no node can run task {name}, with {waiting} waiting for up to {rough_duration(age_s)}",
-                reason=f"start a node whose app declares the task, or {_removal(counts)}",
+                reason=f"start a node whose app declares the task, or {_removal_advice(counts)}",
                 look=f"fdn task ls {name} --state waiting",
                 numbers=numbers,
             )
-        elif counts.schedules and not queue.ledger.row.policy_at:
+        elif counts.schedules and not queue.store.row.policy_at:
             yield Problem(
                 kind="task_without_node",
                 subject=name,
@@ -90,13 +90,13 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
         yield failures
     yield from _late_schedule(queue, settings, now)
     yield from _run_problems(queue, settings, now)
-    yield from _disagreements(queue)
-    yield from _flow_problems(queue, settings)
+    yield from _declaration_conflicts(queue)
+    yield from _workflow_problems(queue, settings)
     yield from _retrying_steps(queue, now)
     yield from _misspelt_signals(queue, now)
 
 
-def _removal(counts: TaskCounts) -> str:
+def _removal_advice(counts: TaskCounts) -> str:
     """Return the advice on how to remove a name's tasks. A schedule must go too, or it would submit the next task."""
     if counts.schedule or counts.schedules:
         return f"cancel the tasks and delete their schedule with `fdn task forget {counts.name}`"
@@ -105,12 +105,12 @@ def _removal(counts: TaskCounts) -> str:
 
 def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:
     """Report the first schedule that its last task has held up for several periods, or for `backlog_s`."""
-    ledger, name = queue.ledger, queue.ledger.name
-    held = [(ledger.row.schedule_at, queue.policy, ledger.row.scheduled_id)] if ledger.row.schedule_at else []
-    stored = (queue.timetable.get(it) for _, it in ledger.held_up.first(20)) if ledger.row.schedules else ()
+    store, name = queue.store, queue.store.name
+    held = [(store.row.schedule_at, queue.policy, store.row.scheduled_id)] if store.row.schedule_at else []
+    stored = (queue.scheduler.get(it) for _, it in store.overdue_schedules.first(20)) if store.row.schedules else ()
     held += [(it.due_at, timing_of(it.given), it.last_id) for it in stored if it is not None]
     for due_at, timing, last_id in held:
-        if (late_s := now - due_at) < min(_LATE_S_MIN, settings.backlog_s) or (last := ledger.get(last_id)) is None:
+        if (late_s := now - due_at) < min(_LATE_S_MIN, settings.backlog_s) or (last := store.get(last_id)) is None:
             continue
         if late_s >= min(settings.backlog_s, _LATE_PERIODS * (next_due(timing, due_at, due_at) - due_at)):
             cause = f"runs on {last.node}" if last.holder else f"is {last.state} after {error_text(last.error)}"
@@ -128,14 +128,14 @@ def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iter
 
 def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:
     """Report runs that take unusually long, and tasks that keep crashing their nodes or worker processes."""
-    ledger, name, usual_s = queue.ledger, queue.ledger.name, queue.ledger.row.usual_s
-    if (oldest := min(ledger.held.values(), key=lambda it: it.started_at, default=None)) is None:
+    store, name, usual_s = queue.store, queue.store.name, queue.store.row.usual_s
+    if (oldest := min(store.held.values(), key=lambda it: it.started_at, default=None)) is None:
         return
-    if ledger.flows.head(oldest.id).build:  # a run of a workflow ends at any wait, so it has no usual time
+    if store.workflows.head(oldest.id).build:  # a run of a workflow ends at any wait, so it has no usual time
         usual_s = 0.0
     limit_s = max(_LONG_FACTOR * usual_s, min(_LONG_S_MIN, settings.long_run_s)) if usual_s else settings.long_run_s
     if (age_s := now - oldest.started_at) >= limit_s:
-        count = sum(now - it.started_at >= limit_s for it in ledger.held.values())
+        count = sum(now - it.started_at >= limit_s for it in store.held.values())
         usual = f"its runs take up to {rough_duration(usual_s)}" if usual_s else "that is above tasks.long_run_s"
         yield Problem(
             kind="task_run_long",
@@ -146,7 +146,7 @@ def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Itera
             numbers={"long_runs": count, "oldest_run_s": age_s},
             causes=(f"node_gone:{oldest.node}",),
         )
-    worst = max(ledger.held.values(), key=lambda it: it.crashes)
+    worst = max(store.held.values(), key=lambda it: it.crashes)
     if worst.strikes >= SUSPECT_FROM_STRIKES or (worst.crashes > settings.crashes_max and not worst.is_settled):
         yield Problem(
             kind="task_crashes",
@@ -158,9 +158,9 @@ def _run_problems(queue: TaskQueue, settings: TaskSettings, now: float) -> Itera
         )
 
 
-def _disagreements(queue: TaskQueue) -> Iterator[Problem]:
+def _declaration_conflicts(queue: TaskQueue) -> Iterator[Problem]:
     """Report running nodes that declare one task name with different functions, or with different options."""
-    name, pulls = queue.ledger.name, sorted(queue.granter.pulls(), key=lambda it: it.started_at)
+    name, pulls = queue.store.name, sorted(queue.granter.pulls(), key=lambda it: it.started_at)
     origins = {it.origin: it.node_name for it in pulls if it.origin}
     if len(origins) > 1:
         yield Problem(
@@ -199,18 +199,18 @@ def deadlock_problem(name: str, task_id: str, awaited: tuple[str, str]) -> Probl
     )
 
 
-def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem]:
+def _workflow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem]:
     """Report parked tasks, skipped undos, timers that cannot fire, and histories near their limit.
 
-    The one-letter marks are listed in `fdn.services.tasks.decisions.workflow_rows`.
+    The one-letter marks are listed in `fdn.services.tasks.decisions.workflow_store`.
     """
-    ledger, name = queue.ledger, queue.ledger.name
-    parked = ledger.flows.marked("p", _COUNTED_MAX)
-    first = ledger.get(parked[0]) if parked else None
+    store, name = queue.store, queue.store.name
+    parked = store.workflows.marked("p", _COUNTED_MAX)
+    first = store.get(parked[0]) if parked else None
     if first is not None and has_unfit_arguments(first.error):
         pulls = queue.granter.pulls()
-        unfit = [it for it in parked if not queue.granter.misfits.is_untried(it, pulls)]
-        if unfit and (first := ledger.get(unfit[0])) is not None:
+        unfit = [it for it in parked if not queue.granter.parked.is_untried(it, pulls)]
+        if unfit and (first := store.get(unfit[0])) is not None:
             yield Problem(
                 kind="task_misfit",
                 subject=name,
@@ -228,7 +228,7 @@ def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem
             look=f"fdn task ls {name} --state scheduled --error parked",
             numbers={"parked_workflows": len(parked)},
         )
-    if skipping := [it for it in map(ledger.get, ledger.flows.marked("x", _COUNTED_MAX)) if it and it.error]:
+    if skipping := [it for it in map(store.get, store.workflows.marked("x", _COUNTED_MAX)) if it and it.error]:
         yield Problem(
             kind="workflow_undo_skipped",
             subject=name,
@@ -237,7 +237,7 @@ def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem
             look=f"fdn task ls {name} --state cancelled --error undos",
             numbers={"workflows": len(skipping)},
         )
-    if timed := [it for it in map(ledger.get, ledger.flows.marked("t", _COUNTED_MAX)) if it and it.error]:
+    if timed := [it for it in map(store.get, store.workflows.marked("t", _COUNTED_MAX)) if it and it.error]:
         yield Problem(
             kind="workflow_timer",
             subject=name,
@@ -246,7 +246,7 @@ def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem
             look=f"fdn task show {timed[0].id} --name {name}",
             numbers={"workflows": len(timed)},
         )
-    if long := ledger.flows.marked("l", _COUNTED_MAX):
+    if long := store.workflows.marked("l", _COUNTED_MAX):
         yield Problem(
             kind="workflow_history",
             subject=name,
@@ -258,8 +258,11 @@ def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem
 
 
 def _misspelt_signals(queue: TaskQueue, now: float) -> Iterator[Problem]:
-    flows, name = queue.ledger.flows, queue.ledger.name
-    found = ((it, flows.inbox.lookalike(it, flows.head(it).awaited)) for it in flows.marked("m", _COUNTED_MAX))
+    workflows, name = queue.store.workflows, queue.store.name
+    found = (
+        (it, workflows.inbox.find_misspelt(it, workflows.head(it).awaited))
+        for it in workflows.marked("m", _COUNTED_MAX)
+    )
     if old := [(task_id, it) for task_id, it in found if it is not None and now - it.arrived_at >= _UNREAD_S]:
         task_id, first = old[0]
         yield Problem(
@@ -274,11 +277,11 @@ def _misspelt_signals(queue: TaskQueue, now: float) -> Iterator[Problem]:
 
 def _retrying_steps(queue: TaskQueue, now: float) -> Iterator[Problem]:
     """Report the steps that keep failing. A workflow still suspended after a retry's time has abandoned that step."""
-    ledger, name = queue.ledger, queue.ledger.name
+    store, name = queue.store, queue.store.name
     retrying = [
         (task_id, step)
-        for task_id, step in ledger.flows.retrying()
-        if (record := ledger.get(task_id)) and (record.state != "scheduled" or now < step.due_at + _WAKING_S)
+        for task_id, step in store.workflows.retrying()
+        if (record := store.get(task_id)) and (record.state != "scheduled" or now < step.due_at + _WAKING_S)
     ]
     if retrying:
         task_id, worst = max(retrying, key=lambda it: it[1].attempts)
@@ -309,10 +312,10 @@ def refusal_problem(name: str, node: str, refusal: Error) -> Problem:
 
 
 def _failures(queue: TaskQueue, window_s: float, now: float) -> Problem | None:
-    ledger, name = queue.ledger, queue.ledger.name
+    store, name = queue.store, queue.store.name
     since = position_of(stamp_of(now - window_s))
-    recent = ledger.positions("failed", _COUNTED_MAX, since) if ledger.count("failed") else []
-    if recent and (last := ledger.get(recent[0][STAMP_DIGITS:])) is not None:
+    recent = store.positions("failed", _COUNTED_MAX, since) if store.count("failed") else []
+    if recent and (last := store.get(recent[0][STAMP_DIGITS:])) is not None:
         amount = "at least " * (len(recent) == _COUNTED_MAX) + counted(len(recent), "task")
         return Problem(
             kind="task_failures",
@@ -322,7 +325,7 @@ def _failures(queue: TaskQueue, window_s: float, now: float) -> Problem | None:
             look=f"fdn task ls {name} --state failed",
             numbers={"failed_tasks": len(recent), "window_s": window_s},
         )
-    if queue.errors_in_a_row >= _ERRORS_IN_A_ROW_MIN and ledger.count("scheduled"):
+    if queue.errors_in_a_row >= _ERRORS_IN_A_ROW_MIN and store.count("scheduled"):
         return Problem(
             kind="task_failures",
             subject=name,
@@ -336,11 +339,11 @@ def _failures(queue: TaskQueue, window_s: float, now: float) -> Problem | None:
 
 def _expiries(queue: TaskQueue, window_s: float, now: float) -> Problem | None:
     """Report a name whose tasks mostly expire. They leave the queue too early to show as a backlog."""
-    if queue.expiry_lead < _EXPIRY_LEAD_MIN or now - queue.expired_at > window_s:
+    if queue.excess_expiries < _EXCESS_EXPIRIES_MIN or now - queue.expired_at > window_s:
         return None
-    name = queue.ledger.name
+    name = queue.store.name
     cause = "their nodes or limits are too slow for expires=" if queue.granter.pulls() else "no node runs the task"
-    if queue.ledger.row.paused_at:
+    if queue.store.row.paused_at:
         cause = "the name is paused"
     elif queue.errors_in_a_row:
         cause = f"the last error is {error_text(queue.last_error)}"

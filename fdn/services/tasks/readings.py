@@ -20,9 +20,9 @@ def task_readings(stats: "TasksStats") -> Readings:
     }
     seconds: dict[Labels, Value] = {(("task", name),): total for name, total in stats.run_s.items()}
     stored: dict[Labels, Value] = {
-        (("task", name), ("state", state)): led[state] for name, led in stats.led.items() for state in STATES
+        (("task", name), ("state", state)): counts[state] for name, counts in stats.led.items() for state in STATES
     }
-    ages: dict[Labels, Value] = {(("task", name),): led["oldest_waiting_s"] for name, led in stats.led.items()}
+    ages: dict[Labels, Value] = {(("task", name),): counts["oldest_waiting_s"] for name, counts in stats.led.items()}
     return {
         "fdn_task_runs_total": MetricValues("counter", runs, "Runs of tasks on this node, by outcome."),
         "fdn_task_run_seconds_total": MetricValues("counter", seconds, "Time that runs of tasks took on this node."),

@@ -21,12 +21,12 @@ To stay compatible, add a field only at the end of a struct, and give it a defau
 | `timer/NAME STAMP KIND SUBJECT` | none; the timers of expiries, cooldowns and stored schedules |
 | `late/NAME STAMP ID` | none; the stored schedules that wait for their last task |
 | `runner/NAME NODE` | the boot generation of a node that runs the tasks |
-| `order/ NUMBER` | the reply to an idempotent request; see `fdn.services.log.orders` |
+| `order/ NUMBER` | the reply to an idempotent request; see `fdn.services.log.reply_cache` |
 | `limit/LIMIT` | the names that share a limit, with their credits |
 | `receipt/NAME OUTBOX` | the tokens of the last rows that a database's outbox has handed over |
 
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
-`fdn.services.tasks.decisions.workflow_rows` lists the rows of workflows.
+`fdn.services.tasks.decisions.workflow_store` lists the rows of workflows.
 """
 
 import hashlib
@@ -35,7 +35,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from fdn.services.tasks.requests import FlowAnswer, StoredFile, TaskProgress, TaskState
+from fdn.services.tasks.requests import StoredFile, TaskProgress, TaskState, WorkflowReply
 
 __all__ = (
     "BEFORE",
@@ -47,8 +47,6 @@ __all__ = (
     "SEPARATOR",
     "STAMP_DIGITS",
     "UPDATE",
-    "FlowExport",
-    "FlowRow",
     "LapsedRun",
     "ParentLink",
     "QueuePolicy",
@@ -56,9 +54,11 @@ __all__ = (
     "ShareRow",
     "StepRow",
     "TaskRecord",
-    "end_of",
+    "WorkflowExport",
+    "WorkflowRow",
     "owed_undos",
     "position_of",
+    "prefix_end",
     "record_key",
     "stamp_of",
 )
@@ -140,14 +140,14 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.is_fair or self.is_ordered or self.key_gap_s > 0
 
     @property
-    def shapes_submissions(self) -> bool:
+    def has_unique_or_expiry(self) -> bool:
         """Whether each submission gets a unique key or an expiry."""
         return self.unique is not None or self.expires_s > 0
 
     @property
     def needs_upgrade(self) -> bool:
         """Whether a leader of version 0.2.0 would ignore an option."""
-        return self.has_lanes or self.shapes_submissions or bool(self.shared)
+        return self.has_lanes or self.has_unique_or_expiry or bool(self.shared)
 
     @property
     def gap_s(self) -> float:
@@ -164,7 +164,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         slack_s, gap_s = self._pace()
         return max(former, now - slack_s) + gap_s
 
-    def bounded_start(self, next_start_at: float, now: float) -> float:
+    def clamp_next_start(self, next_start_at: float, now: float) -> float:
         """Return a stored time of the next start, clamped in case it was stored while the clock was ahead."""
         return min(next_start_at, now + 2 * self._pace()[1]) if self.rate_starts else 0.0
 
@@ -264,7 +264,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         is_begun: Whether the holder has announced the start of a task that is suspected of crashes.
         error: The MessagePack of the last error's wire form.
         headers: The submitter's headers, or None.
-        has_bare_keys: Whether the task was stored after the upgrade to 0.3.0 was confirmed; see `FlowRow`.
+        has_bare_keys: Whether the task was stored after the upgrade to 0.3.0 was confirmed; see `WorkflowRow`.
         is_checked: Whether the arguments have fitted the submitter's own function.
         strikes: The consecutive deaths of nodes during the probation of this task's runs.
         worker_deaths: The deaths of the run's worker process.
@@ -341,7 +341,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     is_unvalidated: bool = False
 
     @property
-    def listed_position(self) -> str:
+    def entered_position(self) -> str:
         """The position of a scheduled task in the `entered/` index."""
         return position_of(self.entered or stamp_of(max(self.submitted_at, self.started_at)), self.id)
 
@@ -355,7 +355,7 @@ class ParentLink(msgspec.Struct, frozen=True, array_like=True):
     sequence: int
 
 
-class FlowRow(msgspec.Struct, omit_defaults=True):
+class WorkflowRow(msgspec.Struct, omit_defaults=True):
     """The *head* of a workflow: its state beside the `TaskRecord` and the entries of its history.
 
     A plain task has a head too if it is a child, is parked, or owns its `per` key between runs. A *stable key* is a
@@ -425,7 +425,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     began_at: float = 0.0
     awaited: list[str] = []
     labels: dict[str, str] = {}
-    exposed: dict[str, FlowAnswer] = {}
+    exposed: dict[str, WorkflowReply] = {}
     is_behind: bool = False
     restarted: int = 0
     swept_at: float = 0.0
@@ -549,13 +549,13 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         return self.state == "waiting" and self.key.startswith(f"{race}/")
 
 
-class FlowExport(msgspec.Struct):
+class WorkflowExport(msgspec.Struct):
     """A workflow with its history, as `TaskRun.export` returns it. `packed` holds the workflow's arguments."""
 
     name: str
     id: str
     packed: bytes
-    head: FlowRow
+    head: WorkflowRow
     steps: list[StepRow]
 
 
@@ -580,6 +580,6 @@ def position_of(stamp: int, task_id: str = "") -> str:
     return f"{stamp:014x}{task_id}"
 
 
-def end_of(prefix: str) -> str:
+def prefix_end(prefix: str) -> str:
     """Return the first key after all keys with this prefix."""
     return prefix[:-1] + chr(ord(prefix[-1]) + 1)

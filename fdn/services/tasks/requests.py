@@ -7,9 +7,8 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.messages.former_spellings import FilledDefault
+from fdn.messages.legacy_encodings import FilledDefault
 from fdn.parts import Permission
-from fdn.port import A, Request, request
 from fdn.services.tasks.infos import (
     ENDED,
     STATES,
@@ -21,6 +20,7 @@ from fdn.services.tasks.infos import (
     TaskSchedule,
     TaskState,
 )
+from fdn.system_requests.typed import A, Request, request
 
 __all__ = (
     "CHUNK_BYTES",
@@ -35,11 +35,11 @@ __all__ = (
     "CountTasks",
     "DeleteSchedule",
     "EnqueueTasks",
-    "FlowAnswer",
     "ForgetTaskName",
     "GetTask",
     "GroupPage",
     "GroupProgress",
+    "IdempotentTaskRequest",
     "ListGroup",
     "ListSchedules",
     "ListSteps",
@@ -61,12 +61,12 @@ __all__ = (
     "TaskCounts",
     "TaskEnd",
     "TaskInfo",
-    "TaskOrder",
     "TaskPage",
     "TaskProgress",
     "TaskSchedule",
     "TaskState",
     "UpdateWorkflow",
+    "WorkflowReply",
 )
 
 FILLED_MAX: Final = 32
@@ -77,10 +77,10 @@ PAGE_MAX: Final = 500
 
 _SUBMIT: Final = Permission("call", "fdn.task.{name}")
 _READ: Final = Permission("read", "fdn.task/{name}")
-_STEER: Final = Permission("write", "fdn.task/{name}")
+_WRITE: Final = Permission("write", "fdn.task/{name}")
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
 _Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
-# the ids of the warnings that the sender accepts; see `fdn.services.tasks.objections`
+# the ids of the warnings that the sender accepts; see `fdn.services.tasks.warning_rejections`
 _Warnings: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=64)] | None
 
 
@@ -170,7 +170,7 @@ class GroupPage(msgspec.Struct):
     merges: dict[str, int] = {}
 
 
-class FlowAnswer(msgspec.Struct, frozen=True):
+class WorkflowReply(msgspec.Struct, frozen=True):
     """A workflow's reply to a query or an update.
 
     Attributes:
@@ -206,7 +206,7 @@ class TaskEnd(msgspec.Struct, omit_defaults=True):
     error: dict[str, Any] | None = None
 
 
-class TaskOrder(Request[A], kw_only=True):
+class IdempotentTaskRequest(Request[A], kw_only=True):
     """The base of the idempotent requests: each takes effect once, at whichever nodes its attempts arrive.
 
     Attributes:
@@ -217,7 +217,7 @@ class TaskOrder(Request[A], kw_only=True):
 
 
 @request("fdn.task.submit", _SUBMIT, "deduplicated")
-class SubmitTasks(TaskOrder[list[str]]):
+class SubmitTasks(IdempotentTaskRequest[list[str]]):
     """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing."""
 
     name: str
@@ -276,7 +276,7 @@ class ListTasks(Request[TaskPage]):
 
     `since` and `until` bound that time, with 0 for no bound. `error` selects by a part of the error's text, and `node`
     by the node's name. A page may be short or empty although `next` is set. `is_full` adds what `GetTask` adds.
-    `labels` selects the workflows that have all these labels. `periods` has the rules for scheduled tasks.
+    `labels` selects the workflows that have all these labels. `time_filter` has the rules for scheduled tasks.
     """
 
     name: str = ""
@@ -290,9 +290,9 @@ class ListTasks(Request[TaskPage]):
     is_full: bool = False
     labels: dict[str, str] = {}
 
-    def read_answer(self, answer: Any) -> TaskPage:
+    def read_reply(self, reply: Any) -> TaskPage:
         """Apply `labels` again, because a node of version 0.2.0 ignores them."""
-        page = super().read_answer(answer)
+        page = super().read_reply(reply)
         page.tasks = [it for it in page.tasks if self.labels.items() <= it.labels.items()]
         return page
 
@@ -304,16 +304,16 @@ class CountTasks(Request[list[TaskCounts]]):
     name: str = ""
 
 
-@request("fdn.task.cancel", _STEER, "deduplicated", audited=True)
-class CancelTasks(TaskOrder[list[str]]):
+@request("fdn.task.cancel", _WRITE, "deduplicated", audited=True)
+class CancelTasks(IdempotentTaskRequest[list[str]]):
     """Cancels those of the tasks that have not ended, and returns their ids."""
 
     name: str
     ids: _Ids
 
 
-@request("fdn.task.retry", _STEER, "deduplicated", audited=True)
-class RetryTasks(TaskOrder[list[str]]):
+@request("fdn.task.retry", _WRITE, "deduplicated", audited=True)
+class RetryTasks(IdempotentTaskRequest[list[str]]):
     """Makes those of the tasks ready that are failed, cancelled or scheduled, and returns their ids."""
 
     name: str
@@ -321,8 +321,8 @@ class RetryTasks(TaskOrder[list[str]]):
     accepts: _Warnings = None
 
 
-@request("fdn.task.pause", _STEER, "deduplicated", audited=True)
-class PauseTasks(TaskOrder[bool]):
+@request("fdn.task.pause", _WRITE, "deduplicated", audited=True)
+class PauseTasks(IdempotentTaskRequest[bool]):
     """Pauses or resumes a name, and returns whether that has changed anything."""
 
     name: str
@@ -330,15 +330,15 @@ class PauseTasks(TaskOrder[bool]):
 
 
 @request("fdn.task.schedule", _SUBMIT, "deduplicated", audited=True)
-class PutSchedule(TaskOrder[None]):
+class PutSchedule(IdempotentTaskRequest[None]):
     """Stores a schedule, in place of the one with its id."""
 
     name: str
     schedule: NewSchedule
 
 
-@request("fdn.task.unschedule", _STEER, "deduplicated", audited=True)
-class DeleteSchedule(TaskOrder[bool]):
+@request("fdn.task.unschedule", _WRITE, "deduplicated", audited=True)
+class DeleteSchedule(IdempotentTaskRequest[bool]):
     """Deletes a stored schedule, and returns whether there was one."""
 
     name: str
@@ -363,8 +363,8 @@ class ListGroup(Request[GroupPage]):
     after: str = ""
 
 
-@request("fdn.task.forget", _STEER, "deduplicated", audited=True)
-class ForgetTaskName(TaskOrder[None]):
+@request("fdn.task.forget", _WRITE, "deduplicated", audited=True)
+class ForgetTaskName(IdempotentTaskRequest[None]):
     """Deletes the schedule, counters and finished tasks of a name that has no node and no unfinished task."""
 
     name: str
@@ -397,7 +397,7 @@ class SignalWorkflow(Request[None]):
 
 
 @request("fdn.task.update", _SUBMIT, "deduplicated")
-class UpdateWorkflow(Request[FlowAnswer]):
+class UpdateWorkflow(Request[WorkflowReply]):
     """Stores an update as `SignalWorkflow` stores a signal, and waits up to `wait_s` for the workflow's reply."""
 
     name: str
@@ -411,7 +411,7 @@ class UpdateWorkflow(Request[FlowAnswer]):
 
 
 @request("fdn.task.query", _READ, "read")
-class QueryWorkflow(Request[FlowAnswer]):
+class QueryWorkflow(Request[WorkflowReply]):
     """Reads a value that a workflow exposes. Waits up to `wait_s` while the workflow may still expose it."""
 
     name: str
@@ -429,8 +429,8 @@ class ReadHistory(Request[bytes]):
     after: str = ""
 
 
-@request("fdn.task.resume", _STEER, "deduplicated", audited=True)
-class ResumeWorkflow(TaskOrder[bool]):
+@request("fdn.task.resume", _WRITE, "deduplicated", audited=True)
+class ResumeWorkflow(IdempotentTaskRequest[bool]):
     """Retries a workflow. `step` repeats that step and all later ones. `force` accepts calls with other arguments.
 
     `keep` gives such a call the stored result instead. `undo` runs the undos, and ends the workflow as cancelled.

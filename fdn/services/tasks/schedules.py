@@ -6,10 +6,10 @@ from typing import Final
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.services.tasks.records import QueuePolicy
 
-__all__ = ("AHEAD_S", "bounded_due", "first_due", "last_due", "next_due", "run_id")
+__all__ = ("CLOCK_AHEAD_S", "clamp_due", "first_due", "last_due", "next_due", "run_id")
 
 # a stored time further ahead than this counts as wrong; a smaller step back of the clock is waited out
-AHEAD_S: Final = 5.0
+CLOCK_AHEAD_S: Final = 5.0
 
 
 def first_due(policy: QueuePolicy, now: float) -> float:
@@ -41,10 +41,10 @@ def last_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     return due_at
 
 
-def bounded_due(policy: QueuePolicy, due_at: float, now: float) -> float:
+def clamp_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     """Return a stored due time, or the first due time after `now` if a clock that was ahead has stored a later one."""
     first = first_due(policy, now)
-    return first if due_at > first + AHEAD_S else due_at
+    return first if due_at > first + CLOCK_AHEAD_S else due_at
 
 
 def run_id(name: str, due_at: float) -> str:

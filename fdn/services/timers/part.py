@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.declarations import DeclaredTimer
 from fdn.parts import PartOf
-from fdn.problems import Problem
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.part_stats import TimersStats
-from fdn.services.timers.service import Timers
+from fdn.services.timers.timer_scheduler import Timers
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
+    from fdn.assembly.kernel import Kernel
     from fdn.coordination.locks.singleton_timer import SingletonTimer
-    from fdn.kernel import Kernel
 
 __all__ = ("TimersPart",)
 
@@ -39,16 +39,16 @@ class TimersPart(Part):
 
     def _add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:
         """Add a timer before the node is ready. The arguments are the fields of `fdn.app.DeclaredTimer`."""
-        options["handler"] = self.kernel.runner.on_loop("timer", name, options["handler"], has_node=True)
+        options["handler"] = self.kernel.runner.wrap_for_loop("timer", name, options["handler"], has_node=True)
         if not singleton:
             self._timers.add(name, **options)
             return
         from fdn.coordination.locks.singleton_timer import SingletonTimer  # imported late: it loads consensus
-        from fdn.services.timers.progress import TimerProgress
+        from fdn.services.timers.singleton_progress import TimerProgress
 
         kernel, schedule = self.kernel, options["schedule"]
         leader = SingletonTimer(name, lambda: kernel.node.election(f"fdn.every/{name}"))
-        options |= {"handler": leader.bound(options["handler"]), "may_run": leader.is_ours}
+        options |= {"handler": leader.bound(options["handler"]), "may_run": leader.may_run}
         due = schedule.first(kernel.wall())
         if catch_up and schedule.first(schedule.first(due)) - due >= 2 * _PROGRESS_PERIOD_S_MIN:
             progress = TimerProgress(

@@ -12,12 +12,12 @@ from opentelemetry.sdk.trace.sampling import Decision
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from fdn.errors import Error
-from fdn.failures import message_of, traceback_text
 from fdn.messages.observers import Activity, Observer
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import new_span, scope_var
-from fdn.scopes.otel import is_decided, join_contexts, span_context, with_decision
+from fdn.scopes.otel import has_sampling_decision, span_context, with_decision, wrap_otel_context
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.exception_reports import message_of, traceback_text
 
 __all__ = ("OtelObserver",)
 
@@ -34,7 +34,7 @@ class OtelObserver(Observer):
     """Exports one span for each handler run, and one for each call that fails without a reply."""
 
     def __init__(self) -> None:
-        join_contexts()
+        wrap_otel_context()
 
     def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
         scope, kind = scope_var.get(), _KINDS.get(activity)
@@ -44,7 +44,7 @@ class OtelObserver(Observer):
         if not isinstance(provider, TracerProvider) or getattr(provider, "_disabled", False):
             return None
         parent_id = scope.parent_id
-        if kind is not trace.SpanKind.CLIENT and not is_decided(scope):
+        if kind is not trace.SpanKind.CLIENT and not has_sampling_decision(scope):
             result = provider.sampler.should_sample(context.Context(), int.from_bytes(scope.trace_id), target, kind)
             state = result.trace_state.to_header() if result.trace_state else scope.tracestate
             is_sampled = result.decision is Decision.RECORD_AND_SAMPLE

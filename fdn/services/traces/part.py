@@ -16,14 +16,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.background import done_within, start_task, stop_task
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
 from fdn.registry.system.change_recorder import CodeDeployment, own_deployment
-from fdn.runtime.control.gathering import ClusterQuery, gather
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.cluster_query import ClusterQuery, gather
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import done_within, start_task, stop_task
 from fdn.scopes.context import new_trace
 from fdn.services.traces.receivers import possible_receivers
 from fdn.services.traces.requests import GetTrace, ListErrors, ListTraces, ReadSpans, TraceListing, TraceStory
@@ -35,11 +35,11 @@ from fdn.transports.offload import offload
 __all__ = ("TraceStats", "TracesPart")
 
 _log = logging.getLogger(__name__)
-_ASK_ALL_MAX: Final = 16  # in a larger cluster, a fetch queries only the nodes that the spans point to
+_QUERY_ALL_MAX: Final = 16  # in a larger cluster, a fetch queries only the nodes that the spans point to
 _BATCH_MAX: Final = 128  # symptoms in one fetch
-_REPEATS_MAX: Final = 4096
-_REPEATS_S: Final = (1.0, 8.0, 60.0)  # the delays of later fetches, which find the spans that were still running
-_PAUSE_S: Final = 0.25  # between fetches, so that a burst of symptoms shares its requests
+_REFETCHES_MAX: Final = 4096
+_REFETCH_DELAYS_S: Final = (1.0, 8.0, 60.0)  # the delays of later fetches, which find the spans that were still running
+_FETCH_INTERVAL_S: Final = 0.25  # between fetches, so that a burst of symptoms shares its requests
 _STEPS_MAX: Final = 32  # rounds in which one fetch follows spans to further nodes
 _RECORDS_MAX: Final = 4000  # in one reply, unless the settings allow one trace more
 
@@ -54,7 +54,7 @@ class TraceStats:
     skipped: int  # symptoms above `traces.kept_per_method`
 
 
-class _SpansAnswer(NamedTuple):
+class _SpansReply(NamedTuple):
     """One member's reply to `ReadSpans`."""
 
     records: list[SpanRecord]
@@ -89,7 +89,7 @@ class TracesPart(Part):
         self._ring = self.kernel.recorder.spans
         self._search = RingSearch(self.kernel, settings.trace_spans_max)
         self._store = TraceStore(settings.kept_per_method, settings.kept_bytes_max)
-        self._repeats: list[tuple[float, int, Symptom]] = []  # due time, fetches so far, symptom
+        self._refetches: list[tuple[float, int, Symptom]] = []  # due time, fetches so far, symptom
         self._caught_up = asyncio.Event()
         self._wakeup = asyncio.Event()
         self._task = start_task(self._keep_forever(), name="fdn-traces")
@@ -119,20 +119,22 @@ class TracesPart(Part):
             if not symptoms:
                 self._caught_up.set()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(self._repeats[0][0] if self._repeats else None):
+                    async with asyncio.timeout_at(self._refetches[0][0] if self._refetches else None):
                         await self._wakeup.wait()
             batch = [(0, symptoms.popleft()) for _ in range(min(len(symptoms), _BATCH_MAX))]
-            while self._repeats and self._repeats[0][0] <= loop.time() + _PAUSE_S and len(batch) < _BATCH_MAX:
-                batch.append(self._repeats.pop(0)[1:])
+            while (
+                self._refetches and self._refetches[0][0] <= loop.time() + _FETCH_INTERVAL_S and len(batch) < _BATCH_MAX
+            ):
+                batch.append(self._refetches.pop(0)[1:])
             self._caught_up.clear()
             try:
                 await self._keep(batch)
             except Exception:
                 _log.exception("the traces of %d symptoms were not kept", len(batch))
             self._caught_up.set()
-            self._repeats.sort(key=lambda repeat: repeat[0])
-            del self._repeats[_REPEATS_MAX:]
-            await asyncio.sleep(_PAUSE_S)
+            self._refetches.sort(key=lambda refetch: refetch[0])
+            del self._refetches[_REFETCHES_MAX:]
+            await asyncio.sleep(_FETCH_INTERVAL_S)
 
     async def _keep(self, batch: list[tuple[int, Symptom]]) -> None:
         """Fetch and store the traces of a batch of symptoms, each given with its number of earlier fetches.
@@ -140,7 +142,7 @@ class TracesPart(Part):
         A symptom's trace is fetched a second time, and further times while it is incomplete.
         """
         view = self.kernel.control.last_view
-        is_small = len(view.offers) <= _ASK_ALL_MAX and not view.few_links
+        is_small = len(view.offers) <= _QUERY_ALL_MAX and not view.few_links
         own = [await self._search.records([it.entry] if it.entry else []) for _, it in batch]
         keys = {it.trace_id or mine[0].call_id for (_, it), mine in zip(batch, own, strict=True)} - {0}
         nodes = {self.kernel.identity.name, *(record.peer for mine in own for record in mine)}
@@ -155,15 +157,15 @@ class TracesPart(Part):
             trace_id = symptom.trace_id.hex() or begun.get(call_id) or unnamed
             if trace_id != unnamed or not call_id:
                 symptom.trace_id = bytes.fromhex(trace_id)
-            held = self._store.of_kind(symptom.kind)
-            if fetches and mine and trace_id not in held and unnamed not in held:
+            stored = self._store.of_kind(symptom.kind)
+            if fetches and mine and trace_id not in stored and unnamed not in stored:
                 continue  # newer traces have evicted it
-            before = held[trace_id].records if trace_id in held else ()
+            before = stored[trace_id].records if trace_id in stored else ()
             records = self._bounded({*mine, *traces.get(trace_id, ()), *before})
             if records:
-                self._store.put(symptom.kind, symptom.cause, unnamed if unnamed in held else trace_id, records)
-            if fetches < len(_REPEATS_S) and not (fetches and _is_whole(records)):
-                self._repeats.append((self.kernel.loop.time() + _REPEATS_S[fetches], fetches + 1, symptom))
+                self._store.put(symptom.kind, symptom.cause, unnamed if unnamed in stored else trace_id, records)
+            if fetches < len(_REFETCH_DELAYS_S) and not (fetches and _is_complete(records)):
+                self._refetches.append((self.kernel.loop.time() + _REFETCH_DELAYS_S[fetches], fetches + 1, symptom))
             await asyncio.sleep(0)  # heartbeats share this loop
 
     async def _fetch(
@@ -185,19 +187,21 @@ class TracesPart(Part):
         is_partial = any(member.reachable and member.name not in nodes for member in view.members.values())
         nodes, nodes_max = set(nodes), len(nodes) + self._settings.receivers_max * (is_partial and not query.nodes)
         wanted = {node: set(keys) for node in nodes & members}
-        asked: dict[str, set[bytes | int]] = collections.defaultdict(set)
+        requested: dict[str, set[bytes | int]] = collections.defaultdict(set)
         traces: dict[str, set[SpanRecord]] = collections.defaultdict(set)
         missing: dict[str, Any] = {}
         for _ in range(_STEPS_MAX):
-            due = {node: new for node, each in wanted.items() if node not in missing and (new := each - asked[node])}
+            due = {
+                node: new for node, each in wanted.items() if node not in missing and (new := each - requested[node])
+            }
             if not due:
                 break
             step = ReadSpans(list(set().union(*due.values())), kept, timeout_s=query.timeout_s)
             step.receivers = len(nodes) < nodes_max
-            answers, unanswered = await self._ask_for_spans(step, sorted(due))
+            replies, unanswered = await self._request_spans(step, sorted(due))
             missing |= unanswered
-            for node, (records, receivers) in answers.items():
-                asked[node].update(step.keys)
+            for node, (records, receivers) in replies.items():
+                requested[node].update(step.keys)
                 nodes.update([name for name in receivers if name not in nodes][: nodes_max - len(nodes)])
                 for record in records:
                     if re.fullmatch("([0-9a-f]{32})?", record.trace_id):
@@ -211,20 +215,20 @@ class TracesPart(Part):
         callers = {record.call_id: record for record in traces[""]}
         for found in traces.values():
             found.update([callers[root.call_id] for root in _roots(found) if root.call_id in callers])
-        return traces, {"answered": sorted(asked.keys() - missing.keys()), "missing": missing}
+        return traces, {"answered": sorted(requested.keys() - missing.keys()), "missing": missing}
 
-    async def _ask_for_spans(self, query: ReadSpans, nodes: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
+    async def _request_spans(self, query: ReadSpans, nodes: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Request spans from each member, directly or through its relay. Return the replies and the missing members."""
         members = self.kernel.control.last_view.members.values()
         relays = {it.name: it.via[0] for it in members if len(it.via) == 1 and it.name in nodes}
         steps = [msgspec.structs.replace(query, nodes=[node for node in nodes if node not in relays])]
         steps += [msgspec.structs.replace(query, nodes=[relay], behind=node) for node, relay in relays.items()]
-        results = await asyncio.gather(*(gather(self, ReadSpans.NAME, step, _SpansAnswer) for step in steps))
-        answers, missing = dict[str, Any](), dict[str, Any]()
+        results = await asyncio.gather(*(gather(self, ReadSpans.NAME, step, _SpansReply) for step in steps))
+        replies, missing = dict[str, Any](), dict[str, Any]()
         for step, (found, coverage) in zip(steps, results, strict=True):
-            answers |= {step.behind or node: records for node, records in found.items()}
+            replies |= {step.behind or node: records for node, records in found.items()}
             missing |= {step.behind or node: why for node, why in coverage["missing"].items()}
-        return answers, missing
+        return replies, missing
 
     def _bounded(self, records: Iterable[SpanRecord]) -> list[SpanRecord]:
         """Deduplicate records, and limit them to `trace_spans_max`.
@@ -237,15 +241,15 @@ class TracesPart(Part):
 
     # -- requests
 
-    @answers(ReadSpans)
-    async def _spans(self, query: ReadSpans) -> _SpansAnswer:
+    @responds_to(ReadSpans)
+    async def _spans(self, query: ReadSpans) -> _SpansReply:
         """Return this node's records for some keys, or as a relay those of the member `query.behind`."""
         if query.behind:
             onward = msgspec.structs.replace(query, nodes=[query.behind], behind="", timeout_s=query.timeout_s * 0.8)
-            answers, coverage = await gather(self, ReadSpans.NAME, onward, _SpansAnswer)
-            if not answers:
+            replies, coverage = await gather(self, ReadSpans.NAME, onward, _SpansReply)
+            if not replies:
                 raise Unreachable(f"the relay got no spans{_unanswered(coverage)}")
-            return _SpansAnswer(*answers.popitem()[1])
+            return _SpansReply(*replies.popitem()[1])
         records = await self._search.find([key for key in query.keys if key])
         if query.kept:
             ids = {key.hex() for key in query.keys if isinstance(key, bytes)}
@@ -254,9 +258,9 @@ class TracesPart(Part):
         if records and query.receivers:
             casts, events = (list(self.kernel.recorder.tables[it].meters) for it in ("cast.out", "event.out"))
             receivers = possible_receivers(self.kernel.control.last_view, casts, events)
-        return _SpansAnswer(records[: max(_RECORDS_MAX, 2 * self._settings.trace_spans_max)], receivers)
+        return _SpansReply(records[: max(_RECORDS_MAX, 2 * self._settings.trace_spans_max)], receivers)
 
-    @answers(GetTrace)
+    @responds_to(GetTrace)
     async def _get(self, query: GetTrace) -> dict[str, Any]:
         """Fetch and assemble one trace, by its id, a prefix of its id, or a traceparent header."""
         given = re.fullmatch(r"(?:00-)?([0-9a-f]{4,32})(?:-[0-9a-f]{16}-[0-9a-f]{2})?", query.trace_id.strip().lower())
@@ -283,16 +287,16 @@ class TracesPart(Part):
         truncated = len(records) == self._settings.trace_spans_max
         return {"trace_id": trace_id, **assemble(records), "truncated": truncated, **coverage}
 
-    @answers(TraceStory)
+    @responds_to(TraceStory)
     async def _story(self, query: TraceStory) -> Any:
         """Return the spans that mention a key, and all other spans of their traces, as a flat list."""
         if query.local:
             return await self._search.find([query.key])
-        answers, coverage = await gather(self, query.NAME, query, list[SpanRecord])
-        found = {record for records in answers.values() for record in records}
+        replies, coverage = await gather(self, query.NAME, query, list[SpanRecord])
+        found = {record for records in replies.values() for record in records}
         ids = {query.key, *query.trace_ids, *(record.trace_id for record in found)}
         keys: set[bytes | int] = {bytes.fromhex(each) for each in ids if re.fullmatch("[0-9a-f]{32}", each)}
-        traces, later = await self._fetch(keys, set(answers), query, kept=True)
+        traces, later = await self._fetch(keys, set(replies), query, kept=True)
         found = found.union(*traces.values())
         untraced = {record for record in found if not record.span_id and not record.call_id}
         records = self._bounded(found - untraced)
@@ -306,18 +310,18 @@ class TracesPart(Part):
             self._caught_up.clear()
         await done_within(query.timeout_s / 2, self._caught_up.wait())
 
-    @answers(ListTraces)
+    @responds_to(ListTraces)
     async def _list(self, query: ListTraces) -> Any:
         """List the kept traces of this node, or merge the lists of all members."""
         if query.local:
             await self._catch_up(query)
-            return _listed((kept.summary for kept in self._store), query), self._ring.skipped
-        answers, coverage = await gather(self, query.NAME, query, tuple[list[TraceSummary], int])
-        rows = _listed((row for found, _ in answers.values() for row in found), query)
-        skipped = sum(skipped for _, skipped in answers.values())
+            return _select_summaries((kept.summary for kept in self._store), query), self._ring.skipped
+        replies, coverage = await gather(self, query.NAME, query, tuple[list[TraceSummary], int])
+        rows = _select_summaries((row for found, _ in replies.values() for row in found), query)
+        skipped = sum(skipped for _, skipped in replies.values())
         return {"traces": rows, "skipped": skipped, "truncated": len(rows) == query.limit, **coverage}
 
-    @answers(ListErrors)
+    @responds_to(ListErrors)
     async def _errors(self, query: ListErrors) -> Any:
         """List the error groups of this node, or merge the groups of all members."""
         if query.local:
@@ -339,9 +343,9 @@ class TracesPart(Part):
                 )
                 for kind, group in own.items()
             ]
-        answers, coverage = await gather(self, query.NAME, query, list[_GroupRow])
+        replies, coverage = await gather(self, query.NAME, query, list[_GroupRow])
         groups: dict[object, _GroupRow] = {}
-        for row in sorted((row for rows in answers.values() for row in rows), key=lambda row: -row.last_at):
+        for row in sorted((row for rows in replies.values() for row in rows), key=lambda row: -row.last_at):
             # Hosts may install the same code in different folders.
             group = groups.setdefault(
                 (row.type, row.file.rpartition("/")[2] or row.target, row.function, row.line), row
@@ -368,7 +372,7 @@ def _roots(records: Iterable[SpanRecord]) -> list[SpanRecord]:
     return [record for record in records if record.activity == "call.in" and record.call_id and not record.parent_id]
 
 
-def _is_whole(records: Collection[SpanRecord]) -> bool:
+def _is_complete(records: Collection[SpanRecord]) -> bool:
     """Return whether a trace looks complete: every parent is present, and callers and handlers are equal in number."""
     sides = collections.Counter(record.activity for record in records)
     spans = {record.span_id for record in records if record.is_handler}
@@ -376,7 +380,7 @@ def _is_whole(records: Collection[SpanRecord]) -> bool:
     return bool(records) and has_parents and sides["call.out"] == sides["call.in"]
 
 
-def _listed(rows: Iterable[TraceSummary], query: ListTraces) -> list[TraceSummary]:
+def _select_summaries(rows: Iterable[TraceSummary], query: ListTraces) -> list[TraceSummary]:
     """Filter and order summaries. If several nodes have kept one trace, the longest summary represents it."""
     causes = {"slow": {"slow", "deadline"}, "errors": {"error", "deadline"}}.get(query.only)
     merged: dict[str, TraceSummary] = {}

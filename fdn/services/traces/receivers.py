@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Collection
 
 from fdn.messages.offers import decode_offers
-from fdn.messages.subjects import Patterns, is_pattern
+from fdn.messages.subjects import PatternTrie, is_pattern
 from fdn.runtime.membership.view import View
 
 __all__ = ("possible_receivers",)
@@ -16,7 +16,7 @@ __all__ = ("possible_receivers",)
 
 def possible_receivers(view: View, methods: Collection[str], subjects: Collection[str]) -> list[str]:
     """Name the members that serve a method or subscribe to a subject. Targets with few receivers come first."""
-    subscribers, servers = Patterns[str](), collections.defaultdict[str, list[str]](list)
+    subscribers, servers = PatternTrie[str](), collections.defaultdict[str, list[str]](list)
     for member in view.members.values() if methods or subjects else ():
         offers = decode_offers(view.offers.get(member.node, b""))
         for interest in offers.interests:

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from fdn.parts import ADMIN
-from fdn.port import Request, request
-from fdn.runtime.control.gathering import ClusterQuery
+from fdn.runtime.control.cluster_query import ClusterQuery
+from fdn.system_requests.typed import Request, request
 
 __all__ = ("GetTrace", "ListErrors", "ListTraces", "ReadSpans", "TraceListing", "TraceStory")
 

@@ -25,11 +25,11 @@ from fdn.services.traces.tree import SpanRecord
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
 
 __all__ = ("RingSearch",)
 
-_PAUSE_PER_ENTRY_S: Final = 1e-5  # the wait between passes: about 50 times the cost of reading the whole ring
+_WAIT_PER_ENTRY_S: Final = 1e-5  # the wait between passes: about 50 times the cost of reading the whole ring
 _BLOCK: Final = 64  # entries
 _NO_SCOPE: Final = Scope()
 _DESCRIBED_BY_RECEIVERS: Final = ("cast.out", "event.out")
@@ -70,7 +70,7 @@ class RingSearch:
             entries = list(self._kernel.recorder.spans.entries)
             found.update(_matching(self._candidates(entries), self._wanted))
             self._wanted, self._found = set(), {}
-            self._next_at = loop.time() + min(0.5, len(entries) * _PAUSE_PER_ENTRY_S)
+            self._next_at = loop.time() + min(0.5, len(entries) * _WAIT_PER_ENTRY_S)
         # A parent span ends after its children, so the last entries of a long trace include its root.
         return await self.records(entry for key in keys for entry in found.get(key, [])[-self._spans_max :])
 
@@ -142,10 +142,10 @@ def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[Ri
             found[trace_id_of(entry)].append(entry)
         if (call_id := entry[5] or scope.call_id) in wanted:
             found[call_id].append(entry)
-    for word in (key for key in wanted if isinstance(key, str)):
+    for token in (key for key in wanted if isinstance(key, str)):
         meters = {
-            it for it in {entry[0] for entry in entries} if it.activity == "event.in" and word in it.target.split(".")
+            it for it in {entry[0] for entry in entries} if it.activity == "event.in" and token in it.target.split(".")
         }
         shown = (it for it in entries if it[6] is not None or it[0].activity not in _DESCRIBED_BY_RECEIVERS)
-        found[word] = [it for it in shown if it[0] in meters or word in ((it[3] or _NO_SCOPE).headers or {}).values()]
+        found[token] = [it for it in shown if it[0] in meters or token in ((it[3] or _NO_SCOPE).headers or {}).values()]
     return found

@@ -69,10 +69,10 @@ class _Hop:
 
 def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
     """Return `at`, `duration_ms`, `spans` in waterfall order, `critical_path` and `failures` of a non-empty trace."""
-    hops = _paired(sorted(records, key=lambda record: record.at))
-    ordered = _placed(_linked(hops), hops)
+    hops = _pair_records(sorted(records, key=lambda record: record.at))
+    ordered = _order_and_align(_link_parents(hops), hops)
     begin, end = min(hop.at for hop in hops), max(hop.at + hop.seconds for hop in hops)
-    critical = _critical([hop for hop in ordered if not hop.depth], end)
+    critical = _critical_path([hop for hop in ordered if not hop.depth], end)
     rows = {hop: _row(hop, begin, critical.get(hop, 0.0)) for hop in ordered}
     path = [rows[hop] for hop in sorted(critical, key=lambda hop: -critical[hop])]
     return {
@@ -91,7 +91,7 @@ def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
 def flatten(records: Sequence[SpanRecord]) -> list[dict[str, Any]]:
     """Return one row for each hop of any number of traces, in the order of time."""
     rows = []
-    for hop in _paired(records):
+    for hop in _pair_records(records):
         row, inner = _row(hop, 0.0, 0.0), hop.handled or hop.outer
         error = row["error"] and "{type}: {message}".format_map(row["error"])
         kept = {key: row[key] for key in ("kind", "target", "node", "caller", "duration_ms", "span_id", "parent_id")}
@@ -99,7 +99,7 @@ def flatten(records: Sequence[SpanRecord]) -> list[dict[str, Any]]:
     return rows
 
 
-def _paired(records: Sequence[SpanRecord]) -> list[_Hop]:
+def _pair_records(records: Sequence[SpanRecord]) -> list[_Hop]:
     """Pair each handler's record with its caller's record, and return the hops in the order of their starts."""
     sent = {(each.node, each.call_id or each): each for each in records if not each.is_handler}
     hops = [_Hop(sent.pop((each.peer, each.call_id), None), each) for each in records if each.is_handler]
@@ -107,7 +107,7 @@ def _paired(records: Sequence[SpanRecord]) -> list[_Hop]:
     return sorted(hops, key=lambda hop: hop.at)
 
 
-def _linked(hops: Sequence[_Hop]) -> list[_Hop]:
+def _link_parents(hops: Sequence[_Hop]) -> list[_Hop]:
     """Attach each hop to its parent, and return the hops that have none."""
     by_id, roots = {hop.id: hop for hop in hops}, []
     unanswered = [hop for hop in hops if hop.handled is None]
@@ -127,7 +127,7 @@ def _linked(hops: Sequence[_Hop]) -> list[_Hop]:
     return roots
 
 
-def _placed(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
+def _order_and_align(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
     """Order the hops depth first, and shift their times to their root's clock. A cycle of parents is cut."""
     ordered, seen = [], set()
     for root in (*roots, *hops):
@@ -148,7 +148,7 @@ def _placed(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
     return ordered
 
 
-def _critical(roots: list[_Hop], end: float) -> dict[_Hop, float]:
+def _critical_path(roots: list[_Hop], end: float) -> dict[_Hop, float]:
     """Return each hop's own seconds on the critical path.
 
     The walk goes back from the trace's end, always into the call that ended last.

@@ -1,8 +1,8 @@
 """`node.tuning` and `client.tuning`: read the state of self-tuning, and stop, resume or reset it."""
 
-from fdn.handle import Handle
-from fdn.port import Port
 from fdn.services.tuning.requests import GetTuning, SwitchTuning, TuningStatus
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import Port
 
 __all__ = ("SelfTuning",)
 
@@ -15,11 +15,11 @@ class SelfTuning(Handle):
 
     async def status(self) -> TuningStatus:
         """Return the tuned values, the known kinds of load, and each attempt with its evidence."""
-        return await self._port.ask(GetTuning())
+        return await self._port.send_request(GetTuning())
 
     async def off(self) -> TuningStatus:
         """Stop self-tuning. The nodes return to the defaults within seconds, and the known loads are kept."""
-        return await self._port.ask(SwitchTuning("off"))
+        return await self._port.send_request(SwitchTuning("off"))
 
     async def on(self) -> TuningStatus:
         """Resume self-tuning.
@@ -27,8 +27,8 @@ class SelfTuning(Handle):
         Raises:
             ConfigError: No running node has `tuning.enabled`.
         """
-        return await self._port.ask(SwitchTuning("on"))
+        return await self._port.send_request(SwitchTuning("on"))
 
     async def reset(self) -> TuningStatus:
         """Forget all loads, and start again from the defaults."""
-        return await self._port.ask(SwitchTuning("reset"))
+        return await self._port.send_request(SwitchTuning("reset"))

@@ -4,13 +4,13 @@ from typing import Final, Literal
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.cluster_queries import echo, format_clock
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, cluster_options, operator_name
 from fdn.cli.output import Column
-from fdn.port import plain
 from fdn.services.tuning.requests import GetTuning, SwitchTuning
+from fdn.system_requests.typed import plain
 
 __all__ = ("command",)
 
@@ -21,7 +21,7 @@ _LOADS: Final = (
     Column("values", show=lambda values: " ".join(f"{key}={it}" for key, it in values.items()) or "defaults"),
 )
 _ATTEMPTS: Final = (
-    Column("at", "TIME", show=lambda at: clock(at)[:-4]),
+    Column("at", "TIME", show=lambda at: format_clock(at)[:-4]),
     Column("load"),
     Column("setting"),
     Column("before"),
@@ -44,7 +44,7 @@ def command() -> None:
 def status(invocation: Invocation, /) -> None:
     """Show what self-tuning does now, the tuned values, and the gain for each kind of load."""
     with connected(invocation) as client:
-        found = plain(ask(client, GetTuning()))
+        found = plain(send_request(client, GetTuning()))
     if invocation.printer.is_json:
         invocation.emit(found)
         return
@@ -62,23 +62,24 @@ def status(invocation: Invocation, /) -> None:
 def history(invocation: Invocation, /) -> None:
     """List the values that self-tuning has tried, each with its measurement."""
     with connected(invocation) as client:
-        loads = plain(ask(client, GetTuning()))["loads"]
+        loads = plain(send_request(client, GetTuning()))["loads"]
     rows = [{"load": load["name"], **attempt} for load in loads for attempt in load["attempts"]]
     invocation.emit(sorted(rows, key=lambda row: row["at"]), *_ATTEMPTS)
 
 
-def _switch(to: Literal["on", "off", "reset"], text: str) -> None:
+def _add_switch_command(to: Literal["on", "off", "reset"], text: str) -> None:
     """Register the subcommand `fdn tune on`, `off` or `reset`, with `text` as its help."""
+
     @examples(f"fdn tune {to}")
     @command.command(to, help=text)
     @cluster_options
     @click.pass_obj
     def switch(invocation: Invocation, /) -> None:
         with connected(invocation) as client:
-            found = plain(ask(client, SwitchTuning(to, operator_name())))
+            found = plain(send_request(client, SwitchTuning(to, operator_name())))
         invocation.emit(found) if invocation.printer.is_json else echo(found["summary"])
 
 
-_switch("on", "Resume self-tuning on the nodes that have the setting tuning.enabled.")
-_switch("off", "Stop self-tuning, and return to the defaults. The known loads are kept.")
-_switch("reset", "Forget all loads, and start again from the defaults.")
+_add_switch_command("on", "Resume self-tuning on the nodes that have the setting tuning.enabled.")
+_add_switch_command("off", "Stop self-tuning, and return to the defaults. The known loads are kept.")
+_add_switch_command("reset", "Forget all loads, and start again from the defaults.")

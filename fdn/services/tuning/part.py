@@ -7,22 +7,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.background import cancel_all, start_task
-from fdn.coordination.key_value.desired import DesiredRows
+from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.errors import ConfigError, Conflict
 from fdn.parts import PartOf
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.parts.part import Part
+from fdn.scopes.background import cancel_all, start_task
 from fdn.services.tuning import requests
-from fdn.services.tuning.judging import ClusterActivity, merged
+from fdn.services.tuning.decisions import ClusterActivity, merge_activity
 from fdn.services.tuning.knobs import KNOBS
-from fdn.services.tuning.local import TunedNode
 from fdn.services.tuning.settings import TuningSettings
-from fdn.services.tuning.store import TuningStore
+from fdn.services.tuning.tuned_node import TunedNode
 from fdn.services.tuning.tuner import LimitTuner, tuned_values
+from fdn.services.tuning.tuning_store import TuningStore
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
     from fdn.services.config.api import LiveConfig
 
 __all__ = ("TuningPart",)
@@ -37,7 +37,9 @@ class TuningPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._settings: TuningSettings = kernel.settings.section("tuning")
-        self._rows = DesiredRows(lambda name, payload: kernel.host.run(kernel.consensus.ask_store(name, payload)))
+        self._metadata = MetadataStore(
+            lambda name, payload: kernel.host.run(kernel.consensus.request_store(name, payload))
+        )
         self._config: LiveConfig[Any] | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -58,26 +60,26 @@ class TuningPart(Part):
     async def close(self) -> None:
         await cancel_all(*self._tasks)
 
-    @answers(requests.SampleActivity)
+    @responds_to(requests.SampleActivity)
     async def _sample(self, request: requests.SampleActivity) -> requests.NodeActivity:
         if self._config is not None:
             self._node.apply(tuned_values(self._config.now))
         return self._node.sample()
 
-    @answers(requests.GetTuning)
+    @responds_to(requests.GetTuning)
     async def _status(self, request: requests.GetTuning) -> requests.TuningStatus:
-        return self._described(await self._read())
+        return self._status_of(await self._read())
 
-    @answers(requests.SwitchTuning)
+    @responds_to(requests.SwitchTuning)
     async def _switch(self, request: requests.SwitchTuning) -> requests.TuningStatus:
-        author = self.signed(request.author) or self.kernel.identity.name
+        author = self.requester_name(request.author) or self.kernel.identity.name
         for writes_left in reversed(range(_WRITES_MAX)):
             state = (store := await self._read()).state
-            if not (store.holder or self._settings.enabled):
+            if not (store.lease_holder or self._settings.enabled):
                 if request.to == "on":
                     raise ConfigError("no running node has self-tuning enabled", hint=_ENABLE)
                 if state == requests.TuningState():
-                    return self._described(store)
+                    return self._status_of(store)
             if request.to != "on":
                 state.values, state.switches = {}, 0
             if request.to == "reset":
@@ -86,14 +88,14 @@ class TuningPart(Part):
                 state.stopped = "" if request.to == "on" else f"{author} has turned it off"
             state.is_changing, state.summary = True, ""
             with contextlib.suppress(*[Conflict] if writes_left else []):
-                await store.write(decides=False)
+                await store.write(take_lease=False)
                 break
         text = "self-tuning forgets all loads" if request.to == "reset" else f"self-tuning is turned {request.to}"
         self.kernel.journal.write("tuning", "tuning", text, actor=author)
-        return self._described(store)
+        return self._status_of(store)
 
     def _store(self) -> TuningStore:
-        return TuningStore(self._rows, self.kernel.identity.node)
+        return TuningStore(self._metadata, self.kernel.identity.node)
 
     async def _read(self) -> TuningStore:
         store = self._store()
@@ -101,8 +103,8 @@ class TuningPart(Part):
             await store.read()
         return store
 
-    def _described(self, store: TuningStore) -> requests.TuningStatus:
-        state, decider = store.state, self.kernel.view().members.get(store.holder)
+    def _status_of(self, store: TuningStore) -> requests.TuningStatus:
+        state, decider = store.state, self.kernel.view().members.get(store.lease_holder)
         settings = [
             requests.TunedSetting(key, it.default, state.values.get(key, it.default), it.low, it.high)
             for key, it in KNOBS.items()
@@ -112,7 +114,7 @@ class TuningPart(Part):
             return requests.TuningStatus(
                 "off", f"Self-tuning is off: {state.stopped}. `fdn tune on` resumes it.", *rest
             )
-        if not (store.holder or self._settings.enabled):
+        if not (store.lease_holder or self._settings.enabled):
             return requests.TuningStatus("off", f"Self-tuning is off: {_ENABLE}.", *rest)
         is_trying = state.is_changing and bool(state.summary)
         return requests.TuningStatus("trying" if is_trying else "watching", state.summary or "Measuring.", *rest)
@@ -122,9 +124,9 @@ class TuningPart(Part):
             self._node.apply(tuned_values(snapshot))
 
     async def _sample_all(self) -> ClusterActivity:
-        asked = await self.ask_all(requests.SampleActivity(), timeout_s=max(2.0, self._settings.sample_s))
+        result = await self.ask_all(requests.SampleActivity(), timeout_s=max(2.0, self._settings.sample_s))
         nodes = []
-        for answer in asked.answers.values():
+        for reply in result.answers.values():
             with contextlib.suppress(msgspec.ValidationError):
-                nodes.append(msgspec.convert(answer, requests.NodeActivity))
-        return merged(nodes)
+                nodes.append(msgspec.convert(reply, requests.NodeActivity))
+        return merge_activity(nodes)

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = (
     "GetTuning",

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Final
 
-from fdn.services.config.declaring import Config, option
+from fdn.services.config.declaration import Config, option
 from fdn.services.tuning.knobs import KNOBS
 
 __all__ = ("TunedValues",)

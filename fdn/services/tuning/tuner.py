@@ -6,21 +6,28 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Conflict, Error
-from fdn.services.tuning.judging import ClusterActivity, TuningVerdict, judge, load_for, may_switch_in_s, next_move
+from fdn.services.tuning.decisions import (
+    ClusterActivity,
+    TuningVerdict,
+    compare_measurements,
+    load_for,
+    may_switch_in_s,
+    next_move,
+)
 from fdn.services.tuning.knobs import KNOBS
 from fdn.services.tuning.requests import KnownLoad, TuningAttempt
 from fdn.services.tuning.settings import TuningSettings
-from fdn.services.tuning.store import TuningStore
+from fdn.services.tuning.tuning_store import TuningStore
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
     from fdn.services.config.api import LiveConfig
 
 __all__ = ("LimitTuner", "tuned_values")
 
 _log = logging.getLogger(__name__)
 _SAMPLES: Final = 5  # samples in one measurement
-_FIRST: Final = 0.25  # share of the nodes that get a new value first, as canaries
+_CANARY_SHARE: Final = 0.25  # share of the nodes that get a new value first, as canaries
 _TRIAL_SAMPLES: Final = 3
 _LOADS_MAX: Final = 16
 _ATTEMPTS_MAX: Final = 24
@@ -72,46 +79,50 @@ class LimitTuner:
         store = self._store
         await store.read()
         state = store.state
-        if not store.holder and self._kernel.is_ready():
+        if not store.lease_holder and self._kernel.is_ready():
             await store.write()
-        if store.holder != self._kernel.identity.node:
+        if store.lease_holder != self._kernel.identity.node:
             return False
         if state.is_changing:
-            await self._settle("self-tuning returns to its last decision")
+            await self._reconcile("self-tuning returns to its last decision")
         if state.stopped:
             return False
         samples = await self._measure()
-        if not self._runs(state.values):
+        if not self._is_in_force(state.values):
             state.stopped = "an operator has changed the section fdn_tuning"
             await store.write()
             self._journal("tuning", "self-tuning stops", cause=state.stopped, level="warning")
             return False
         if (load := load_for(samples, state.loads)) is None:
-            return await self._say("There is too little work to measure.")
+            return await self._set_summary("There is too little work to measure.")
         if load.values != state.values:
-            return await self._recall(load)
+            return await self._switch_load(load)
         if not state.loads or state.loads[0] is not load:
-            self._make_present(load)
+            self._make_current(load)
             await store.write()
         if move := next_move(load, samples, self._kernel.wall(), self._settings.retry_s):
             await self._attempt(load, samples, *move)
             return True
         if load.values:
-            return await self._say(f"The load ({load.name}) has gained {load.gain:.0%}. Nothing more can be gained.")
+            return await self._set_summary(
+                f"The load ({load.name}) has gained {load.gain:.0%}. Nothing more can be gained."
+            )
         why = "no other value helped" if load.attempts else "no tunable limit holds it back"
-        return await self._say(f"Nothing can be gained for the load ({load.name}): {why}.")
+        return await self._set_summary(f"Nothing can be gained for the load ({load.name}): {why}.")
 
-    async def _recall(self, load: KnownLoad) -> bool:
+    async def _switch_load(self, load: KnownLoad) -> bool:
         """Switch to the values of another load, unless the last switch is too recent. A new load has the defaults."""
         state, now = self._store.state, self._kernel.wall()
         if may_switch_in_s(state, now):
-            return await self._say(f"The load ({load.name}) waits for its values, because the load changes often.")
+            return await self._set_summary(
+                f"The load ({load.name}) waits for its values, because the load changes often."
+            )
         is_recent = now - state.switched_at < self._settings.retry_s
         state.switches, state.switched_at = min(_SWITCHES_MAX, state.switches + 1) if is_recent else 1, now
         state.values, state.summary = dict(load.values), f"The load has changed to {load.name}."
-        self._make_present(load)
+        self._make_current(load)
         text = f"self-tuning changes to {'the remembered values' if load.values else 'the defaults'}"
-        await self._settle(f"{text} for {load.name}")
+        await self._reconcile(f"{text} for {load.name}")
         self._journal("tuning", text, cause=f"the load has changed to {load.name}")
         return True
 
@@ -126,12 +137,12 @@ class LimitTuner:
         else:
             after = await self._measure()
             # measure again, because a rejection lasts for `retry_s`
-            if (verdict := judge(before, after, gain_min)).is_blurred:
-                verdict = judge(before, after := await self._measure(), gain_min)
+            if (verdict := compare_measurements(before, after, gain_min)).is_inconclusive:
+                verdict = compare_measurements(before, after := await self._measure(), gain_min)
             # the offered load may have risen meanwhile, so measure the old value again
             if verdict.gain and not KNOBS[setting].is_pool:
                 await self._release(state.values, f"self-tuning checks the gain of {setting}")
-                verdict = min(verdict, judge(await self._measure(), after, gain_min))
+                verdict = min(verdict, compare_measurements(await self._measure(), after, gain_min))
         attempt = TuningAttempt(self._kernel.wall(), setting, old, tried, bool(verdict.gain), verdict.evidence)
         load.attempts = [*load.attempts, attempt][-_ATTEMPTS_MAX:]
         if verdict.gain:
@@ -139,14 +150,14 @@ class LimitTuner:
             load.gain = round((1 + load.gain) * (1 + verdict.gain) - 1, 3)
         text = f"self-tuning {'keeps' if verdict.gain else 'rejects'} {setting} = {tried}"
         state.summary = f"{text.capitalize()}."
-        await self._settle(text)
+        await self._reconcile(text)
         self._journal(setting, text, cause=verdict.evidence)
 
     async def _stage(self, setting: str, value: int, why: str) -> str:
         """Roll a value out to some nodes, and then to all. Return the evidence if the trial was reverted."""
         values, watch_s = {KNOBS[setting].field: value}, _TRIAL_SAMPLES * self._settings.sample_s
         try:
-            release = await self._config.set(values, why=why, first=_FIRST, watch=watch_s)
+            release = await self._config.set(values, why=why, first=_CANARY_SHARE, watch=watch_s)
         except BadRequest:  # a trial needs two enabled nodes
             release = await self._config.set(values, why=why)
         while release.state == "trial":
@@ -155,7 +166,7 @@ class LimitTuner:
             release = next((it for it in await self._config.history(3) if it.number == release.number), release)
         return release.evidence if release.state == "reverted" else ""
 
-    async def _settle(self, why: str) -> None:
+    async def _reconcile(self, why: str) -> None:
         """Store the state, and make the live configuration match its `values`."""
         state = self._store.state
         state.is_changing = True
@@ -172,12 +183,12 @@ class LimitTuner:
         """
         if any(it.state == "trial" for it in await self._config.history(1)):
             raise Conflict("a value is on trial")
-        if not self._runs(values):
+        if not self._is_in_force(values):
             unset = [knob.field for setting, knob in KNOBS.items() if setting not in values]
             fields = {KNOBS[setting].field: value for setting, value in values.items() if setting in KNOBS}
             await self._config.set(fields, unset=unset, why=why)
 
-    def _runs(self, values: Mapping[str, int]) -> bool:
+    def _is_in_force(self, values: Mapping[str, int]) -> bool:
         """Return whether the live configuration has exactly `values`, and the defaults for the other settings."""
         running = tuned_values(self._config.now)
         return all(running[setting] == values.get(setting, knob.default) for setting, knob in KNOBS.items())
@@ -190,12 +201,12 @@ class LimitTuner:
             samples.append(await self._sample())
         return samples[1:]  # the first sample only lets the last change settle
 
-    def _make_present(self, load: KnownLoad) -> None:
+    def _make_current(self, load: KnownLoad) -> None:
         """Move a load to the front of the known loads, which marks it as the current one."""
         state = self._store.state
         state.loads = [load, *(it for it in state.loads if it is not load)][:_LOADS_MAX]
 
-    async def _say(self, summary: str) -> bool:
+    async def _set_summary(self, summary: str) -> bool:
         """Store a new summary. Always return False, so that `_round` can return the result."""
         if summary != self._store.state.summary:
             self._store.state.summary = summary

@@ -3,7 +3,7 @@
 import msgspec
 
 from fdn.parts import Permission
-from fdn.port import Request, request
+from fdn.system_requests.typed import Request, request
 
 __all__ = ("CheckRestart", "RestartNode", "RestartOutlook")
 

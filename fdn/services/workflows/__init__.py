@@ -4,7 +4,7 @@ The task service stores and schedules workflows. This package runs their code. I
 
 - An *operation* is a call of `fdn.Flow`, such as a step, a sleep, a signal, a child or a race.
 - The *history* has one *entry* (`StepRow`) for each operation. An entry's *outcome* is its result or its error.
-- The *head* (`FlowRow`) holds the stored state of the workflow as a whole.
+- The *head* (`WorkflowRow`) holds the stored state of the workflow as a whole.
 - A *run* lasts from the leader's grant of the workflow to this node until the node's report.
 - A *pass* is one execution of the workflow's function from its start. A cached pass spans several runs.
 - A *replay* is a pass with effects. A *rehearsal* is a dry run that checks changed code against the history.

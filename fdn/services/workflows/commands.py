@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 import click
 
 from fdn.cli.arguments import fields_of, is_field
-from fdn.cli.calling import write_value
+from fdn.cli.call_payloads import write_value
+from fdn.cli.cluster_queries import echo
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, output_options, stacked, target_options
 from fdn.cli.output import note, printable
 from fdn.errors import BadRequest, Conflict, Denied, NotFound
-from fdn.services.tasks.commands import check_name, command, name_option, read_tasks, value_of
+from fdn.services.tasks.commands import check_name, command, name_option, parse_argument, read_tasks
 from fdn.services.tasks.requests import TaskInfo
 
 if TYPE_CHECKING:
@@ -71,15 +71,15 @@ def _is_parked(task: TaskInfo, is_undo: bool) -> bool:
     return (task.state == "scheduled" and task.error.startswith(_PARKED)) or (is_undo and task.state == "cancelled")
 
 
-def _is_name(client: "Client", word: str) -> bool:
+def _is_name(client: "Client", argument: str) -> bool:
     """Return whether the argument of `resume` means a task name, and not a workflow id.
 
     A paused name always does. Any other known name does unless a task also has it as its id.
     """
     try:
-        if not (rows := client.tasks.counts(word)) or rows[0].paused_at:
+        if not (rows := client.tasks.counts(argument)) or rows[0].paused_at:
             return bool(rows)
-        client.tasks.get(word)
+        client.tasks.get(argument)
     except (BadRequest, Conflict):
         return False
     except (Denied, NotFound):  # credentials that may not search all task names can only mean a name
@@ -108,14 +108,14 @@ def _value(words: Sequence[str]) -> Any:
     """Parse a message's value from the command line: nothing, one VALUE, or NAME=VALUE pairs."""
     if len(words) > 1 and not all(map(is_field, words)):
         raise click.UsageError("a message has one value; quote text that has spaces, or give only NAME=VALUE")
-    return None if not words else fields_of(words) if is_field(words[0]) else value_of(words[0])
+    return None if not words else fields_of(words) if is_field(words[0]) else parse_argument(words[0])
 
 
 def _arguments(start: str | None, name: str) -> list[Any] | None:
     """Parse `--start` into the workflow's arguments."""
     if start is None:
         return None
-    if not name or not isinstance(args := value_of(start), list):
+    if not name or not isinstance(args := parse_argument(start), list):
         raise click.UsageError("--start needs --name, and a JSON list such as '[\"ann\"]' or '[]'")
     return args
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, TypeVar, overload
 
 from fdn.declarations import AppContents
 from fdn.errors import BadRequest, ConfigError
-from fdn.services.tasks.face.celery_options import CELERY_FORMS
+from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.decorator import declare_with
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -48,13 +48,13 @@ def define_workflow(function: Callable[..., Any], **options: Any) -> TaskDefinit
     """
     if unknown := sorted(options.keys() - set(_OPTIONS)):
         hint = f"it takes {', '.join(_OPTIONS)}; pass retries= and processes= to flow.step"
-        hint = f"for a task, {form}" if (form := CELERY_FORMS.get(unknown[0])) else hint
+        hint = f"for a task, {form}" if (form := CELERY_HINTS.get(unknown[0])) else hint
         raise ConfigError(f"@app.workflow has no option {unknown[0]}=", hint=hint)
     timeout = options.pop("timeout", None)
     definition = dataclasses.replace(define_task(function, **options), is_workflow=True, limit_s=_limit_s(timeout))
     if not inspect.iscoroutinefunction(function):
         raise ConfigError(f"workflow {definition.name} is a plain def", hint="write async def; its steps may be plain")
-    return definition.marked()
+    return definition.attach()
 
 
 def _limit_s(timeout: Duration | None) -> float:

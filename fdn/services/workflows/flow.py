@@ -1,8 +1,8 @@
 """`fdn.Flow`: the durable operations of a workflow.
 
 Each operation builds a `Call`, and looks it up in the history. A stored outcome is returned in its original order. A
-new call waits until the pass admits it, runs, and is stored before the code sees its outcome. The `Pass` behind the
-flow decides whether anything really runs: a replay has effects, and a rehearsal has none.
+new call waits until the pass admits it, runs, and is stored before the code sees its outcome. The `WorkflowPass` behind
+the flow decides whether anything really runs: a replay has effects, and a rehearsal has none.
 """
 
 import asyncio
@@ -17,24 +17,24 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Typ
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, from_wire
-from fdn.messages.changes import may_differ
-from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
+from fdn.messages.lossy_values import may_differ
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
 from fdn.messages.validators import report_refusal
-from fdn.runner.values import own_copies
+from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
 from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UPDATE, StepRow
-from fdn.services.tasks.requests import STEP_BYTES_MAX, FlowAnswer, NewTask
-from fdn.services.tasks.values import pack_arguments, pack_value
-from fdn.services.tasks.worker.running import mark_running
+from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, WorkflowReply
+from fdn.services.tasks.value_encoding import pack_arguments, pack_value
+from fdn.services.tasks.worker.context_registry import register_context
+from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
-from fdn.services.workflows.calls import Call, digests_of, tag_of
-from fdn.services.workflows.playing import Pass, Undo, is_broken_code
 from fdn.services.workflows.rehearsal import Rehearsal
-from fdn.services.workflows.shown import shown_arguments
-from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_in, unpack_error
+from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_arguments, unpack_error
 from fdn.services.workflows.steps import StepWorkers, define_step, step_signature, with_replaced
+from fdn.services.workflows.visibility import display_arguments
+from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_code
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
 from fdn.warnings.kinds import Warn
@@ -47,7 +47,7 @@ __all__ = ("Flow",)
 
 _R = TypeVar("_R")
 _WAIT_S_MAX: Final = 3e9
-_MOMENT_MIN: Final = 1e8  # a smaller number is probably a duration, not a timestamp
+_TIMESTAMP_MIN: Final = 1e8  # a smaller number is probably a duration, not a timestamp
 _INTERRUPTED_HINT: Final = "its finished steps have taken effect; to try again, send the update with a new id"
 _decode_update = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 
@@ -84,7 +84,7 @@ class Flow:
 
     def __init__(
         self,
-        replay: Pass,
+        replay: WorkflowPass,
         workflow: TaskDefinition,
         workers: StepWorkers | None,
         supply: Callable[[type], object],
@@ -105,7 +105,7 @@ class Flow:
 
         A step that changed code inserts into the stored part of the history does not count.
         """
-        return self._history.counted
+        return self._history.call_count
 
     @property
     def is_replaying(self) -> bool:
@@ -135,7 +135,7 @@ class Flow:
                 `kwargs` holds keyword arguments whose names are those of options.
         """
         await self._replay.enter(function)
-        chosen, policy, kwargs, undo_before, raises = _split(options) if options else _NO_OPTIONS
+        chosen, policy, kwargs, undo_before, raises = _split_options(options) if options else _NO_OPTIONS
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
         for key in chosen and chosen.keys() & list(signature.stored.parameters)[len(args) :] - kwargs.keys():
@@ -144,17 +144,17 @@ class Flow:
         values = signature.bind(args, kwargs)
         if undo_before is not None and chosen.get("undo") is not None:
             raise BadRequest(f"the step {step.name} has undo= and undo_before=", hint="pass one of the two")
-        call = self._next("step", step.name, values, function, is_named=bool(chosen.get("name")))
+        call = self._new_call("step", step.name, values, function, is_named=bool(chosen.get("name")))
         call.returns_nothing = getattr(function, "__annotations__", {}).get("return", Any) in (None, "None")
         if chosen.get("undo") is not None:
-            self._register(call, chosen["undo"], signature.read_result, policy)
+            self._register_undo(call, chosen["undo"], signature.read_result, policy)
         known = self._replay.find(call)
         if undo_before is not None:
-            await self._register_before(call, undo_before, policy)
+            await self._register_undo_before(call, undo_before, policy)
         if self._replay.is_cancelled(call):
             await self._replay.await_canceller(call)
         try:
-            row = await self._attempts(call, known, step, values, raises)
+            row = await self._run_attempts(call, known, step, values, raises)
         except asyncio.CancelledError:
             self._replay.note_cancelled(call)
             raise
@@ -164,30 +164,30 @@ class Flow:
         """Wait for a time, such as `"1d"`, without a worker. An outage does not extend the wait."""
         await self._replay.enter()
         seconds = _wait_s("duration", duration)
-        call = self._next("sleep", "sleep", seconds)
+        call = self._new_call("sleep", "sleep", seconds)
         call.row.due_at = seconds
         call.returns_nothing = True
-        self._history.deliver(call, await self._waited(call))
+        self._history.deliver(call, await self._await_entry(call))
 
     async def sleep_until(self, moment: datetime.datetime | float) -> None:
         """Wait without a worker until a `datetime`, or seconds since 1970. A past time ends the wait at once."""
         await self._replay.enter()
         at: Any = moment.timestamp() if isinstance(moment, datetime.datetime) else moment
-        if not isinstance(at, int | float) or not _MOMENT_MIN <= at < NEVER:
+        if not isinstance(at, int | float) or not _TIMESTAMP_MIN <= at < NEVER:
             hint = "pass a datetime or seconds since 1970; flow.sleep takes a duration"
             raise BadRequest(f"flow.sleep_until({moment!r:.80}) is not a point in time", hint=hint)
-        call = self._next("sleep", "sleep", ["until", float(at)])
+        call = self._new_call("sleep", "sleep", ["until", float(at)])
         # an older leader reads only the duration in `due_at`
         call.row.until, call.row.due_at = at, max(at - time.time(), 1e-6)
         call.returns_nothing = True
-        self._history.deliver(call, await self._waited(call))
+        self._history.deliver(call, await self._await_entry(call))
 
     async def now(self) -> datetime.datetime:
         """Return the cluster's time in UTC. The time is stored, so each replay gets the same one."""
         await self._replay.enter()
-        call = self._next("step", "now", None, is_named=True)
+        call = self._new_call("step", "now", None, is_named=True)
         call.row.state = "succeeded"
-        self._history.deliver(call, known := await self._noted(call, self._replay.find(call)))
+        self._history.deliver(call, known := await self._find_or_record(call, self._replay.find(call)))
         return datetime.datetime.fromtimestamp(known.finished_at or self._history.now or time.time(), datetime.UTC)
 
     @overload
@@ -203,17 +203,17 @@ class Flow:
             DeadlineExceeded: No signal has arrived within `timeout`.
             BadRequest: The value does not fit `type`. If that fails the workflow, a retry drops the signal.
         """
-        call, packed = await self._received(valid_task_name(name), timeout)
+        call, packed = await self._receive_signal(valid_task_name(name), timeout)
         try:
             value = packed and (PLAIN if type is Any else decoder_of(type)).decode(packed)
-        except MISFITS as error:
-            misfit = BadRequest(f"the value of the signal {name} does not fit: {error}")
+        except DECODE_ERRORS as error:
+            invalid = BadRequest(f"the value of the signal {name} does not fit: {error}")
         else:
             if packed and getattr(checking := decoder_of(type, checks=True), "is_judged", False):
                 report_refusal(self._replay.warn, f"signal {name}", lambda: checking.decode(packed))
             return value
-        self._replay.raised[call.row.key] = misfit
-        raise misfit
+        self._replay.raised[call.row.key] = invalid
+        raise invalid
 
     @overload
     async def answer(
@@ -240,19 +240,19 @@ class Flow:
         step_signature(valid_task_name(name), handler, "update").bind([None], {})
         while True:
             # in a rehearsal, the stand-in has no value
-            if not (packed := (await self._received(UPDATE + name, timeout))[1]):
-                await self._replay.stall()
+            if not (packed := (await self._receive_signal(UPDATE + name, timeout))[1]):
+                await self._replay.block_until_unload()
             update_id, value = _decode_update(packed)
             error = Conflict(f"the handler of the update {name} was interrupted", hint=_INTERRUPTED_HINT)
-            self._replay.handling[update_id] = FlowAnswer("failed", pack_error(error))
+            self._replay.pending_replies[update_id] = WorkflowReply("failed", pack_error(error))
             try:
-                is_accepted, result = await self._handle(name, handler, update_id, value)
+                is_accepted, result = await self._handle_update(name, handler, update_id, value)
             except asyncio.CancelledError:
-                if update_id in self._replay.handling:
-                    self._replay.interrupted[update_id] = self._replay.handling[update_id]
+                if update_id in self._replay.pending_replies:
+                    self._replay.interrupted_replies[update_id] = self._replay.pending_replies[update_id]
                 raise
             finally:
-                self._replay.handling.pop(update_id, None)
+                self._replay.pending_replies.pop(update_id, None)
             if is_accepted:
                 return result
 
@@ -261,12 +261,12 @@ class Flow:
 
         The value is read and stored before each step, at each wait and at the end, so a query needs no replay.
         """
-        self._replay.shown.expose(name, value)
+        self._replay.visible.expose(name, value)
 
     def label(self, **labels: object) -> None:
         """Set labels, by which `tasks.list(labels=)` finds this workflow. A value becomes text, and None removes it."""
         for name, value in labels.items():
-            self._replay.shown.label(name, value)
+            self._replay.visible.label(name, value)
 
     @typed_as_child
     async def child(self, task: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
@@ -279,22 +279,24 @@ class Flow:
         await self._replay.enter(task)
         name, definition = definition_of(task)
         undo = _pop_function(kwargs, "undo")
-        call = self._next("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
+        call = self._new_call("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
         call.function = definition.function if definition else None
         # The arguments of a stored child have already been accepted. A replay must not validate them by newer rules.
         known = self._history.steps.get(call.row.key)
-        judge = definition if known is None or known.state == "waiting" else None
+        validator = definition if known is None or known.state == "waiting" else None
         checks = self._is_constrained and known is None
-        child = new_task(name, judge, args, kwargs, time.time, checks, self._replay.warn, id=self._stable_key(call.row))
+        child = new_task(
+            name, validator, args, kwargs, time.time, checks, self._replay.warn, id=self._stable_key(call.row)
+        )
         _check_size(f"the arguments of the child {name}", child.packed, STEP_BYTES_MAX)
         call.row.child_id = child.id
         if known is None:
-            by_place = {str(place): it for place, it in enumerate(args)}
-            call.row.arguments = shown_arguments(call.arguments if definition else by_place | kwargs)
+            by_position = {str(place): it for place, it in enumerate(args)}
+            call.row.arguments = display_arguments(call.arguments if definition else by_position | kwargs)
         read = definition.signature.read_result if definition else PLAIN.decode
         if undo is not None:
-            self._register(call, undo, read, {})
-        return await self._outcome(call, await self._waited(call, child), read)
+            self._register_undo(call, undo, read, {})
+        return await self._outcome(call, await self._await_entry(call, child), read)
 
     @typed_as_race
     async def race(self, *branches: Coroutine[Any, Any, Any]) -> tuple[int, Any]:
@@ -308,28 +310,28 @@ class Flow:
         await self._replay.enter()
         if not branches or not all(map(inspect.iscoroutine, branches)):
             raise BadRequest("flow.race takes coroutines", hint='such as flow.race(flow.signal("a"), flow.sleep("1d"))')
-        call = self._next("race", "race", None, race=self._history.races.tag(branches))
+        call = self._new_call("race", "race", None, race=self._history.races.tag(branches))
         row, known = call.row, self._replay.find(call)
         winner: int | None = None if known is None else PLAIN.decode(known.packed)
         ended, tasks = asyncio.Queue[int](), list[asyncio.Task[Any]]()
         decided = asyncio.Event()
-        for place, branch in enumerate(branches):
+        for index, branch in enumerate(branches):
             context = contextvars.copy_context()
-            decisions = _branch.get().decisions + (decided,) * (winner not in (None, place))
-            context.run(_branch.set, _Branch(f"{row.key}/{place}/", row.races, decisions))
+            decisions = _branch.get().decisions + (decided,) * (winner not in (None, index))
+            context.run(_branch.set, _Branch(f"{row.key}/{index}/", row.races, decisions))
             tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))
-            task.add_done_callback(functools.partial(_note_end, ended, place))
+            task.add_done_callback(functools.partial(_note_end, ended, index))
         try:
             if winner is not None and winner >= len(tasks):
-                await self._replay.park("the winner of a race is missing", "restore its branches", is_misfit=True)
+                await self._replay.park("the winner of a race is missing", "restore its branches", is_mismatch=True)
             while (first := await ended.get()) != winner and winner is not None:
                 pass
             if known is None:
-                await self._replay.linger(row.key)
+                await self._replay.before_race_decision(row.key)
             for task in tasks:  # cancel now, so that each replay stops the losers where the first run did
                 task.cancel()
             row.state, row.packed = "succeeded", pack_value("the winner", first)
-            self._history.deliver(call, await self._noted(call, known))
+            self._history.deliver(call, await self._find_or_record(call, known))
             return first, await tasks[first]
         finally:
             for task in tasks:
@@ -350,7 +352,7 @@ class Flow:
                 row.state, row.packed = "succeeded", pack_value("the marker", not self._history.ahead())
                 known = await self._replay.write(row) or row
             elif known.key in self._history.steps:
-                await self._replay.turn(known)
+                await self._replay.await_turn(known)
             self._markers.setdefault(name, PLAIN.decode(known.packed))
         return self._markers[name]
 
@@ -364,11 +366,11 @@ class Flow:
 
     # -- internals
 
-    def _next(
+    def _new_call(
         self, kind: Any, name: str, arguments: Any, function: Any = None, *, is_named: bool = False, race: str = ""
     ) -> Call:
         """Create and register a call, whose key consists of the kind, name, arguments and occurrence."""
-        self._replay.check()
+        self._replay.check_loaded()
         digest, alias = digests_of(name, arguments)
         if self._history.head.has_bare_keys:
             digest, alias = alias, digest
@@ -384,7 +386,9 @@ class Flow:
     def _stable_key(self, row: StepRow) -> str:
         return self._history.head.stable_key(self.name, self.id, row)
 
-    def _register(self, call: Call, function: Any, read: Callable[[bytes], Any], policy: Mapping[str, Any]) -> None:
+    def _register_undo(
+        self, call: Call, function: Any, read: Callable[[bytes], Any], policy: Mapping[str, Any]
+    ) -> None:
         """Register `function` as the undo of a call. `read` decodes the call's result for it."""
         undo = define_step(function, "", **policy)
         stored = step_signature(undo.name, function).stored
@@ -397,32 +401,34 @@ class Flow:
         call.row.undo = tag_of(function)
         self._replay.undos[call] = Undo(undo, read)
 
-    async def _register_before(self, step: Call, function: Any, policy: Mapping[str, Any]) -> None:
+    async def _register_undo_before(self, step: Call, function: Any, policy: Mapping[str, Any]) -> None:
         """Implement `undo_before=`: store an extra entry with the undo, whose result is the step's stable key."""
         row = StepRow(BEFORE + step.row.key, "step", f"before-{step.row.name}", "succeeded", is_named=True)
         row.packed = pack_value("the stable key", self._stable_key(step.row))
         call = Call(row, BEFORE + step.stem, step.digest, step.arguments, position=step.position, returns_nothing=True)
         call.number = step.number
         row.alias, row.origin, row.races = step.row.alias, step.row.origin, step.row.races
-        self._register(call, function, PLAIN.decode, policy)
-        await self._noted(call, self._replay.find(call))
+        self._register_undo(call, function, PLAIN.decode, policy)
+        await self._find_or_record(call, self._replay.find(call))
 
     async def _admit(self, call: Call) -> StepRow | None:
-        await _after_decisions()
+        await _await_lost_races()
         return await self._replay.admit(call)
 
     async def _wait(self, call: Call) -> StepRow | None:
-        await _after_decisions()
+        await _await_lost_races()
         return await self._replay.wait(call)
 
-    async def _noted(self, call: Call, known: StepRow | None) -> StepRow:
+    async def _find_or_record(self, call: Call, known: StepRow | None) -> StepRow:
         """Return the entry of a call that has no function, after storing it if it is new."""
         if known is not None:
-            await self._replay.turn(known)
+            await self._replay.await_turn(known)
             return known
         return await self._admit(call) or await self._replay.write(call.row) or call.row
 
-    async def _handle(self, name: str, handler: Callable[[Any], Any], update_id: str, value: Any) -> tuple[bool, Any]:
+    async def _handle_update(
+        self, name: str, handler: Callable[[Any], Any], update_id: str, value: Any
+    ) -> tuple[bool, Any]:
         """Call an update's handler and store its reply. Return whether it accepted the update, and its result."""
         signature, is_accepted, result = step_signature(name, handler, "update"), False, None
         try:
@@ -439,30 +445,30 @@ class Flow:
             if is_broken_code(error):
                 raise
             state, packed = "failed", pack_error(error)
-        if update_id in self._replay.handling:
-            self._replay.handling[update_id] = FlowAnswer(state, packed)
-            self._replay.handled.add(update_id)
-        call = self._next("step", f"answer-{name}", update_id, is_named=True)
+        if update_id in self._replay.pending_replies:
+            self._replay.pending_replies[update_id] = WorkflowReply(state, packed)
+            self._replay.handled_updates.add(update_id)
+        call = self._new_call("step", f"answer-{name}", update_id, is_named=True)
         call.row.state, call.row.packed, call.row.update_id = state, packed, update_id
         call.returns_nothing = True
-        known = await self._noted(call, self._replay.find(call))
+        known = await self._find_or_record(call, self._replay.find(call))
         self._history.deliver(call, known)
         if known.update_id == update_id and known.sequence and known.state != state:
             reason = f"the code {'refuses' if state == 'failed' else 'accepts'} an update {name} unlike its history"
-            await self._replay.park(reason, "select the handler's rule with flow.patched", is_misfit=True)
+            await self._replay.park(reason, "select the handler's rule with flow.patched", is_mismatch=True)
         return is_accepted, result
 
-    async def _received(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
+    async def _receive_signal(self, name: str, timeout: Duration | None) -> tuple[Call, bytes]:
         """Wait for the next signal or update with this name, and return its call and its encoded value."""
         await self._replay.enter()
-        call = self._next("signal", name, None)
+        call = self._new_call("signal", name, None)
         call.row.due_at = 0.0 if timeout is None else _wait_s("timeout", timeout)
-        return call, await self._outcome(call, await self._waited(call), bytes)
+        return call, await self._outcome(call, await self._await_entry(call), bytes)
 
-    async def _waited(self, call: Call, child: NewTask | None = None) -> StepRow:
+    async def _await_entry(self, call: Call, child: NewTask | None = None) -> StepRow:
         """Return the finished entry of a sleep, signal or child. Store it if it is new, and wait while it is open."""
         if (known := self._replay.find(call)) is not None and not known.is_open:
-            await self._replay.turn(known)
+            await self._replay.await_turn(known)
         while known is None or known.is_open:
             if known is None:
                 known = await self._admit(call) or await self._replay.write(call.row, child)
@@ -470,7 +476,7 @@ class Flow:
                 known = await self._wait(call)
         return known
 
-    async def _attempts(
+    async def _run_attempts(
         self,
         call: Call,
         known: StepRow | None,
@@ -480,10 +486,10 @@ class Flow:
     ) -> StepRow:
         """Return the final entry of a step or an undo. Unless it is stored, run the attempts, with their backoff."""
         if known is not None and known.state != "waiting":
-            await self._replay.turn(known)
+            await self._replay.await_turn(known)
             return known
         values = own_copies(values)  # another branch may mutate the arguments before the step starts
-        call.is_trying = True
+        call.is_attempting = True
         try:
             while known is None or known.state == "waiting":
                 if known is not None and (known := await self._wait(call)) is not None and known.state != "waiting":
@@ -492,13 +498,13 @@ class Flow:
                     known = stored
                     continue
                 attempt = msgspec.structs.replace(call.row, attempts=1 + (known.attempts if known else 0))
-                attempt.arguments = shown_arguments(values)
+                attempt.arguments = display_arguments(values)
                 undo = self._replay.undos.get(call)
-                replaced = replaced_in(known.packed) if known else b""
+                replaced = replaced_arguments(known.packed) if known else b""
                 work = functools.partial(self._attempt, attempt, step, values, undo, raises, replaced)
                 known = await self._replay.perform(attempt, work)
         finally:
-            call.is_trying = False
+            call.is_attempting = False
         return known
 
     async def _attempt(
@@ -515,7 +521,7 @@ class Flow:
         Return why the workflow must be parked, or an empty string.
         """
         loop = asyncio.get_running_loop()
-        began, trouble = loop.time(), ""
+        began, park_reason = loop.time(), ""
         try:
             values = with_replaced(step, values, replaced)
             result = await self._call(row, step, own_copies(values) if step.retries else values)
@@ -526,23 +532,23 @@ class Flow:
                 if row.kind == "undo":
                     row.state, row.packed = "succeeded", b""
                 elif undo is not None:
-                    trouble = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
-            elif step.retry_rule(row.attempts - 1).repeats(type(error)):
+                    park_reason = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
+            elif step.retry_rule(row.attempts - 1).should_retry(type(error)):
                 assert self._workers is not None  # only a rehearsal has no workers
                 self._workers.plan_retry(row, step, error, replaced, raises)
         else:
-            _store(row, step, result, self._replay.warn)
+            _store_result(row, step, result, self._replay.warn)
             if row.state == "failed" and undo is not None:
-                trouble = await self._undo_at_once(row, undo.step, result)
+                park_reason = await self._undo_at_once(row, undo.step, result)
         row.started_at = loop.time() - began
-        return trouble
+        return park_reason
 
     async def _call(self, row: StepRow, step: TaskDefinition, values: dict[str, Any]) -> Any:
         """Add the injected parameters to `values`, and call a step's function on a worker."""
         signature = step_signature(step.name, step.function)
         context = TaskContext(self._stable_key(row), step.name, row.attempts)
         for key, kind in signature.supplied.items():
-            values[key] = mark_running(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
+            values[key] = register_context(context, self.name, self.id) if kind is TaskContext else self._supply(kind)
         if is_limited_task(step.function):
             detail = "flow.step calls the function directly, without the limits of its @app.task"
             self._replay.warn(STEP_IGNORES_LIMITS, f"step {step.name}", detail)
@@ -555,7 +561,9 @@ class Flow:
         Return why the undo has failed, or an empty string.
         """
         try:
-            await self._call(StepRow(f"undo/{row.key}", "undo", undo.name, attempts=1), undo, _bound(undo, result))
+            await self._call(
+                StepRow(f"undo/{row.key}", "undo", undo.name, attempts=1), undo, _undo_arguments(undo, result)
+            )
         except Exception as error:
             return f"the result of the step {row.name} cannot be stored, and its undo has failed: {error!r:.200}"
         row.is_undone = True
@@ -578,7 +586,7 @@ class Flow:
             return read(row.packed) if row.packed else None  # a rehearsal's stand-in may have no value
         except BadRequest:
             reason = f"the stored result of the step {row.name} does not fit its return annotation"
-        return await self._replay.park(reason, "restore the annotation, or retry from that step", is_misfit=True)
+        return await self._replay.park(reason, "restore the annotation, or retry from that step", is_mismatch=True)
 
     async def _undo(self, undo: Undo, done: StepRow) -> None:
         """Run the undo of the finished entry `done`, unless it has already run. Park the workflow if it fails."""
@@ -587,7 +595,7 @@ class Flow:
 
         def read(packed: bytes) -> dict[str, Any]:
             if undo.read is not None:
-                return _bound(step, undo.read(packed))
+                return _undo_arguments(step, undo.read(packed))
             results = [msgspec.Raw(packed)][: len(signature.stored.parameters)]
             return signature.read(msgspec.msgpack.encode((results, {})))
 
@@ -595,7 +603,7 @@ class Flow:
         known = self._history.steps.get(call.row.key)
         if known is None or known.state == "waiting":
             done = msgspec.structs.replace(done, packed=await self._replay.result_of(done))
-            known = await self._attempts(call, known, step, await self._result(done, read))
+            known = await self._run_attempts(call, known, step, await self._result(done, read))
         if known.state == "failed":
             reason = f"the undo {step.name} has failed: {from_wire(PLAIN.decode(known.packed)).message}"
             await self._replay.park(reason, "remove the cause and resume, or cancel to skip the remaining undos")
@@ -606,7 +614,7 @@ _Options = tuple[Mapping[str, Any], Mapping[str, Any], Mapping[str, Any], Any, E
 _NO_OPTIONS: Final[_Options] = {}, {}, {}, None, ()
 
 
-def _split(options: dict[str, Any]) -> _Options:
+def _split_options(options: dict[str, Any]) -> _Options:
     """Split the keywords of `flow.step` into its options and the function's keyword arguments.
 
     Return the step's options, the subset that tasks share, the keyword arguments, `undo_before` and `raises`.
@@ -620,16 +628,16 @@ def _split(options: dict[str, Any]) -> _Options:
     return chosen, policy, {**options.pop("kwargs", {}), **options}, undo_before, raises
 
 
-async def _after_decisions() -> None:
+async def _await_lost_races() -> None:
     """Wait until every stored race that the current branch has lost has ended."""
     for decided in _branch.get().decisions:
         await decided.wait()
 
 
-def _note_end(ended: "asyncio.Queue[int]", place: int, task: "asyncio.Task[Any]") -> None:
+def _note_end(ended: "asyncio.Queue[int]", index: int, task: "asyncio.Task[Any]") -> None:
     if not task.cancelled():
         task.exception()  # retrieve it, so that asyncio does not log a loser's error
-    ended.put_nowait(place)
+    ended.put_nowait(index)
 
 
 def _pop_function(options: dict[str, Any], key: str) -> Any:
@@ -637,13 +645,13 @@ def _pop_function(options: dict[str, Any], key: str) -> Any:
     return options.pop(key) if callable(options.get(key)) else None
 
 
-def _bound(undo: TaskDefinition, result: Any) -> dict[str, Any]:
+def _undo_arguments(undo: TaskDefinition, result: Any) -> dict[str, Any]:
     """Return an undo's arguments: the step's result, if the undo has a parameter for it."""
     signature = step_signature(undo.name, undo.function)
     return signature.bind([result][: len(signature.stored.parameters)], {})
 
 
-def _store(row: StepRow, step: TaskDefinition, result: Any, warn: Warn) -> None:
+def _store_result(row: StepRow, step: TaskDefinition, result: Any, warn: Warn) -> None:
     """Put a step's result into its entry, or fail the entry if a replay could not read the result back."""
     what = f"the result of step {step.name}"
     try:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from fdn.runtime.parts.part import Part
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.part import TasksPart
-from fdn.services.workflows.runner import WorkflowRunner
+from fdn.services.workflows.workflow_runner import WorkflowRunner
 
 __all__ = ("WorkflowsPart",)
 

@@ -16,18 +16,18 @@ from typing import Final, NoReturn
 import msgspec
 
 from fdn.services.tasks.records import BEFORE, MARKER, StepRow, owed_undos
-from fdn.services.workflows.calls import Call, function_of
-from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.playing import Body, Pass, is_broken_code, undo_key
+from fdn.services.workflows.call_identity import Call, function_of
+from fdn.services.workflows.history_cursor import FlowCursor
+from fdn.services.workflows.workflow_pass import Body, WorkflowPass, is_broken_code, undo_key
 
-__all__ = ("Prelude", "Rehearsal")
+__all__ = ("Rehearsal", "StoredOnlyRehearsal")
 
 _STAND_INS_MAX: Final = 1000  # the code may loop until a step's result changes
 _FALSE: Final = msgspec.msgpack.encode(False)
 _is_past_dead_end: contextvars.ContextVar[bool] = contextvars.ContextVar("fdn_flow_dead_end", default=False)
 
 
-class Rehearsal(Pass):
+class Rehearsal(WorkflowPass):
     """A pass that gives each new call and each open wait a stand-in: a stored result of the same name, or None.
 
     Args:
@@ -35,54 +35,56 @@ class Rehearsal(Pass):
         results: The real results of new steps, by name. They replace the stand-ins.
 
     Attributes:
-        doubt: Why the rehearsal is inconclusive: it has ended early, and a stand-in or an external await may be the
-            cause.
+        uncertainty: Why the rehearsal is inconclusive: it has ended early, and a stand-in or an external await may be
+            the cause.
         adopted: For each call that has taken an entry with another key, that entry's key, by the call's own key.
         new: The calls without an entry, by key.
     """
 
-    def __init__(self, real: Pass, results: Mapping[str, bytes] = types.MappingProxyType({})) -> None:
+    def __init__(self, real: WorkflowPass, results: Mapping[str, bytes] = types.MappingProxyType({})) -> None:
         history = real.history
         cursor = FlowCursor(history.head, history.steps.values(), real.build, history.now)
         super().__init__(real.name, real.id, real.build, cursor)
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
         self.dead_ends = real.dead_ends
-        self._unreal: set[str] = set()  # the new calls at or after one of `dead_ends`, which never start
+        self._never_started: set[str] = set()  # the new calls at or after one of `dead_ends`, which never start
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
-        self._given = results
-        self.doubt = ""
+        self._real_results = results
+        self.uncertainty = ""
         self._unreached = set(history.unmatched)  # the entries that the real pass has not matched
-        self._heirs: dict[str, str] = {}  # the reverse of `adopted`
+        self._adopters: dict[str, str] = {}  # the reverse of `adopted`
         self._inserted: set[str] = set()
         self._admitted: set[str] = set()  # the new calls that would start
-        self._guessed: set[str] = set()  # the calls that have received a stand-in
+        self._with_stand_in: set[str] = set()  # the calls that have received a stand-in
         self._pending: list[str] = []  # the new calls since the last match
         self._certain: list[Call] = []  # the new calls up to the first stand-in that may differ from the real result
         self._is_certain = True
-        self._trouble = ""
-        self._is_broken = False  # whether `_trouble` is independent of the stand-ins
+        self._end_mismatch = ""
+        self._is_broken = False  # whether `_end_mismatch` is independent of the stand-ins
 
     async def run(self, body: Body) -> None:
         """Run the code until it has matched the whole history, or makes no more progress."""
         task = self._begin(body)
         try:
-            await self._settle()
+            await self._run_until_idle()
             error = task.exception() if task.done() and not task.cancelled() else None
-            if error is not None or self._parking:
+            if error is not None or self._park_reason:
                 self._inserted.update(self._pending if self.history.unmatched else ())
-                self._trouble = self._parking or self._bug(error)
+                self._end_mismatch = self._park_reason or self._defect_reason(error)
                 self._is_broken = error is None or (is_broken_code(error) and not isinstance(error, UnboundLocalError))
-            elif task.done() or self._restart is not None:
+            elif task.done() or self._restart_arguments is not None:
                 # If the end depends on no stand-in, a real pass parks at once. Otherwise it runs the last new calls
                 # first.
-                goes_on = not (self._is_certain or self._admitted.isdisjoint(self._pending))
-                self._trouble = self.history.cut_short(restarts=self._restart is not None, goes_on=goes_on)
+                continues = not (self._is_certain or self._admitted.isdisjoint(self._pending))
+                self._end_mismatch = self.history.early_end_reason(
+                    restarts=self._restart_arguments is not None, continues=continues
+                )
             elif not self._futures and self.history.unmatched:
-                self.doubt = "the code awaits something other than an operation of fdn.Flow"
-            if self._trouble and self.new:
-                self.doubt = (
-                    f"with a stand-in for the result of {next(iter(self.new.values())).row.name}, {self._trouble}"
+                self.uncertainty = "the code awaits something other than an operation of fdn.Flow"
+            if self._end_mismatch and self.new:
+                self.uncertainty = (
+                    f"with a stand-in for the result of {next(iter(self.new.values())).row.name}, {self._end_mismatch}"
                 )
         finally:
             await self._unload(task)
@@ -91,27 +93,27 @@ class Rehearsal(Pass):
         """Return whether the code reaches stored entries after a new call, or may do so."""
         return call.row.key in self._inserted
 
-    def misfit(self, call: Call) -> str:
+    def mismatch(self, call: Call) -> str:
         """Return why a new call may repeat the effect of a stored one, or an empty string."""
         is_admitted = call.row.key in self._admitted
-        return self.history.misfit(call, is_inserted=self.is_inserted(call), is_admitted=is_admitted)
+        return self.history.mismatch(call, is_inserted=self.is_inserted(call), is_admitted=is_admitted)
 
-    def certain_misfit(self) -> str:
+    def certain_mismatch(self) -> str:
         """Return a mismatch that holds whatever the new steps return, or an empty string."""
-        found = (self.misfit(it) for it in self._certain if it.row.key in self.new)
-        return next(filter(None, found), self._trouble if self._is_certain else "")
+        found = (self.mismatch(it) for it in self._certain if it.row.key in self.new)
+        return next(filter(None, found), self._end_mismatch if self._is_certain else "")
 
-    def any_misfit(self) -> str:
+    def any_mismatch(self) -> str:
         """Return a mismatch that a real pass would find now or after its new steps, or an empty string."""
-        trouble = self._trouble if self._is_certain or self._is_broken else ""
-        calls = (it for key, it in self.new.items() if key not in self._unreal)
-        return next(filter(None, map(self.misfit, calls)), trouble)
+        end_mismatch = self._end_mismatch if self._is_certain or self._is_broken else ""
+        calls = (it for key, it in self.new.items() if key not in self._never_started)
+        return next(filter(None, map(self.mismatch, calls)), end_mismatch)
 
     def missing_undo(self) -> str:
         """Return why a failure or a cancellation would not find an undo that is owed, or an empty string."""
         registered = {it.row.key for it in self.undos}
         for step in owed_undos(self.history.steps.values()):
-            if undo_key(step) not in registered and function_of(step.undo) is None and not self.doubt:
+            if undo_key(step) not in registered and function_of(step.undo) is None and not self.uncertainty:
                 return f"the code does not reach the step {step.name}, which needs its undo"
         return ""
 
@@ -119,22 +121,22 @@ class Rehearsal(Pass):
         history, key = self.history, call.row.key
         frames = traceback.walk_stack(inspect.currentframe())
         call.site = id(asyncio.current_task()), [(it.f_code, line) for it, line in frames]
-        if key in self._heirs:  # the entry's own call has arrived, so the earlier call that adopted the entry is new
-            del self.adopted[former := self._heirs.pop(key)]
+        if key in self._adopters:  # the entry's own call has arrived, so the earlier call that adopted the entry is new
+            del self.adopted[former := self._adopters.pop(key)]
             self.new[former] = history.calls[former]
             self.new[former].row.key = former
             self._inserted.add(former)
             self._is_certain = False
-        elif key not in history.steps and (predecessor := history.predecessor(call)) is not None:
-            self.adopted[key], self._heirs[predecessor.key] = predecessor.key, key
+        elif key not in history.steps and (adoptable := history.adoptable_entry(call)) is not None:
+            self.adopted[key], self._adopters[adoptable.key] = adoptable.key, key
         known = history.match(call, self.adopted.get(key, key))
         if known is None and not self._has_begun(call):
             self.new[key] = call
             if key in self.dead_ends or _is_past_dead_end.get():
-                self._unreal.add(key)
+                self._never_started.add(key)
                 _is_past_dead_end.set(True)
             self._pending.append(key)
-            self._certain += [call] * (self._is_certain and key not in self._unreal)
+            self._certain += [call] * (self._is_certain and key not in self._never_started)
         elif known is not None and known.key in self._unreached:
             self._inserted.update(self._pending)
             self._pending.clear()
@@ -142,71 +144,71 @@ class Rehearsal(Pass):
 
     async def admit(self, call: Call) -> StepRow | None:
         self._admitted.add(call.row.key)
-        if not (self.history.unmatched or self._heirs) or len(self.new) >= _STAND_INS_MAX:
-            await self.stall()
+        if not (self.history.unmatched or self._adopters) or len(self.new) >= _STAND_INS_MAX:
+            await self.block_until_unload()
         if self._has_begun(call):
             self.history.place(call, "astray" if self.history.is_astray() else "")
             return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
         self.history.place(call, "inserted")
         if call.row.kind != "race":
-            await self.turn(msgspec.structs.replace(call.row, sequence=-len(self.new)))
+            await self.await_turn(msgspec.structs.replace(call.row, sequence=-len(self.new)))
         return self._stand_in(call)
 
     async def wait(self, call: Call) -> StepRow:
         if not self.history.unmatched:
-            await self.stall()
+            await self.block_until_unload()
         await self._take_turn(math.inf, self.history.steps[call.row.key].sequence)
         return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
 
-    async def linger(self, race: str) -> None:
+    async def before_race_decision(self, race: str) -> None:
         """Let the losers of a race match their entries before a stand-in wins.
 
         A stand-in returns at once, whereas the real step would leave the losers time for that.
         """
-        if _lies_in(race, self._guessed) and _lies_in(race, self.history.unmatched):
+        if _has_key_inside(race, self._with_stand_in) and _has_key_inside(race, self.history.unmatched):
             await self._take_turn(math.inf, self.history.head.sequence + 1)
 
     def _has_begun(self, call: Call) -> bool:
         """Whether a call without an entry is a race whose branches lie on the history's path, like an open wait."""
         steps = self.history.steps.values() if call.row.kind == "race" else ()
-        return _lies_in(call.row.key, (it.key for it in steps if it.place != "inserted"))
+        return _has_key_inside(call.row.key, (it.key for it in steps if it.place != "inserted"))
 
     def _stand_in(self, call: Call) -> StepRow:
         """Return a succeeded entry with a substitute result, and track whether the rehearsal is still certain."""
-        self._guessed.add((row := call.row).key)
-        if row.kind != "race" and row.name in self._given:
-            return msgspec.structs.replace(row, state="succeeded", packed=self._given[row.name])
+        self._with_stand_in.add((row := call.row).key)
+        if row.kind != "race" and row.name in self._real_results:
+            return msgspec.structs.replace(row, state="succeeded", packed=self._real_results[row.name])
         # Inside a race (a key with "/"), even a call without a result could change the winner.
         self._is_certain &= call.returns_nothing and "/" not in row.key.removeprefix(BEFORE)
         packed = _FALSE if row.key.startswith(MARKER) else self._results.get((row.kind, row.name), b"")
         return msgspec.structs.replace(row, state="succeeded", packed=packed)
 
 
-class Prelude(Rehearsal):
+class StoredOnlyRehearsal(Rehearsal):
     """A rehearsal that delivers only stored outcomes, as a real pass does before it starts a new call.
 
     Like a real pass, it adopts only the entries that a full rehearsal has adopted. Any other entry may belong to a
     later call.
     """
 
-    def __init__(self, real: Pass, adopted: Mapping[str, str]) -> None:
+    def __init__(self, real: WorkflowPass, adopted: Mapping[str, str]) -> None:
         super().__init__(real)
         self.adopted.update(adopted)
 
     def find(self, call: Call) -> StepRow | None:
         return self.history.match(call, self.adopted.get(call.row.key, call.row.key))
 
-    def certain_misfit(self) -> str:
+    def certain_mismatch(self) -> str:
         """Return why the code has ended wrongly without any new call's result, or an empty string."""
-        return self._trouble
+        return self._end_mismatch
 
     async def admit(self, call: Call) -> NoReturn:
-        await self._until_start(call, self._future())
+        await self._await_start(call, self._new_future())
         raise AssertionError
 
     async def wait(self, call: Call) -> NoReturn:
-        await self.stall()
+        await self.block_until_unload()
 
 
-def _lies_in(race: str, keys: Iterable[str]) -> bool:
+def _has_key_inside(race: str, keys: Iterable[str]) -> bool:
     return any(it.removeprefix(BEFORE).startswith(f"{race}/") for it in keys)

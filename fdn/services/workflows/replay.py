@@ -23,28 +23,28 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.background import cancel, start_task
+from fdn.coordination.locks.claim_ticket import ClaimTicket
 from fdn.coordination.locks.claims import on_hold_var
-from fdn.coordination.locks.ticket import ClaimTicket
 from fdn.errors import DeadlineExceeded, Error, to_wire
+from fdn.scopes.background import cancel, start_task
 from fdn.services.tasks import messages
-from fdn.services.tasks.decisions.misfits import parking
+from fdn.services.tasks.decisions.parked_tasks import parked_error
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
-from fdn.services.tasks.records import BEFORE, FlowRow, StepRow, owed_undos
+from fdn.services.tasks.records import BEFORE, StepRow, WorkflowRow, owed_undos
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.values import joined
-from fdn.services.tasks.worker.runner import RunInterrupted
-from fdn.services.workflows.calls import Call, function_of
-from fdn.services.workflows.cursor import FlowCursor
-from fdn.services.workflows.losses import doubtful_keys, replaced_by, swallowed_signals
-from fdn.services.workflows.notices import FlowNotices
-from fdn.services.workflows.playing import Body, Pass, Undo, Work, is_cause, undo_key
+from fdn.services.tasks.value_encoding import join_file_chunks
+from fdn.services.tasks.worker.task_runner import RunInterrupted
+from fdn.services.workflows.call_identity import Call, function_of
+from fdn.services.workflows.deterministic_scheduler import owner_var
+from fdn.services.workflows.hazards import ambiguous_keys, replaced_by, swallowed_signals
+from fdn.services.workflows.history_cursor import FlowCursor
+from fdn.services.workflows.pending_timers import has_timer
 from fdn.services.workflows.rehearsal import Rehearsal
-from fdn.services.workflows.scheduler import owner_var
 from fdn.services.workflows.steps import define_step, name_of
-from fdn.services.workflows.timers import has_timer
 from fdn.services.workflows.waits import OpenWaits
+from fdn.services.workflows.warning_reporter import FlowWarningReporter
+from fdn.services.workflows.workflow_pass import Body, Undo, Work, WorkflowPass, is_cause, undo_key
 from fdn.values.units import format_duration
 from fdn.warnings import WarningKind
 from fdn.warnings.work import (
@@ -64,16 +64,19 @@ _POLL_S: Final = 0.25
 _BATCH_MAX: Final = 500
 _ROWS: Final = list[StepRow]
 _AFTER_ALL_KEYS: Final = "\U0010ffff"
-_RESTORE: Final = "start a node with code that fits"
-_OVERRIDE: Final = f"{_RESTORE}; resume(keep=True) takes the stored result, and resume(force=True) runs a new step"
+_RESTORE_HINT: Final = "start a node with code that fits"
+_OVERRIDE_HINT: Final = (
+    f"{_RESTORE_HINT}; resume(keep=True) takes the stored result, and resume(force=True) runs a new step"
+)
 
 
-class Replay(Pass):
+class Replay(WorkflowPass):
     """The pass that has effects. Only `run` and `resume` send requests to the leader.
 
     Args:
-        ask: Sends a message to the leader, retries until the leader replies, and returns the reply as plain values.
-        notices: Reports the warnings about the workflow's code.
+        send_request: Sends a message to the leader, retries until the leader replies, and returns the reply as plain
+            values.
+        reporter: Reports the warnings about the workflow's code.
         limit_s: The timeout of the whole workflow; 0 for none.
 
     Attributes:
@@ -87,37 +90,38 @@ class Replay(Pass):
         grant: TaskGrant,
         build: str,
         settings: TaskSettings,
-        ask: Callable[[messages.ToTaskLeader], Awaitable[Any]],
-        notices: FlowNotices,
+        send_request: Callable[[messages.ToTaskLeader], Awaitable[Any]],
+        reporter: FlowWarningReporter,
         limit_s: float = 0.0,
     ) -> None:
-        head = FlowRow(submitted_at=grant.submitted_at, has_bare_keys=grant.has_bare_keys)
+        head = WorkflowRow(submitted_at=grant.submitted_at, has_bare_keys=grant.has_bare_keys)
         super().__init__(name, grant.id, build, FlowCursor(head, (), build))
         self._is_fresh = grant.is_fresh
         self._token = grant.token
         self._settings = settings
-        self._ask = ask
+        self._send_request = send_request
         self._starts: list[tuple[Call, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
         self._unstored: dict[str, StepRow] = {}  # finished steps with an undo that the leader has not stored yet
         self._waits = OpenWaits()
-        self._working: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
+        self._step_tasks: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
         self._stopping: set[asyncio.Task[str]] = set()  # cancelled step tasks; new steps wait for their clean-up
         self._adopted: dict[str, str] = {}  # see `Rehearsal.adopted`
-        self._cleared: dict[str, bool] = {}  # for each new call that a rehearsal found harmless: whether it is inserted
+        # for each new call that a rehearsal found harmless: whether it is inserted
+        self._approved: dict[str, bool] = {}
         self.size = 0
         self.is_loaded = False
-        self._passed_over: set[str] = set()  # the skipped entries that have been logged
+        self._logged_skips: set[str] = set()  # the skipped entries that have been logged
         self._polls = 0
         self._must_undo = False
         self._limit_s = limit_s
-        self._limit: asyncio.TimerHandle | None = None
-        self._is_late = False  # whether the workflow's timeout has expired during this run
-        self._notices = notices
+        self._limit_timer: asyncio.TimerHandle | None = None
+        self._has_timed_out = False  # whether the workflow's timeout has expired during this run
+        self._reporter = reporter
         self._has_cleanup = False  # whether the unloaded code has called a step
         self._is_final = False  # whether the workflow ends or restarts, so no later pass continues this one
         # Whether another build wrote the history. If no build is stored, a crash counts as a possible change of build.
-        self._follows_other_code = bool(grant.crashes)
+        self._follows_other_build = bool(grant.crashes)
         self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
         self._omitted: Container[str] = ()  # the entries that the last rehearsal has not reached
         self._replacing: dict[str, StepRow] = {}  # the new calls, by the key of the entry in whose place they run
@@ -129,33 +133,33 @@ class Replay(Pass):
 
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
-        if not self._is_next():
+        if not self._can_start_now():
             # Sort by ordinal: waits that a race has removed arrive here in another order in a replay than in the first
             # run.
-            bisect.insort(self._starts, (call, future := self._future()), key=lambda it: it[0].number)
-            await self._until_start(call, future)
+            bisect.insort(self._starts, (call, future := self._new_future()), key=lambda it: it[0].number)
+            await self._await_start(call, future)
         if key not in self._adopted:
             return None
         known = self.find(call)
         if known is not None and not known.is_open:
-            await self.turn(known)
+            await self.await_turn(known)
         return known
 
     async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow | None:
-        self._writes.append((step, child, future := self._future()))
+        self._writes.append((step, child, future := self._new_future()))
         if step.kind == "race":
             self._keep_attempts(step.key)
-        await self._until(future)
+        await self._await_future(future)
         return self.history.steps.get(step.key)
 
     async def perform(self, step: StepRow, work: Work) -> StepRow | None:
-        future, context = self._future(), contextvars.copy_context()
+        future, context = self._new_future(), contextvars.copy_context()
         context.run(owner_var.set, None)
         task = start_task(work(), context=context)
-        task.add_done_callback(functools.partial(self._on_worked, future), context=context)
-        self._working[task] = step
+        task.add_done_callback(functools.partial(self._on_step_done, future), context=context)
+        self._step_tasks[task] = step
         try:
-            await self._until(future)
+            await self._await_future(future)
         except asyncio.CancelledError:  # the branch continues at once, as it will in a replay
             if not self._is_unloaded and task.cancel() and not step.races:
                 self._stopping.add(task)
@@ -164,10 +168,10 @@ class Replay(Pass):
 
     async def wait(self, call: Call) -> StepRow | None:
         if self._is_undoing and call.row.kind not in ("undo", "child"):
-            await self.stall()
+            await self.block_until_unload()
         if (step := self.history.steps.get(call.row.key)) is not None:
-            self._waits.add(step, future := self._future())
-            await self._until(future)
+            self._waits.add(step, future := self._new_future())
+            await self._await_future(future)
         return self.history.steps.get(call.row.key)
 
     def note_cancelled(self, call: Call) -> None:
@@ -180,7 +184,7 @@ class Replay(Pass):
             self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
 
     def warn(self, kind: WarningKind, part: str, detail: str) -> None:
-        self._notices.warn(self.id, self.history.head, kind, part, detail)
+        self._reporter.warn(self.id, self.history.head, kind, part, detail)
 
     def _on_skipped(self, work: object) -> None:
         if self._is_final:
@@ -188,21 +192,21 @@ class Replay(Pass):
             self.warn(STEP_SKIPPED, f"step {name_of(work)}", detail)
         elif not self._has_cleanup:
             self._has_cleanup = True
-            self._notices.note_cleanup(self.id, self._token, name_of(work))
+            self._reporter.note_cleanup(self.id, self._token, name_of(work))
 
-    def _on_worked(self, future: "asyncio.Future[None]", task: "asyncio.Task[str]") -> None:
+    def _on_step_done(self, future: "asyncio.Future[None]", task: "asyncio.Task[str]") -> None:
         """Queue the write of a step whose function has ended, or pass on its cancellation, error or reason to park."""
-        step = self._working.pop(task)
+        step = self._step_tasks.pop(task)
         self._stopping.discard(task)
-        self.stir()
+        self.wake_driver()
         if task.cancelled():
             future.cancel()
         elif (error := task.exception()) is not None:
             if not future.done():
                 future.set_exception(error)
-        elif trouble := task.result():
-            self._set_aside(
-                trouble, "remove the cause and resume, which repeats the step with its key", is_misfit=False
+        elif park_reason := task.result():
+            self._request_park(
+                park_reason, "remove the cause and resume, which repeats the step with its key", is_mismatch=False
             )
         else:
             if step.has_undo and step.state == "succeeded":
@@ -248,11 +252,11 @@ class Replay(Pass):
             if causes := self._causes(error):
                 await self._record(causes=causes)
             self._is_undoing = True
-            self._parking = ""
+            self._park_reason = ""
             self._turns.clear()  # the workflow's own branches get no more outcomes
             self._waits = OpenWaits()
             tasks.append(undoing := self._scheduler.spawn(self._undo(await self._prepare_undos(body))))
-            undoing.add_done_callback(self.stir)
+            undoing.add_done_callback(self.wake_driver)
             await self._drive(undoing, body)
             undoing.result()
             self._is_final = True
@@ -260,13 +264,13 @@ class Replay(Pass):
                 raise RunInterrupted(RunReport(self._token, "cancelled"))
             raise error
         finally:
-            if self._limit is not None:
-                self._limit.cancel()
+            if self._limit_timer is not None:
+                self._limit_timer.cancel()
             self._warn_of_edits()
             if not self.is_loaded:
-                await self._unload(*tasks, *self._working)
+                await self._unload(*tasks, *self._step_tasks)
             if self._unstored:  # a cancellation came before these results were stored
-                await self._ask(
+                await self._send_request(
                     messages.RecordSteps(self.name, self._token, [*self._unstored.values()], build=self.build)
                 )
 
@@ -281,21 +285,21 @@ class Replay(Pass):
 
     async def resume(self, grant: TaskGrant) -> bool:
         """Prepare a cached workflow for another `run`. Return False if it is stale, and needs a replay."""
-        page, own = await self._page(_AFTER_ALL_KEYS), self.history.head
+        page, own = await self._load_page(_AFTER_ALL_KEYS), self.history.head
         head = page.head
         has_no_other_run = (head.poll, head.build) == ((self._token, self._polls), self.build)
-        is_unchanged = head.steps == len(self.history.steps) and _orders(head) == _orders(own)
+        is_unchanged = head.steps == len(self.history.steps) and _control_state(head) == _control_state(own)
         if not (has_no_other_run and is_unchanged):
             return False
         self.history.head, self._token = head, grant.token
-        if await self._watch_limit(page.now) or self._is_unloaded or self._is_late:
+        if await self._watch_limit(page.now) or self._is_unloaded or self._has_timed_out:
             return False
         self._scheduler.on_frozen = None
         return True
 
     async def unload(self) -> None:
         """Cancel the code of a loaded workflow."""
-        cancel(self._limit)
+        cancel(self._limit_timer)
         if self._body is not None:
             await self._unload(self._body)
 
@@ -305,15 +309,15 @@ class Replay(Pass):
         """Return whether the workflow's timeout has expired. If not, set a timer that ends this run when it does."""
 
         def on_limit() -> None:
-            self._is_late = True
-            self.stir()
+            self._has_timed_out = True
+            self.wake_driver()
 
         if not (self._limit_s and now):
             return False
         if not (began_at := self.history.head.began_at):
             await self._record()
         if (left_s := (began_at or now) + self._limit_s - now) > 0:
-            self._limit = asyncio.get_running_loop().call_later(left_s, on_limit)
+            self._limit_timer = asyncio.get_running_loop().call_later(left_s, on_limit)
         return left_s <= 0
 
     def _warn_of_edits(self) -> None:
@@ -327,17 +331,17 @@ class Replay(Pass):
                 self.warn(
                     STEP_REPLACED, f"{new.kind} {new.name}", f"it runs in place of the finished {old.kind} {old.name}"
                 )
-        for name in doubtful_keys(self.history, self._stored_until) if self._follows_other_code else ():
+        for name in ambiguous_keys(self.history, self._stored_until) if self._follows_other_build else ():
             detail = "two functions share this name and its arguments, and either may have had the first stable key"
             self.warn(STEP_KEY_IN_DOUBT, f"step {name}", detail)
-        self._follows_other_code = False
+        self._follows_other_build = False
 
     def _causes(self, error: BaseException | None) -> list[str]:
         """Return the keys of the entries whose errors have caused `error`."""
         return [key for key, it in self.raised.items() if is_cause(it, error)]
 
     def _parked(self) -> RunInterrupted:
-        packed = parking(self._parking, self._hint, is_misfit=self._is_misfit)
+        packed = parked_error(self._park_reason, self._park_hint, is_mismatch=self._is_mismatch)
         return RunInterrupted(RunReport(self._token, "parked", packed))
 
     async def _check_end(self, code: "asyncio.Task[Any]", error: BaseException | None, body: Body) -> None:
@@ -347,40 +351,44 @@ class Replay(Pass):
             RunInterrupted: The workflow is parked, or restarts.
         """
         restarts = not code.done()
-        reason = self._bug(error) or self.history.cut_short(restarts=restarts)
+        reason = self._defect_reason(error) or self.history.early_end_reason(restarts=restarts)
         # a stored failure arrived before a branch's new step could start
         if reason and self._starts and self._causes(error):
             await (rehearsal := Rehearsal(self)).run(body)
-            reason = reason if rehearsal.any_misfit() or rehearsal.doubt else ""
+            reason = reason if rehearsal.any_mismatch() or rehearsal.uncertainty else ""
         if reason:
             if causes := self._causes(error):  # store them, so that a resume retries an inserted step
                 await self._record(causes=causes)
-            self._set_aside(reason, f"{_RESTORE}; resume(force=True) goes on without the entry", is_misfit=True)
+            self._request_park(
+                reason, f"{_RESTORE_HINT}; resume(force=True) goes on without the entry", is_mismatch=True
+            )
         self._check_determinism()
-        if self._parking:
+        if self._park_reason:
             raise self._parked()
         self._is_final = True
         if error is not None:  # only ended handlers reply; a retry continues the unfinished ones
-            self.interrupted = {
-                key: it for key, it in (self.interrupted | self.handling).items() if key in self.handled
+            self.interrupted_replies = {
+                key: it
+                for key, it in (self.interrupted_replies | self.pending_replies).items()
+                if key in self.handled_updates
             }
         for call, start in self._starts if error is None else ():
             if not start.done() and (call.function is not None or call.row.kind == "child"):
                 self.warn(STEP_SKIPPED, f"{call.row.kind} {call.row.name}", "the workflow ends before it has begun")
-        await self._show()
+        await self._send_changes()
         if restarts:
             unread = (it for it in self.history.unmatched.values() if (it.kind, it.state) == ("signal", "succeeded"))
             if returned := [it.key for it in unread if it.sequence <= self.history.head.accepted]:
                 await self._record(returned=returned)
-            raise RunInterrupted(RunReport(self._token, "restarted", self._restart or b""))
+            raise RunInterrupted(RunReport(self._token, "restarted", self._restart_arguments or b""))
 
     def _check_determinism(self, new: Iterable[Call] = (), reason: str = "") -> None:
         """Park the workflow if unchanged code skips an entry of its history. Only log the skips that are harmless."""
-        harmless, others = self.history.skipped_own(new)
+        harmless, others = self.history.skipped_by_same_build(new)
         for passed in () if others else harmless:
-            if passed.key in self._passed_over:
+            if passed.key in self._logged_skips:
                 continue
-            self._passed_over.add(passed.key)
+            self._logged_skips.add(passed.key)
             text = "workflow %s %s passes over the %s %s of its history; %s"
             hint = "read clocks and caches in steps, and wait for a time with flow.sleep_until"
             _log.warning(text, self.name, self.id, passed.kind, passed.name, hint, extra={"task": self.name})
@@ -388,7 +396,7 @@ class Replay(Pass):
             reason = reason or f"the unchanged code does not reach the {skipped.kind} {skipped.name} of its history"
             hint = "move what differs between runs into a step, and resume; resume(force=True) goes on without it"
             # Not a mismatch, which would resume by itself: another build could not tell this skip from a removed step.
-            self._set_aside(reason, hint, is_misfit=False)
+            self._request_park(reason, hint, is_mismatch=False)
 
     async def _prepare_undos(self, body: Body) -> dict[str, Undo]:
         """Return the compensations by key, and request that the leader cancel the children.
@@ -402,7 +410,7 @@ class Replay(Pass):
             registered = rehearsal.undos | registered
         undos = {call.row.key: undo for call, undo in registered.items() if call.row.key in steps}
         children = [it for it in steps.values() if it.kind == "child" and it.is_open]
-        undos |= dict.fromkeys(_replaced(steps, undos), _REPLACED)
+        undos |= dict.fromkeys(_duplicate_undos(steps, undos), _REPLACED)
         for step in (*owed_undos(steps.values()), *(it for it in children if it.has_undo)):
             if (key := undo_key(step)) in undos:
                 undos[step.key] = undos[key]
@@ -410,14 +418,14 @@ class Replay(Pass):
                 undos[step.key] = Undo(define_step(function, ""), None)
             else:
                 reason = f"the code does not reach the step {step.name}, which needs its undo"
-                self._set_aside(reason, f"{_RESTORE}, or cancel to skip the undos", is_misfit=True)
+                self._request_park(reason, f"{_RESTORE_HINT}, or cancel to skip the undos", is_mismatch=True)
                 raise self._parked()
         if undos and children and not self.history.head.undoing_from:
             await self._record(stops_children=True)
-            self.history.head.undoing_from = (await self._page(_AFTER_ALL_KEYS)).head.undoing_from
+            self.history.head.undoing_from = (await self._load_page(_AFTER_ALL_KEYS)).head.undoing_from
             if not self.history.head.undoing_from:  # the leader has version 0.2.0
                 for child in children:
-                    await self._ask(messages.CancelChild(child.name, child.child_id, child.sequence))
+                    await self._send_request(messages.CancelChild(child.name, child.child_id, child.sequence))
         return undos
 
     async def _undo(self, undos: dict[str, Undo]) -> None:
@@ -434,26 +442,28 @@ class Replay(Pass):
     async def result_of(self, step: StepRow) -> bytes:
         if not step.is_too_large:
             return step.packed
-        ends = await self._ask(messages.AwaitEnds(step.name, [step.child_id], 0.0))
+        ends = await self._send_request(messages.AwaitEnds(step.name, [step.child_id], 0.0))
         if (file := msgspec.convert(ends, list[TaskEnd])[0].file) is None:
             await self.park(f"the result of the child {step.name} is not stored", "undo it by hand, and cancel")
-        return joined(file, [await self._ask(messages.LoadTaskChunk(step.name, file, it)) for it in range(file.chunks)])
+        return join_file_chunks(
+            file, [await self._send_request(messages.LoadTaskChunk(step.name, file, it)) for it in range(file.chunks)]
+        )
 
     # -- the driver
 
-    async def _page(self, after: str) -> StepPage:
-        return msgspec.convert(await self._ask(messages.LoadSteps(self.name, self.id, after)), StepPage)
+    async def _load_page(self, after: str) -> StepPage:
+        return msgspec.convert(await self._send_request(messages.LoadSteps(self.name, self.id, after)), StepPage)
 
     async def _load(self) -> float:
         """Read the history, and return the leader's time."""
-        steps = (page := await self._page("")).steps
+        steps = (page := await self._load_page("")).steps
         while not page.is_last:
-            steps += (page := await self._page(steps[-1].key)).steps
+            steps += (page := await self._load_page(steps[-1].key)).steps
         self.history = FlowCursor(page.head, steps, self.build, page.now)
         if page.head.build:
-            self._follows_other_code = page.head.build != self.build
+            self._follows_other_build = page.head.build != self.build
         self.size = page.head.size
-        self.shown.labels.update(page.head.labels)
+        self.visible.labels.update(page.head.labels)
         return page.now
 
     async def _drive(self, task: "asyncio.Task[Any]", body: Body) -> None:
@@ -466,38 +476,38 @@ class Replay(Pass):
             RunInterrupted: The workflow is suspended, parked or stopped.
         """
         while True:
-            await self._settle()
+            await self._run_until_idle()
             is_replayed = self._must_undo and not self._is_undoing
-            restarts = self._restart is not None and not self._is_undoing
+            restarts = self._restart_arguments is not None and not self._is_undoing
             if self._writes:
                 await self._flush()
-            elif task.done() or is_replayed or restarts or self._parking:
-                if self._working:
-                    await self._stirred.wait()
-                elif self._parking and not is_replayed:
+            elif task.done() or is_replayed or restarts or self._park_reason:
+                if self._step_tasks:
+                    await self._changed.wait()
+                elif self._park_reason and not is_replayed:
                     raise self._parked()
                 else:
                     return
-            elif self._is_late and not self._is_undoing:  # timed out; the next run does the undos
-                if not any(it.has_undo for it in self._working.values()):  # a step with an undo may finish first
+            elif self._has_timed_out and not self._is_undoing:  # timed out; the next run does the undos
+                if not any(it.has_undo for it in self._step_tasks.values()):  # a step with an undo may finish first
                     raise RunInterrupted(RunReport(self._token, "stopped"))
-                await self._stirred.wait()
+                await self._changed.wait()
             elif self._starts and not self._stopping:
                 await self._start_all(body)
             elif self._starts or not (awaited := self._waits.next_keys()):
-                await self._stirred.wait()
-            elif not await self._poll(awaited) and not (self._stirred.is_set() or self._scheduler.is_busy):
-                if not self._working and not self._works_outside():
+                await self._changed.wait()
+            elif not await self._poll(awaited) and not (self._changed.is_set() or self._scheduler.is_busy):
+                if not self._step_tasks and not self._awaits_external():
                     raise self._suspended()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._stirred.wait(), _POLL_S)
+                    await asyncio.wait_for(self._changed.wait(), _POLL_S)
 
-    def _works_outside(self) -> bool:
+    def _awaits_external(self) -> bool:
         """Return whether a branch awaits external work that keeps the workflow running.
 
         Warn if that await has expired.
         """
-        if (found := self._outside_await()) is None:
+        if (found := self._external_await()) is None:
             return False
         if is_over := found.until <= asyncio.get_running_loop().time():
             self.warn(AWAIT_DROPPED, found.function, "its await cannot end while the workflow waits")
@@ -505,7 +515,7 @@ class Replay(Pass):
 
     def _suspended(self) -> RunInterrupted:
         """Return the interruption that suspends the workflow, and decide whether the pass may stay loaded."""
-        held = [it.wanted for it in self._tickets if not it.is_released]
+        held = [it.spec for it in self._tickets if not it.is_released]
         for wanted in held:
             self.warn(
                 LOCK_OVER_WAIT,
@@ -525,10 +535,10 @@ class Replay(Pass):
         _log.warning("workflow %s %s: %s; %s", self.name, self.id, text, hint, extra={"task": self.name})
         return msgspec.msgpack.encode(to_wire(Error(text, hint=hint)))
 
-    def _on_rest(self) -> bool:
+    def _on_idle(self) -> bool:
         """Extend the base method with a fast path: start the new calls that need no decision of the driver."""
-        if not self._starts or self._turns or not self._is_plain(len(self._starts)):
-            return super()._on_rest()
+        if not self._starts or self._turns or not self._can_fast_start(len(self._starts)):
+            return super()._on_idle()
         self._is_lagging = False
         if self._fire_timer():
             return True
@@ -538,29 +548,31 @@ class Replay(Pass):
                 future.set_result(None)
         return True
 
-    def _is_next(self) -> bool:
-        """Whether the main task's new call may start at once: `_on_rest` would start it before other code runs."""
+    def _can_start_now(self) -> bool:
+        """Whether the main task's new call may start at once: `_on_idle` would start it before other code runs."""
         if self._starts or self._turns or not self._scheduler.is_drained:
             return False
         body = self._body
-        return body is not None and body is asyncio.current_task() and not body.cancelling() and self._is_plain(1)
+        return body is not None and body is asyncio.current_task() and not body.cancelling() and self._can_fast_start(1)
 
-    def _is_plain(self, added: int) -> bool:
+    def _can_fast_start(self, added: int) -> bool:
         """Whether `added` new calls may start without the driver.
 
         The code must have matched its whole history and still be running. Nothing may be waiting to be stored, and the
         history must have space.
         """
-        goes_on = not (self._has_ended() or self._parking or self._must_undo or self._is_undoing or self._is_late)
-        is_due = self._writes or self._stopping or self._may_have_news() or self._scheduler.timers.unsent
-        return goes_on and not (is_due or self.history.unmatched or self._is_full(added))
+        continues = not (
+            self._has_ended() or self._park_reason or self._must_undo or self._is_undoing or self._has_timed_out
+        )
+        is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
+        return continues and not (is_due or self.history.unmatched or self._is_full(added))
 
     def _is_full(self, added: int) -> bool:
         limits = self._settings
         return len(self.history.steps) + added > limits.steps_max or self.size > limits.history_bytes_max
 
-    def _may_have_news(self) -> bool:
-        return bool(self.shown.exposed or self.shown.labels or self.history.head.labels or self.interrupted)
+    def _may_have_changes(self) -> bool:
+        return bool(self.visible.exposed or self.visible.labels or self.history.head.labels or self.interrupted_replies)
 
     async def _start_all(self, body: Body) -> None:
         """Start the queued calls. First check them against the history and its limits, and store pending changes."""
@@ -569,7 +581,7 @@ class Replay(Pass):
         steps = self.history.steps
         new = [call for call, _ in starts if call.row.key not in steps and call.row.kind != "undo"]
         if new and self.history.unmatched:
-            await self._judge(new, body)
+            await self._classify_new_calls(new, body)
             # calls that adopt an entry go first, so that the code catches up before any new effect
             if adopting := [it for it in starts if it[0].row.key in self._adopted]:
                 self._starts += [it for it in starts if it not in adopting]
@@ -577,37 +589,37 @@ class Replay(Pass):
         if new and self._is_full(len(new)):
             reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
             hint = "raise the setting and resume; flow.restart continues with an empty history"
-            self._set_aside(reason, hint, is_misfit=False)
-        if not self._parking and any(call.function for call, _ in starts):
-            await self._show()
+            self._request_park(reason, hint, is_mismatch=False)
+        if not self._park_reason and any(call.function for call, _ in starts):
+            await self._send_changes()
         if self._scheduler.timers.unsent:
             await self._record()
-        for _, future in () if self._parking else starts:
+        for _, future in () if self._park_reason else starts:
             if not future.done():
                 future.set_result(None)
 
-    async def _judge(self, new: list[Call], body: Body) -> None:
+    async def _classify_new_calls(self, new: list[Call], body: Body) -> None:
         """Decide for each new call whether it adopts a stored entry, is an addition, or parks the workflow."""
         history = self.history
-        doubted = [it for it in new if it.row.key not in self._cleared and history.is_doubtful(it)]
-        if doubted:
+        suspect = [it for it in new if it.row.key not in self._approved and history.needs_rehearsal(it)]
+        if suspect:
             await (rehearsal := Rehearsal(self)).run(body)
             self._adopted |= rehearsal.adopted
-            misfits = (rehearsal.misfit(it) for it in doubted if it.row.key not in self._adopted)
-            if reason := next(filter(None, misfits), "") or rehearsal.certain_misfit():
-                self._set_aside(reason, _OVERRIDE, is_misfit=True)
+            mismatches = (rehearsal.mismatch(it) for it in suspect if it.row.key not in self._adopted)
+            if reason := next(filter(None, mismatches), "") or rehearsal.certain_mismatch():
+                self._request_park(reason, _OVERRIDE_HINT, is_mismatch=True)
                 return
-            if rehearsal.history.skipped_own(new)[1]:
-                self._check_determinism(new, next(filter(None, map(rehearsal.misfit, rehearsal.new.values())), ""))
-            harmless = (it for it in rehearsal.new.values() if not rehearsal.misfit(it))
-            self._cleared |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
+            if rehearsal.history.skipped_by_same_build(new)[1]:
+                self._check_determinism(new, next(filter(None, map(rehearsal.mismatch, rehearsal.new.values())), ""))
+            harmless = (it for it in rehearsal.new.values() if not rehearsal.mismatch(it))
+            self._approved |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
             self._omitted = rehearsal.history.unmatched
-        if not history.ahead() and not any(map(history.namesakes, doubted)):
+        if not history.ahead() and not any(map(history.with_same_name, suspect)):
             self._check_determinism(new)
         for call in new:
             if (old := replaced_by(call, history)) is not None and old.key in self._omitted:
                 self._replacing.setdefault(old.key, call.row)
-            is_inserted = self._cleared.get(call.row.key, False)
+            is_inserted = self._approved.get(call.row.key, False)
             history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
 
     async def _flush(self) -> None:
@@ -620,10 +632,10 @@ class Replay(Pass):
         children = {step.key: child for step, child, _ in batch if child is not None}
         # Send the exposed values with an update's reply. A query after the reply must see the handler's changes, and it
         # waits for the changes of the code after the handler.
-        has_answer = bool(self.handled) and any(it[0].update_id for it in batch)
-        news = self._news() if has_answer else {}
-        stored = await self._record(steps=[it[0] for it in batch], children=children, **news)
-        if has_answer:
+        has_reply = bool(self.handled_updates) and any(it[0].update_id for it in batch)
+        changes = self._take_changes() if has_reply else {}
+        stored = await self._record(steps=[it[0] for it in batch], children=children, **changes)
+        if has_reply:
             self.history.head.is_behind = bool(self.history.head.exposed)
         steps = self.history.steps
         for (step, _, _), row in zip(batch, stored, strict=True):
@@ -641,8 +653,8 @@ class Replay(Pass):
         """Write again the retrying steps that outlive their branch, because a race's decision removes them."""
         steps, calls = self.history.steps | {it.key: it for it, _, _ in self._writes}, self.history.calls
         for step in steps.values():
-            if step.is_lost_with(race) and step.key in calls and calls[step.key].is_trying:
-                (unawaited := self._future()).cancel()
+            if step.is_lost_with(race) and step.key in calls and calls[step.key].is_attempting:
+                (unawaited := self._new_future()).cancel()
                 self._writes.append((msgspec.structs.replace(step, started_at=0.0, due_at=1e-6), None, unawaited))
 
     def _drop_losers(self, race: str) -> None:
@@ -662,7 +674,7 @@ class Replay(Pass):
     async def _poll(self, keys: list[str]) -> bool:
         """Fetch the awaited entries that are over or due, queue their turns, and return whether there were any."""
         self._polls += 1
-        stored = await self._record(awaited=keys, poll=self._polls, **self._news())
+        stored = await self._record(awaited=keys, poll=self._polls, **self._take_changes())
         self.history.head.is_behind = bool(stored and self.history.head.exposed)
         for step in stored:
             self.history.steps[step.key] = step
@@ -671,28 +683,28 @@ class Replay(Pass):
                 self._queue_turn(step.sequence, step.sequence, future)
         return bool(stored)
 
-    def _news(self) -> dict[str, Any]:
+    def _take_changes(self) -> dict[str, Any]:
         """Return the changed labels, exposed values and update replies, and mark them as sent.
 
         The result holds fields of `RecordSteps`. It is empty during the undos, and until the replay has caught up with
         its history.
         """
-        head, shown = self.history.head, self.shown
-        if not self._may_have_news() or self._is_undoing or self.history.ahead():
+        head, shown = self.history.head, self.visible
+        if not self._may_have_changes() or self._is_undoing or self.history.ahead():
             return {}
-        news: dict[str, Any] = {}
-        if self.interrupted:
-            news["answers"], self.interrupted = self.interrupted, {}
+        changes: dict[str, Any] = {}
+        if self.interrupted_replies:
+            changes["answers"], self.interrupted_replies = self.interrupted_replies, {}
         if shown.labels != head.labels:
-            news["labels"] = head.labels = dict(shown.labels)
-        if (answers := shown.answers()) and (answers != head.exposed or head.is_behind):
-            news["exposed"] = head.exposed = answers
+            changes["labels"] = head.labels = dict(shown.labels)
+        if (exposed := shown.query_replies()) and (exposed != head.exposed or head.is_behind):
+            changes["exposed"] = head.exposed = exposed
             head.is_behind = False
-        return news
+        return changes
 
-    async def _show(self) -> None:
-        if news := self._news():
-            await self._record(**news)
+    async def _send_changes(self) -> None:
+        if changes := self._take_changes():
+            await self._record(**changes)
 
     async def _record(self, **fields: Any) -> list[StepRow]:
         """Send `RecordSteps` with these fields and the unsent timers, and return the entries of the reply.
@@ -704,9 +716,9 @@ class Replay(Pass):
         if self._body is not None:
             fields["timers"], self._scheduler.timers.unsent = self._scheduler.timers.unsent, {}
         message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
-        if (answer := await self._ask(message)) is None:  # the grant is revoked
+        if (reply := await self._send_request(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))
-        return msgspec.convert(answer, _ROWS)
+        return msgspec.convert(reply, _ROWS)
 
 
 async def _replaced_undo() -> None:
@@ -721,12 +733,12 @@ def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:
         tickets[:] = [*(it for it in tickets if not it.is_released), ticket]
 
 
-def _orders(head: FlowRow) -> tuple[object, ...]:
+def _control_state(head: WorkflowRow) -> tuple[object, ...]:
     """Return the fields of the head that a restart, a retry or a cancellation changes."""
     return head.round, head.rounds, head.accepted, head.kept, head.rewound, head.is_cancelling, head.undoing_from
 
 
-def _replaced(steps: dict[str, StepRow], registered: Container[str]) -> list[str]:
+def _duplicate_undos(steps: dict[str, StepRow], registered: Container[str]) -> list[str]:
     """Return the keys of the entries whose undo must be skipped, because it would be a step's second undo.
 
     That happens after a code change between `undo=` and `undo_before=`.

@@ -12,9 +12,9 @@ import msgspec
 
 from fdn.errors import BadRequest, RemoteError, from_wire, to_wire
 from fdn.messages.payloads import PLAIN
-from fdn.services.tasks.values import pack_value
+from fdn.services.tasks.value_encoding import pack_value
 
-__all__ = ("ErrorClasses", "pack_error", "pop_classes", "replaced_in", "unpack_error")
+__all__ = ("ErrorClasses", "pack_error", "pop_classes", "replaced_arguments", "unpack_error")
 
 ErrorClasses: TypeAlias = tuple[type[BaseException], ...]
 _VALUE_BYTES_MAX: Final = 16 * 1024
@@ -49,7 +49,7 @@ def pack_error(error: BaseException, raises: ErrorClasses = (), replaced: bytes 
     return msgspec.msgpack.encode(body)
 
 
-def replaced_in(packed: bytes) -> bytes:
+def replaced_arguments(packed: bytes) -> bytes:
     """Return the arguments that `fdn.RetryAfter` has replaced, from the stored error of a step that awaits a retry."""
     return bytes(PLAIN.decode(packed).get("replaced", b"")) if packed else b""
 
@@ -57,7 +57,7 @@ def replaced_in(packed: bytes) -> bytes:
 def unpack_error(packed: bytes, raises: ErrorClasses = ()) -> BaseException:
     """Rebuild a stored error. The `__init__` of its class does not run, because its parameters are unknown."""
     error = from_wire(body := PLAIN.decode(packed))
-    for kind in _family(raises) if isinstance(error, RemoteError) else ():
+    for kind in _with_subclasses(raises) if isinstance(error, RemoteError) else ():
         if isinstance(error, RemoteError) and _name_of(kind) == error.remote_type:
             args = [error.message] if body.get("args") is None else body["args"]
             with contextlib.suppress(Exception):  # a custom `__new__` may reject these arguments
@@ -76,10 +76,10 @@ def _storable(value: Any) -> msgspec.Raw | None:
     return None
 
 
-def _family(kinds: ErrorClasses) -> Iterator[type[BaseException]]:
+def _with_subclasses(kinds: ErrorClasses) -> Iterator[type[BaseException]]:
     for kind in kinds:
         yield kind
-        yield from _family(tuple(kind.__subclasses__()))
+        yield from _with_subclasses(tuple(kind.__subclasses__()))
 
 
 def _name_of(kind: type) -> str:

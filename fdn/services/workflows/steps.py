@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fdn.errors import BadRequest, Error, from_wire, to_wire
-from fdn.exits import contained
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
-from fdn.runner.lending import holding_var
-from fdn.runner.place import Place
-from fdn.runner.slots import Holding, Slots
+from fdn.runner.function_executor import FunctionExecutor
+from fdn.runner.slot_lending import holding_var
+from fdn.runner.slots import HeldSlots, Slots
+from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
-from fdn.services.tasks.face.retries import replaced_values, stored_values, too_old_for_arguments, within_limit
+from fdn.services.tasks.face.retries import replaced_values, retry_arguments_refusal, stored_values, within_limit
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error
 
 if TYPE_CHECKING:
-    from fdn.services.tasks.worker.runner import RunnerHost
+    from fdn.services.tasks.worker.task_runner import RunnerHost
 
 __all__ = ("StepWorkers", "define_step", "name_of", "step_signature", "with_replaced")
 
@@ -94,7 +94,7 @@ class StepWorkers:
     def __init__(self, workflow: TaskDefinition, host: "RunnerHost") -> None:
         self._workflow = workflow
         self._host = host
-        self._places: dict[int, tuple[Place, Slots]] = {}  # by number of processes
+        self._executors: dict[int, tuple[FunctionExecutor, Slots]] = {}  # by number of processes
         # by stable key: the end of a thread that outlives its attempt
         self._blocked: dict[str, asyncio.Future[Any]] = {}
 
@@ -104,8 +104,8 @@ class StepWorkers:
         """Return a step's result, or raise its error. The timeout begins when a worker is free."""
         if context.id in self._blocked and self._workflow.limits.concurrency:
             await asyncio.wait([self._blocked[context.id]])
-        place, slots = self._place_of(step)
-        holding, of_workflow = Holding(asyncio.get_running_loop()), holding_var.get()
+        executor, slots = self._executor_for(step)
+        holding, workflow_holding = HeldSlots(asyncio.get_running_loop()), holding_var.get()
         holding_var.set(holding)
         try:
             if step.pool.processes or not is_async_handler(step.function):
@@ -117,20 +117,21 @@ class StepWorkers:
             if self._host.runner.hooks:
                 supplied = tuple(step_signature(step.name, step.function).supplied)
                 about._note(rule=step.retry_rule(context.attempt - 1), supplied=supplied)
-            return await contained(place.run(about, step.function, args, kwargs, limits))
+            return await contain_exits(executor.run(about, step.function, args, kwargs, limits))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
             # The step has raised `CancelledError` itself. Convert it, so that it does not cancel the workflow.
             raise from_wire(to_wire(error)) from error
         finally:
-            holding_var.set(of_workflow)
+            holding_var.set(workflow_holding)
             holding.release()
             if (thread := holding.blocked) is not None and not thread.done():
                 self._blocked[context.id] = thread
                 thread.add_done_callback(lambda _: self._blocked.pop(context.id, None))
-                if of_workflow is not None:  # the workflow also keeps its share of the limits until the thread ends
-                    of_workflow.blocked = asyncio.gather(thread, of_workflow.blocked or thread)
+                # the workflow also keeps its share of the limits until the thread ends
+                if workflow_holding is not None:
+                    workflow_holding.blocked = asyncio.gather(thread, workflow_holding.blocked or thread)
 
     def plan_retry(
         self, row: StepRow, step: TaskDefinition, error: Exception, replaced: bytes, raises: ErrorClasses
@@ -143,7 +144,7 @@ class StepWorkers:
         try:
             if values := replaced_values(signature, error):
                 if not self._host.takes_retry_arguments():
-                    raise too_old_for_arguments()
+                    raise retry_arguments_refusal()
                 earlier = stored_values(signature, replaced) if replaced else {}
                 replaced = within_limit(msgspec.msgpack.encode(earlier | values))
         except Error as refusal:
@@ -151,23 +152,23 @@ class StepWorkers:
             return
         if replaced:
             row.packed = pack_error(error, raises, replaced)
-        pause_s = error.pause_s if isinstance(error, RetryAfter) else step.pause_s(row.attempts - 1)
-        row.state, row.due_at = "waiting", max(pause_s, 1e-6)
+        backoff_s = error.pause_s if isinstance(error, RetryAfter) else step.retry_backoff_s(row.attempts - 1)
+        row.state, row.due_at = "waiting", max(backoff_s, 1e-6)
 
     async def close(self) -> None:
         """Stop the threads and worker processes."""
-        await asyncio.gather(*(place.close() for place, _ in self._places.values()))
+        await asyncio.gather(*(executor.close() for executor, _ in self._executors.values()))
 
-    def _place_of(self, step: TaskDefinition) -> tuple[Place, Slots]:
+    def _executor_for(self, step: TaskDefinition) -> tuple[FunctionExecutor, Slots]:
         """Return the executor for a step and the slots that limit it. Create them at first use."""
         processes, settings = step.pool.processes, self._host.settings
-        if processes not in self._places:
+        if processes not in self._executors:
             if processes:
-                place = Place(
+                executor = FunctionExecutor(
                     self._host.runner, self._workflow.name, pool={"processes": processes}, function=step.function
                 )
-                self._places[processes] = place, Slots(processes)
+                self._executors[processes] = executor, Slots(processes)
             else:
-                place = Place(self._host.runner, self._workflow.name)
-                self._places[processes] = place, Slots(settings.threads, lent_max=settings.lent_max)
-        return self._places[processes]
+                executor = FunctionExecutor(self._host.runner, self._workflow.name)
+                self._executors[processes] = executor, Slots(settings.threads, lent_max=settings.lent_max)
+        return self._executors[processes]

@@ -63,7 +63,7 @@ class Cart:
         if how == "raise":
             raise KeyError(how)
 
-    def remind(self, after: str, method: str = "add") -> None:
+    def mark_retransmits(self, after: str, method: str = "add") -> None:
         self.me.alarm(method, "raise" if method == "spoil" else "reminder", after=after)
 
     def forget(self) -> None:
@@ -245,8 +245,8 @@ async def test_a_holder_that_is_cut_off_commits_nothing():
 @virtual
 async def test_an_alarm_fires_once_after_an_outage_and_a_failing_alarm_is_a_problem():
     async with Cluster(1, app=app) as cluster:
-        await cluster[0].actor(Cart, "a").remind("20s")
-        await cluster[0].actor(Cart, "b").remind("2d")
+        await cluster[0].actor(Cart, "a").mark_retransmits("20s")
+        await cluster[0].actor(Cart, "b").mark_retransmits("2d")
         cluster.kill(0)
         await asyncio.sleep(60)
         node = await cluster.start("n1")
@@ -256,7 +256,7 @@ async def test_an_alarm_fires_once_after_an_outage_and_a_failing_alarm_is_a_prob
         assert await node.actor(Cart, "b").items() == []
         await cluster.skip("2h")
         assert [await node.actor(Cart, key).items() for key in "ab"] == [["reminder"]] * 2
-        await node.actor(Cart, "c").remind("1s", "spoil")
+        await node.actor(Cart, "c").mark_retransmits("1s", "spoil")
         await cluster.advance(5)
         assert "actor_alarm_failing" in await kinds_of_problems(cluster)
         await node.actors.stop(Cart, "c", delete=True)
@@ -269,7 +269,7 @@ async def test_a_call_waits_while_no_node_has_its_class_and_a_failing_alarm_outl
     async with Cluster() as cluster:
         node = await cluster.start("n1", app, data_dir=tmp_path)
         await node.actor(Cart, "a").add("tea")
-        await node.actor(Cart, "a").remind("1s", "spoil")
+        await node.actor(Cart, "a").mark_retransmits("1s", "spoil")
         await cluster.advance(130)
         await node.stop()
         node = await cluster.start("n1", fdn.App("empty"), data_dir=tmp_path)
@@ -426,7 +426,7 @@ def test_a_blocking_node_has_the_same_handle():
 async def test_a_client_does_only_what_its_rules_allow(tmp_path: Path):
     keys = Keys(tmp_path / "keys")
     for rule in ("allow shop call cart.add", "allow shop read fdn.actors/cart/a"):
-        keys.rule(Rule.parse(rule))
+        keys.set_rule(Rule.parse(rule))
     async with Cluster(app=app) as cluster:
         for name in ("n1", "n2"):
             await cluster.start(name, key_file=keys.of(name))

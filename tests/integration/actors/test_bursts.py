@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import fdn
-from fdn.services.actors.host import ActorHost
-from fdn.services.partitions.led import LedPartition
+from fdn.services.actors.actor_host import ActorHost
+from fdn.services.partitions.partition_leader import PartitionLeader
 from fdn.testing import Cluster, virtual
 
 app = fdn.App()
@@ -26,7 +26,7 @@ class Log:
 
 @pytest.fixture
 def small_window(monkeypatch):
-    monkeypatch.setattr("fdn.services.actors.window._SIZE", 8)
+    monkeypatch.setattr("fdn.services.actors.call_window._SIZE", 8)
 
 
 @pytest.fixture
@@ -100,10 +100,10 @@ async def test_the_calls_of_many_actors_share_their_commits(monkeypatch):
     async def call_often(key):
         return [await client.actor(Log, key).add(it) for it in range(5)][-1]
 
-    commits, append = [], LedPartition._append
+    commits, append = [], PartitionLeader._append
     async with Cluster(1, app=app) as cluster:
         client = cluster.client()
         await asyncio.gather(*map(call_often, range(100)))
-        monkeypatch.setattr(LedPartition, "_append", lambda self: commits.append(1) or append(self))
+        monkeypatch.setattr(PartitionLeader, "_append", lambda self: commits.append(1) or append(self))
         assert await asyncio.gather(*map(call_often, range(100))) == [10] * 100
         assert len(commits) <= 100

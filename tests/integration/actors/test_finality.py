@@ -15,9 +15,9 @@ import pydantic
 import pytest
 
 import fdn
-from fdn.config_file import load
-from fdn.services.actors.ledger import ActorLedger
-from fdn.services.actors.state import LoadedState, StateCodec
+from fdn.services.actors.actor_store import ActorStore
+from fdn.services.actors.state_codec import LoadedState, StateCodec
+from fdn.settings.config_file import load
 from fdn.testing import Cluster, virtual
 from tests.integration.actors.test_actors import kinds_of_problems
 
@@ -279,13 +279,13 @@ async def test_a_call_over_a_cut_link_is_repeated_over_the_relay_and_counts_once
 @pytest.mark.long
 @virtual
 async def test_many_actors_share_requests_and_one_reply_each_and_lose_nothing_in_a_failover(monkeypatch):
-    requests, answer = collections.Counter[str](), ActorLedger.answer
+    requests, answer = collections.Counter[str](), ActorStore.handle_request
 
-    def counted(ledger: ActorLedger, sender: str, request: bytes) -> Any:
+    def counted(ledger: ActorStore, sender: str, request: bytes) -> Any:
         requests[msgspec.msgpack.decode(request)["type"]] += 1
         return answer(ledger, sender, request)
 
-    monkeypatch.setattr(ActorLedger, "answer", counted)
+    monkeypatch.setattr(ActorStore, "handle_request", counted)
     async with Cluster(3, app=app) as cluster:
         await cluster[0].actor(Account, "warm").book(1)
         await cluster.advance(10)
@@ -296,13 +296,13 @@ async def test_many_actors_share_requests_and_one_reply_each_and_lose_nothing_in
         await asyncio.gather(*(count(key, 3) for key in range(120)))
         assert 0 < requests["commits"] < 360 - requests["commit"]
         held = cluster[0]._parts.get("actors").hosts["account"].active.values()
-        assert {len(it._replies._brief.replies) for it in held} == {1}
+        assert {len(it._replies._short_term.replies) for it in held} == {1}
         asyncio.get_running_loop().call_later(0.003, cluster.kill, cluster[1])
         assert await asyncio.gather(*(count(key, 3) for key in range(120))) == [[4, 5, 6]] * 120
 
 
 @virtual
-async def test_a_refused_repetition_does_not_deny_the_first_try():
+async def test_a_refused_retry_does_not_deny_the_first_attempt():
     app, begun = fdn.App("shop"), asyncio.Event()
 
     @app.actor("till")

@@ -7,7 +7,7 @@ import pytest
 
 import fdn
 from fdn.services.actors.messages import ActorRedirect
-from fdn.services.actors.requests import DirectActor
+from fdn.services.actors.requests import ControlActor
 from fdn.testing import Cluster, virtual
 
 app = fdn.App("shop")
@@ -43,7 +43,7 @@ async def former_holder(cluster):
 async def test_a_former_holder_redirects_an_order(act):
     async with Cluster(3, app=app, expect=3) as cluster:
         host = await former_holder(cluster)
-        answer = await host.direct(DirectActor("counter", "a", act, to="former", is_forwarded=True), 5)
+        answer = await host.direct(ControlActor("counter", "a", act, to="former", is_forwarded=True), 5)
         assert isinstance(answer, ActorRedirect)
         assert "a" not in host.active
 

@@ -37,7 +37,7 @@ async def test_a_constructor_reads_the_saved_state_and_cannot_replace_it():
 
 @pytest.mark.parametrize(("how", "delay_s"), [("task", 1), ("task", 3), ("assignment", 3), ("thread", 1)])
 @virtual
-async def test_what_a_failed_call_has_left_running_changes_no_saved_state(how, delay_s, caplog):
+async def test_tasks_left_by_a_failed_call_change_no_saved_state(how, delay_s, caplog):
     app = fdn.App()
 
     @app.actor("trip")

@@ -32,7 +32,7 @@ async def test_an_actor_is_freed_when_it_leaves(end):
         try:
             await (await cluster[0].submit(shop)).result()
             if end == "cancelled":
-                [task] = [it for it in asyncio.all_tasks() if it.get_coro().__name__ == "_live"]
+                [task] = [it for it in asyncio.all_tasks() if it.get_coro().__name__ == "_run_lifecycle"]
                 task.cancel()
                 del task
             await cluster.advance(60)

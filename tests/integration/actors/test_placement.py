@@ -4,7 +4,7 @@ import collections
 
 import pytest
 
-from fdn.services.actors.placement import ActorNode, home_near_leader
+from fdn.services.actors.actor_placement import ActorNode, home_near_leader
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ async def test_only_a_failure_uses_the_error_budget(error: type[Exception], coun
 
 
 @virtual
-async def test_a_clients_calls_are_relayed_as_plain_calls_and_leave_room_for_the_nodes_own():
+async def test_client_calls_are_relayed_as_plain_calls_and_leave_capacity_for_the_node():
     app, opened = fdn.App(), asyncio.Event()
 
     @app.actor("gate")

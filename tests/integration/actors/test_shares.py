@@ -38,7 +38,7 @@ def shop(rung, slow_s=0.0):
 
 
 @virtual
-async def test_idle_actors_make_room_for_alarms_and_calls():
+async def test_idle_actors_are_evicted_for_alarms_and_calls():
     app, cart, auction = shop(rung := [])
     async with Cluster(1, app=app, parts={"actors": {"active_max": 10}}) as cluster:
         due = cluster.now + datetime.timedelta(seconds=20)
@@ -50,7 +50,7 @@ async def test_idle_actors_make_room_for_alarms_and_calls():
 
 
 @virtual
-async def test_an_actor_without_saved_state_never_makes_room():
+async def test_an_actor_without_saved_state_is_never_evicted():
     app = fdn.App("shop")
 
     @app.actor("counter")
@@ -71,8 +71,8 @@ async def test_an_actor_without_saved_state_never_makes_room():
 @pytest.mark.long
 @virtual
 async def test_slow_alarms_of_one_class_leave_slots_to_another(monkeypatch):
-    monkeypatch.setattr("fdn.services.actors.alarms._SLOTS", 2)
-    monkeypatch.setattr("fdn.services.actors.alarms._SLOTS_MIN", 1)
+    monkeypatch.setattr("fdn.services.actors.alarm_scheduler._SLOTS", 2)
+    monkeypatch.setattr("fdn.services.actors.alarm_scheduler._SLOTS_MIN", 1)
     app, cart, auction = shop(rung := [], slow_s=20)
     async with Cluster(1, app=app) as cluster:
         due = cluster.now + datetime.timedelta(seconds=10)

@@ -89,7 +89,7 @@ def test_a_receiver_that_is_killed_leaks_nothing(cluster: ProcessCluster):
 
 
 @pytest.mark.long
-def test_what_killed_processes_leave_is_removed_at_the_next_start(cluster: ProcessCluster):
+def test_leftovers_of_killed_processes_are_removed_at_the_next_start(cluster: ProcessCluster):
     one, two = cluster(2, app=APP)
     ask(one, "shared.keep", 2 * MIB)
     ask(two, "shared.pass_on", {"to": "n1", "count": 2 * MIB, "value": 7})

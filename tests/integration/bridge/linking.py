@@ -11,8 +11,8 @@ import zmq.auth
 
 import fdn
 import fdn.sync
+from fdn.bridge.bridge_lifecycle import run_bridge
 from fdn.bridge.options import parse_socket
-from fdn.bridge.running import run_bridge
 
 PATIENCE_S = 20
 app = fdn.App("bridged")

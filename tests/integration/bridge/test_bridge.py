@@ -85,7 +85,7 @@ def test_a_dead_program_does_not_count_at_a_barrier(link, client):
     eventually("the barrier is empty", lambda: not barrier.look(), PATIENCE_S)
 
 
-def test_a_stopping_bridge_answers_waiters_and_leaves_the_lock_to_its_holder(link, client):
+def test_a_stopping_bridge_replies_to_waiters_and_leaves_the_lock_to_its_holder(link, client):
     bridge = link("req")
     assert ask(bridge.program(), "fdn.lock.acquire kept").startswith("ok")
     waiter = bridge.program()
@@ -137,7 +137,7 @@ def test_a_dead_rep_is_withdrawn_and_its_successor_serves(link, logged, context,
         assert ask(caller, "again").startswith("fdn.error not_found")
 
 
-def test_a_late_reply_answers_no_other_request(link, logged, context):
+def test_a_late_reply_is_matched_to_no_other_request(link, logged, context):
     router = context.socket(zmq.ROUTER)
     link(f"router connect={router.bind_to_random_port('tcp://127.0.0.1')} serve=late timeout=500ms")
     caller = link("req call=late").program()

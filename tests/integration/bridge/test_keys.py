@@ -21,7 +21,7 @@ def cluster(tmp_path_factory):
     for name in ("front", "back"):
         keys.make(name, "client")
     for rule in ("allow front call vault", "allow back serve vault"):
-        keys.rule(Rule.parse(rule))
+        keys.set_rule(Rule.parse(rule))
     with fdn.sync.Node(bind="tcp://127.0.0.1:0", key_file=keys.of("n1")) as node:
         yield lambda name: {"endpoint": node.endpoint, "key_file": keys.of(name)}
 

@@ -125,7 +125,7 @@ def test_a_req_with_retries_waits_for_its_rep(link, logged):
 
 
 @pytest.mark.parametrize("envelope", ["empty", "none"])
-def test_a_surplus_reply_answers_no_other_caller(link, logged, context, envelope):
+def test_a_surplus_reply_reaches_no_other_caller(link, logged, context, envelope):
     with context.socket(zmq.ROUTER) as router:
         bridge = link(f"router connect={router.bind_to_random_port('tcp://127.0.0.1')} serve=chat envelope={envelope}")
         caller = link("req call=chat retries=1").program()

@@ -10,7 +10,7 @@ import pytest
 
 import fdn
 from fdn.cli.root import run
-from fdn.keys.files import read_authorized, write_authorized
+from fdn.keys.key_files import read_authorized, write_authorized
 from tests.integration.node.keyed import Keys
 
 

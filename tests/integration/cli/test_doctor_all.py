@@ -14,7 +14,7 @@ from msgspec.structs import replace
 import fdn
 from fdn.cli.root import run
 from fdn.keys.rules import Rule
-from fdn.services.doctor.commands.node_checks import judge
+from fdn.services.doctor.commands.node_checks import evaluate_checkup
 from fdn.services.doctor.requests import ClusterCheckup, KeyCheckup, NodeCheckup
 from fdn.settings import ConsensusSettings
 from fdn.testing import until
@@ -57,7 +57,7 @@ class Vault(fdn.Config):
     ],
 )
 def test_each_fault_names_its_node(change, expected):
-    checks = judge(ClusterCheckup({"a": FINE, "b": FINE, "c": replace(FINE, **change)}, {}, {}), 0.0)
+    checks = evaluate_checkup(ClusterCheckup({"a": FINE, "b": FINE, "c": replace(FINE, **change)}, {}, {}), 0.0)
     assert [(it.name.removeprefix("all: "), it.verdict, it.detail) for it in checks if it.hint] == expected
 
 
@@ -82,7 +82,7 @@ def test_all_ends_with_what_to_do(capsys):
 
 def test_a_bundle_holds_no_planted_secret(tmp_path, monkeypatch, capsys):
     keys, bundle = Keys(tmp_path / "keys"), tmp_path / "report.zip"
-    keys.rule(Rule("allow", "shop", "admin", ">"))
+    keys.set_rule(Rule("allow", "shop", "admin", ">"))
     monkeypatch.setenv("SHOP_DSN", "planted-variable")
     app = fdn.App()
 

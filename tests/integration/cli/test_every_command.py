@@ -483,7 +483,7 @@ def _first_line(process: "subprocess.Popen[str]", here: ProcessCluster, plan: Pl
 
 @pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", TALKING)
-def test_no_cluster_is_said_and_how_to_get_one(path: str, nowhere: ProcessCluster, typed: Typed) -> None:
+def test_a_missing_cluster_is_reported_with_a_hint(path: str, nowhere: ProcessCluster, typed: Typed) -> None:
     if PLANS[path].before is KEYS:  # these need no cluster
         prepared(path, nowhere, typed)
     arguments = [*path.split(), *words(nowhere, *PLANS[path].arguments), "--timeout", "5s"]
@@ -507,7 +507,7 @@ def test_some_need_no_cluster(path: str, nowhere: ProcessCluster, typed: Typed) 
 
 @pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("path", [path for path, plan in PLANS.items() if plan.missing])
-def test_what_is_not_there(path: str, here: ProcessCluster, typed: Typed) -> None:
+def test_a_missing_object_exits_with_status_4_and_a_hint(path: str, here: ProcessCluster, typed: Typed) -> None:
     done = typed(*path.split(), *prepared(path, here, typed).missing)
     assert (done.returncode, done.stdout) == (4, "")
     assert done.stderr.startswith("error: ")

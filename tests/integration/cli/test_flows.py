@@ -114,7 +114,7 @@ def test_a_program_that_fails_is_an_error_to_the_caller(cluster: ProcessCluster,
     eventually("the name is withdrawn", lambda: cluster.command("service", "info", "fails").returncode == 4)
 
 
-def test_what_runs_until_ctrl_c_goes_on_with_another_node(
+def test_a_long_running_command_fails_over_to_another_node(
     cluster: ProcessCluster, nodes: list[NodeProcess], tmp_path: Path
 ) -> None:
     listening = cluster.spawn("sub", "orders.>", "--raw", errors=tmp_path / "errors")

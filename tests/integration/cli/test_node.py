@@ -22,7 +22,7 @@ def refused(cluster: ProcessCluster, *arguments: str) -> tuple[int, dict[str, ob
 
 
 @pytest.mark.long
-def test_it_says_when_it_is_ready(cluster: ProcessCluster) -> None:
+def test_a_node_reports_when_it_is_ready(cluster: ProcessCluster) -> None:
     process = cluster.spawn("node", "run", "--name", "n1", "--alone", *LOCAL)
     line = first_line(process)
     assert line.startswith("node n1 is ready at tcp://127.0.0.1:")
@@ -43,7 +43,7 @@ def test_the_first_signal_drains_and_leaves(cluster: ProcessCluster, end: signal
     eventually("n1 holds n2 left", lambda: first.statuses() == {"n1": "alive", "n2": "left"})
 
 
-def test_it_finishes_what_it_has_begun(cluster: ProcessCluster) -> None:
+def test_a_stopping_node_finishes_work_in_flight(cluster: ProcessCluster) -> None:
     Path(cluster.folder, "fdn.toml").write_text('drain_timeout_s = "60s"\n')
     node = cluster.start(1, app="tests.integration.apps:app")[0]
     gate = cluster.folder / "gate"

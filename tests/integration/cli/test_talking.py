@@ -73,7 +73,7 @@ def test_a_dead_or_frozen_target_is_passed_over(cluster: ProcessCluster, nodes: 
 
 
 @pytest.mark.long
-def test_another_cluster_is_said(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
+def test_a_cluster_name_mismatch_is_reported(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.environment["FDN_CLUSTER"] = "other"
     done = cluster.command("members", "-j", nodes[0].endpoint)
     assert done.returncode == 2

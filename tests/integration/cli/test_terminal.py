@@ -78,7 +78,7 @@ def test_a_result_is_spread_over_lines_for_a_person(cluster: ProcessCluster) -> 
 
 
 @pytest.mark.long
-def test_up_tells_how_to_go_on_and_drains(cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_up_prints_the_next_steps_and_drains(cluster: ProcessCluster, tmp_path: Path) -> None:
     cluster.environment["XDG_STATE_HOME"] = str(tmp_path)
     with terminal(cluster, "up", "2", "--base-port", "0") as up:
         assert plain(up.wait_for("such as: fdn members")).split()[:6] == TABLE.split()[:6]

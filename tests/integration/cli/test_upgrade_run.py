@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 import fdn
 import fdn.sync
-from fdn.services.upgrade.commands.rolling.command_line import RestartCommand
-from fdn.services.upgrade.commands.rolling.restart_order import ClusterHealth, MemberHealth, ReplicatedLog
+from fdn.services.upgrade.commands.rolling.cluster_health import ClusterHealth, MemberHealth, ReplicatedLog
+from fdn.services.upgrade.commands.rolling.restart_command import RestartCommand
 from fdn.testing import ProcessCluster, eventually
 
 ROLES = {"a": "leader", "b": "voter", "c": "voter", "w": "stateless"}
@@ -48,8 +48,8 @@ def without(name):
 
 
 def test_workers_restart_first_and_the_leader_last():
-    assert WELL.in_order(ROLES) == ["w", "b", "c", "a"]
-    assert without("a").in_order(ROLES)[0] == "a"
+    assert WELL.restart_order(ROLES) == ["w", "b", "c", "a"]
+    assert without("a").restart_order(ROLES)[0] == "a"
     assert [WELL.interruptions(name) for name in "acw"] == [[], ["stream audit"], ["service shop"]]
 
 

@@ -7,16 +7,16 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.client.verbs import resolved
+from fdn.client.client_operations import resolved
 from fdn.keys.rules import Rule
 from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys
 
 
 @pytest.mark.parametrize("make", [fdn.Client, fdn.sync.Client])
-def test_the_member_answers_an_allowed_call_and_denies_another(make, tmp_path):
+def test_the_member_serves_an_allowed_call_and_denies_another(make, tmp_path):
     keys = Keys(tmp_path / "keys")
     for rule in ("allow shop call a", "allow shop admin node.services"):
-        keys.rule(Rule.parse(rule))
+        keys.set_rule(Rule.parse(rule))
     app = fdn.App("both")
 
     @app.service("a")
@@ -44,10 +44,10 @@ def test_the_member_answers_an_allowed_call_and_denies_another(make, tmp_path):
                     pass  # the client looks up and dials in the background
                 with pytest.raises(fdn.Denied):
                     await run(client.call, "b")
-                (shortcut,) = client._direct._shortcuts.values()
+                (shortcut,) = client._direct._connections.values()
                 assert any("denied" in it for it in shortcut.client._core._warnings)
             finally:
                 await run(client.close)
-            assert not shortcut.client._wires._open
+            assert not shortcut.client._sockets._open
 
     asyncio.run(main())

@@ -107,7 +107,7 @@ async def test_a_client_keeps_its_watch_and_its_place_in_line_when_a_long_call_h
 
 
 @virtual
-async def test_a_plain_call_to_a_node_that_dies_says_that_it_may_have_run():
+async def test_a_plain_call_to_a_node_that_dies_reports_that_it_may_have_run():
     async with Cluster(3, app=app) as cluster:
         call = asyncio.ensure_future(cluster.client(0).call("slow@n2", 50, timeout=60))
         await cluster.advance(1)
@@ -122,7 +122,7 @@ async def test_a_wait_for_a_lock_outlasts_an_unanswered_poll():
         async with cluster[0].lock("job", ttl=60):
             turn = asyncio.ensure_future(cluster.client(timeout=1).lock("job", ttl=60, timeout=60).acquire())
             await cluster.advance(1)
-            with mock.patch.dict(cluster[0]._control.requests.answers, {"fdn.line.wait": lambda _: asyncio.sleep(20)}):
+            with mock.patch.dict(cluster[0]._control.requests.handlers, {"fdn.line.wait": lambda _: asyncio.sleep(20)}):
                 await cluster.advance(12)
         assert await turn
 

@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.client.memory import MemoryWire
+from fdn.client.memory_socket import MemoryClientSocket
 from fdn.testing import Cluster, virtual
 
 shop, local = fdn.App("shop"), fdn.App("local")
@@ -109,7 +109,7 @@ async def test_a_client_moves_only_for_a_request_that_needs_it():
 @pytest.mark.long
 @virtual
 async def test_a_new_client_moves_when_the_refusal_overtakes_the_list_of_members(monkeypatch: pytest.MonkeyPatch):
-    on_frame = MemoryWire.on_frame
+    on_frame = MemoryClientSocket.on_frame
 
     def delay_coordination(wire, *message):
         delay_s = 0.2 if wire.endpoint.endswith("coordination") else 0
@@ -119,7 +119,7 @@ async def test_a_new_client_moves_when_the_refusal_overtakes_the_list_of_members
         await start(cluster, [], [remote], [remote])
         cluster.partition([0])
         await cluster.advance(30)
-        monkeypatch.setattr(MemoryWire, "on_frame", delay_coordination)
+        monkeypatch.setattr(MemoryClientSocket, "on_frame", delay_coordination)
         assert await cluster.client(0).call("echo", 1) == 1
 
 
@@ -216,7 +216,7 @@ async def test_a_refused_call_does_not_wait_for_an_open_stream():
 @pytest.mark.long(keep_one_in=4)
 @virtual
 @pytest.mark.parametrize("need", ["set", "get", "match", "stream"])
-async def test_a_client_asks_the_larger_side_for_what_its_node_does_not_know(need: str):
+async def test_a_client_queries_the_larger_side_when_its_node_lacks_the_information(need: str):
     capable = fdn.App("capable")
     capable.service("echo", capabilities=["gpu"])(echo)
     async with Cluster() as cluster:

@@ -10,7 +10,7 @@ from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys
 def test_neither_permission_lets_the_other_kind_of_run_pass(tmp_path):
     keys = Keys(tmp_path / "keys")
     for rule in ("allow shop call a", "allow shop publish b"):
-        keys.rule(Rule.parse(rule))
+        keys.set_rule(Rule.parse(rule))
 
     async def main() -> None:
         seen: asyncio.Queue[str] = asyncio.Queue()

@@ -53,7 +53,7 @@ def test_calls_go_on_when_nodes_die_one_after_the_other(nodes: list[NodeProcess]
 
 
 @pytest.mark.long
-def test_what_was_under_way_is_told_apart_from_what_was_not(nodes: list[NodeProcess]) -> None:
+def test_calls_in_flight_are_distinguished_from_unsent_calls(nodes: list[NodeProcess]) -> None:
     with fdn.sync.Client(nodes[0].endpoint, cluster="test", timeout=20.0) as client:
         failures: list[fdn.Error] = []
 

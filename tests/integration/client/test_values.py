@@ -88,7 +88,7 @@ def random_value(rng: random.Random, depth: int = 3) -> Any:
 
 @pytest.mark.long
 @pytest.mark.timeout(60)
-def test_all_four_faces_send_the_same_bytes():
+def test_all_four_api_variants_send_the_same_bytes():
     app = fdn.App()
 
     @app.service("bytes")

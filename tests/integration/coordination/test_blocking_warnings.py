@@ -19,7 +19,7 @@ def node(tmp_path):
         yield node
 
 
-def test_blocking_nodes_and_clients_are_told(node, caplog):
+def test_blocking_nodes_and_clients_are_warned(node, caplog):
     node.streams.create("s", "s.>")
     node.publish("s.paid", 1, id="7")
     with fdn.sync.Client(node.endpoint, strict=True) as client:
@@ -41,7 +41,7 @@ def test_blocking_nodes_and_clients_are_told(node, caplog):
 
 
 @pytest.mark.parametrize(("threads", "kind"), [(1, "map_ignores_options"), (2, "joblib_ignores_threads")])
-def test_joblib_is_told(node, threads, kind):
+def test_joblib_users_are_warned(node, threads, kind):
     config = joblib.parallel_config(node.joblib(local=True), inner_max_num_threads=threads)
     with config, pytest.raises(fdn.BadRequest, match=kind):
         joblib.Parallel()([joblib.delayed(limited)()])

@@ -5,7 +5,7 @@ from fdn.testing import Cluster, virtual
 
 def sessions(cluster):
     """Return the number of open sessions of clients."""
-    return sum(it.owner.startswith("client") for it in cluster[0]._consensus.awake.group.machine.sessions)
+    return sum(it.owner.startswith("client") for it in cluster[0]._consensus.started_member.group.machine.sessions)
 
 
 @virtual

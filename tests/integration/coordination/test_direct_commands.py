@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 import fdn
-from fdn.coordination.requests import direct
+from fdn.coordination.requests import direct_commands
 from fdn.coordination.requests.session import WINDOW
 from fdn.keys.rules import Rule
 from fdn.runtime.control.control_links import ControlLinks
@@ -48,14 +48,17 @@ async def write_all(writer, prefix, count):
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    monkeypatch.setattr(direct.DirectCommands._give_up, "__defaults__", (0.0,))
+    monkeypatch.setattr(direct_commands.DirectCommands._fall_back, "__defaults__", (0.0,))
 
 
 def test_commands_bypass_the_control_plane_and_return_to_it_after_a_fault():
     async def main():
         async with busy_writer() as (_, writer):
-            requester = writer._consensus.awake.requester
-            with mock.patch.object(direct, "_LATE_S", 60), mock.patch.object(requester, "do") as on_control_plane:
+            requester = writer._consensus.started_member.requester
+            with (
+                mock.patch.object(direct_commands, "_LATE_S", 60),
+                mock.patch.object(requester, "execute") as on_control_plane,
+            ):
                 await write_all(writer, "direct", WINDOW)
                 async with writer.lock("door"):
                     pass
@@ -79,7 +82,7 @@ def test_commands_bypass_the_control_plane_and_return_to_it_after_a_fault():
 def test_a_blocked_loop_does_not_keep_the_sessions_window_from_the_control_plane():
     async def main():
         async with busy_writer() as (_, writer):
-            with mock.patch.object(direct, "_LATE_S", 60), mock.patch.object(ControlLinks, "send_direct"):
+            with mock.patch.object(direct_commands, "_LATE_S", 60), mock.patch.object(ControlLinks, "send_direct"):
                 writes = asyncio.gather(*(writer.kv.put(f"k/{at}", b"", **PATIENT) for at in range(WINDOW)))
                 for _ in range(3):
                     await asyncio.sleep(0)
@@ -110,7 +113,7 @@ def test_commands_are_carried_out_once_while_the_leader_stops():
 def test_a_stop_fails_the_commands_that_wait():
     async def main():
         async with busy_writer() as (_, writer):
-            with mock.patch.object(direct, "_LATE_S", 60), mock.patch.object(ControlLinks, "send_direct"):
+            with mock.patch.object(direct_commands, "_LATE_S", 60), mock.patch.object(ControlLinks, "send_direct"):
                 write = asyncio.ensure_future(writer.kv.put("key", b"", **PATIENT))
                 await asyncio.sleep(0)
                 await writer.stop()
@@ -121,7 +124,7 @@ def test_a_stop_fails_the_commands_that_wait():
     asyncio.run(main())
 
 
-def test_a_lone_node_that_expects_one_voter_founds_consensus_once():
+def test_a_lone_node_that_expects_one_voter_bootstraps_consensus_once():
     async def main():
         async with fdn.Node(expect=1) as node:
             assert await node.kv.put("key", b"", timeout=30)
@@ -132,7 +135,7 @@ def test_a_lone_node_that_expects_one_voter_founds_consensus_once():
 def test_the_rules_hold_on_the_direct_link(tmp_path):
     keys = Keys(tmp_path / "keys")
     leader_key, writer_key = keys.make("leader"), keys.make("writer")
-    keys.rule(Rule.parse("deny writer write secret"))
+    keys.set_rule(Rule.parse("deny writer write secret"))
 
     async def main():
         async with asyncio.timeout(120), fdn.Node(name="leader", key_file=leader_key, expect=1) as leader:

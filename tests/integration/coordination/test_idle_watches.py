@@ -23,7 +23,7 @@ async def test_idle_watches_miss_nothing(trouble, monkeypatch):
             Responder, "_watch", lambda self, it: watch(self, msgspec.structs.replace(it, instead=None))
         )
     if trouble == "full polls":
-        monkeypatch.setattr("fdn.coordination.key_value.resting._KEY_BYTES_MAX", 5)
+        monkeypatch.setattr("fdn.coordination.key_value.idle_watches._KEY_BYTES_MAX", 5)
     rng, seen, written = random.Random(trouble), {it: [] for it in WATCHES}, []
     async with Cluster(3, expect=3, preset="wan") as cluster:
         kv = (await cluster.start("worker", stateless=True)).kv

@@ -3,7 +3,7 @@
 import asyncio
 
 import fdn
-from fdn.coordination.requests.messages import QuestionKind
+from fdn.coordination.requests.messages import ConsensusRequestKind
 from fdn.coordination.requests.responder import Responder
 from fdn.testing import Cluster, virtual
 
@@ -22,17 +22,17 @@ async def test_a_watch_goes_on_when_its_node_leaves_the_voters():
 
 
 @virtual
-async def test_a_waiter_gets_its_lock_although_its_question_was_lost(monkeypatch):
-    answer = Responder.answer
+async def test_a_waiter_gets_its_lock_although_its_request_was_lost(monkeypatch):
+    answer = Responder.serve
 
     def lose(self, requester, questions):
-        answer(self, requester, [it for it in questions if it.about is not QuestionKind.LINE])
+        answer(self, requester, [it for it in questions if it.about is not ConsensusRequestKind.LINE])
 
     async with Cluster(1) as cluster:
         worker = await cluster.start("worker", stateless=True)
         hold = await worker.lock("printer").acquire()
         with monkeypatch.context() as patch:
-            patch.setattr(Responder, "answer", lose)
+            patch.setattr(Responder, "serve", lose)
             waiter = asyncio.ensure_future(worker.lock("printer").acquire(timeout=600))
             await cluster.advance(0.5)
         await hold.release()

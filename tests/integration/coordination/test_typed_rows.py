@@ -16,7 +16,7 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.coordination.key_value.expiry import Sweeper
+from fdn.coordination.key_value.expiry import ExpirySweeper
 from fdn.testing import Cluster, virtual
 
 
@@ -94,7 +94,7 @@ async def test_nodes_and_clients_refuse_wrong_types_with_the_same_message():
 
 
 @virtual
-async def test_typed_values_are_json_that_every_face_reads():
+async def test_typed_values_are_json_that_every_api_variant_reads():
     values = [
         Quota(3),
         Owner(uuid.UUID(int=1), datetime.date(2026, 1, 2)),
@@ -165,8 +165,8 @@ async def test_a_follower_deletes_the_keys_that_an_old_leader_leaves():
     async with Cluster(3) as cluster:
         await cluster[0].kv.put("k", "v")
         await cluster.advance(15)
-        sweeper: Sweeper = cluster[0]._consensus.awake.sweeper
-        assert sweeper._leads()
+        sweeper: ExpirySweeper = cluster[0]._consensus.started_member.sweeper
+        assert sweeper._is_leader()
         sweeper.close()
         await cluster[0].kv.put("k", "v", ttl=5)
         await cluster.advance(6.1)
@@ -214,7 +214,7 @@ async def test_a_failed_update_writes_nothing_and_blocks_no_other_caller():
 
 
 @pytest.mark.timeout(60)
-def test_the_blocking_faces_update_from_threads_and_refuse_alike():
+def test_the_blocking_api_variants_update_from_threads_and_refuse_alike():
     def use(quota: Quota) -> Quota:
         quota.used_bytes += 1
         return quota

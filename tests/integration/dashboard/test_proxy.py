@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from fdn.bench.browser import Browser, find_chromium
-from fdn.services.dashboard.admission import DashboardAdmission
+from fdn.services.dashboard.authentication import DashboardAuthenticator
 from tests.integration.dashboard.nginx import NGINX, nginx
 from tests.integration.interfaces import own_interfaces
 from tests.unit.fdn.services.dashboard.test_server import PUT, served
@@ -56,8 +56,8 @@ def test_each_cluster_keeps_its_sign_in_and_takes_actions(tmp_path):
 
     async def main():
         async with (
-            served(DashboardAdmission(path=str(tmp_path / "east"))) as (_, _, east, _),
-            served(DashboardAdmission(path=str(tmp_path / "west"))) as (_, _, west, _),
+            served(DashboardAuthenticator(path=str(tmp_path / "east"))) as (_, _, east, _),
+            served(DashboardAuthenticator(path=str(tmp_path / "west"))) as (_, _, west, _),
         ):
             await asyncio.to_thread(browse, east.url, west.url)
 

@@ -137,7 +137,7 @@ def test_a_client_publishes_effectively_once_though_its_node_is_killed(
 
 
 @pytest.mark.long
-def test_an_answer_comes_behind_its_question(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
+def test_a_causal_reply_event_is_delivered_after_its_cause(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.slow("n1", "n3", delay=0.3, channel="events")
     for number in range(5):
         for subject, label in (("talk.causal", "talk"), ("talk.plain", "")):

@@ -16,7 +16,7 @@ from blake3 import blake3
 import fdn
 import fdn.sync
 from fdn.demo.report import PROMISES
-from fdn.hosting.processes.views import Eye
+from fdn.hosting.processes.member_views import MemberViewClient
 from fdn.testing import ProcessCluster, eventually, first_line
 from tests.docs.strictness import Strictness
 from tests.integration.demo.page import SHOWN, facts
@@ -56,7 +56,7 @@ class Up:
     def told(self) -> str:
         return self.errors.read_text() if self.errors.exists() else ""
 
-    def wait_told(self, words: str) -> None:
+    def wait_confirmed(self, words: str) -> None:
         eventually(f"it says {words!r}", lambda: words in self.told())
 
     def assert_nothing_is_left(self) -> None:
@@ -88,9 +88,9 @@ def up(cluster: ProcessCluster, tmp_path: Path) -> Iterator[Up]:
 
 
 def statuses(node: dict[str, Any], cluster: str = "fdn") -> dict[str, str]:
-    eye = Eye(node["endpoint"], cluster)
+    eye = MemberViewClient(node["endpoint"], cluster)
     try:
-        return {row["name"]: row["status"] for row in eye.look()}
+        return {row["name"]: row["status"] for row in eye.fetch()}
     finally:
         eye.close()
 
@@ -138,8 +138,8 @@ def test_members_a_kill_and_an_orderly_end(up: Up):
     os.kill(n2["pid"], signal.SIGKILL)
     for node in (n1, n3):
         eventually("n2 is dead in every view", lambda node=node: statuses(node)["n2"] == "dead")  # type: ignore[misc]
-    up.wait_told(f"n2 (pid {n2['pid']}) was ended by SIGKILL")
-    up.wait_told("sees: n2 is dead")
+    up.wait_confirmed(f"n2 (pid {n2['pid']}) was ended by SIGKILL")
+    up.wait_confirmed("sees: n2 is dead")
     up.process.send_signal(signal.SIGINT)
     assert up.process.wait(60) == 0
     assert "the nodes drain" in up.told()
@@ -147,15 +147,15 @@ def test_members_a_kill_and_an_orderly_end(up: Up):
 
 
 @pytest.mark.long
-def test_a_node_that_dies_is_started_again_where_that_was_asked_for(up: Up):
+def test_a_node_that_dies_is_restarted_if_restarts_are_enabled(up: Up):
     ready = up.start("--restart")
     before = ready["nodes"][2]
     os.kill(before["pid"], signal.SIGKILL)
-    up.wait_told("n3 runs again: pid ")
+    up.wait_confirmed("n3 runs again: pid ")
     n1 = ready["nodes"][0]
     eventually("n3 is back", lambda: statuses(n1)["n3"] == "alive")
-    eye = Eye(n1["endpoint"], "fdn")
-    back = next(row for row in eye.look() if row["name"] == "n3")
+    eye = MemberViewClient(n1["endpoint"], "fdn")
+    back = next(row for row in eye.fetch() if row["name"] == "n3")
     eye.close()
     assert back["node"] == before["node"]
     up.look()
@@ -176,7 +176,7 @@ def test_ctrl_c_while_it_starts(up: Up):
 @pytest.mark.parametrize("words", ["work: ", "is killed (SIGKILL", "single process that indexes"])
 def test_ctrl_c_in_the_middle_of_the_demonstration(words: str, up: Up):
     up.spawn("3", "--demo", "--exit", "--json", "--base-port", "0")
-    up.wait_told(words)
+    up.wait_confirmed(words)
     up.look()
     up.process.send_signal(signal.SIGINT)
     out, _ = up.process.communicate(timeout=60)
@@ -195,7 +195,7 @@ def test_a_second_ctrl_c_does_not_wait(up: Up):
         for node in ready["nodes"]:
             assert client.call(f"who@{node['name']}") == node["name"]
         up.process.send_signal(signal.SIGINT)
-        up.wait_told("the nodes drain")
+        up.wait_confirmed("the nodes drain")
         up.process.send_signal(signal.SIGINT)
         assert up.process.wait(60) == 130
     up.assert_nothing_is_left()

@@ -53,7 +53,7 @@ def test_vmagent_finds_what_is_registered_and_loses_what_has_gone(tmp_path: Path
     run(main)
 
 
-def test_py_consul_registers_asks_and_locks() -> None:
+def test_py_consul_registers_queries_and_locks() -> None:
     async def main() -> None:
         agent = ConsulAgent()
         async with serving(agent.handle) as catalog:

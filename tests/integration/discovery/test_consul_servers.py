@@ -14,8 +14,8 @@ import pytest
 from fdn.cli.root import run as run_command
 from fdn.discovery import consul_agent
 from fdn.discovery.strategies import make_strategy
-from fdn.discovery.strategy import LookFailed, Surroundings
-from fdn.values.sources import parse_source
+from fdn.discovery.strategy import DiscoveryContext, LookFailed
+from fdn.values.discovery_sources import parse_source
 from tests.doubles.consul import ConsulAgent
 from tests.doubles.serving import serving
 from tests.integration.discovery.servers import ADMIN, Api, real_consul
@@ -68,7 +68,7 @@ class Consul:
         return bool(LIVE) and self._emulator is None
 
     def strategy(self, *options, endpoint=""):
-        made = make_strategy(parse_source(self.source(*options)), Surroundings("fdn", endpoint, AROUND.rng))
+        made = make_strategy(parse_source(self.source(*options)), DiscoveryContext("fdn", endpoint, AROUND.rng))
         self.held.push_async_callback(made.close)
         return made
 
@@ -83,7 +83,7 @@ def real(tmp_path_factory):
 def against(request, tmp_path, monkeypatch):
     """Return a decorator that runs an async function with a `Consul`."""
     api = request.getfixturevalue("real") if request.param == "real" else None
-    monkeypatch.setattr(consul_agent, "_DOUBT_WAIT_S", 1)
+    monkeypatch.setattr(consul_agent, "_SHORT_WAIT_S", 1)
 
     def decorate(test, needs_acls=False):
         if needs_acls and api and LIVE:
@@ -104,7 +104,7 @@ def against(request, tmp_path, monkeypatch):
 
 async def sees(strategy, *numbers):
     wanted = {f"tcp://10.0.0.{number}:7400" for number in numbers}
-    while (await strategy.look()).nodes.keys() != wanted:  # an agent passes a registration on to the catalog later
+    while (await strategy.lookup()).nodes.keys() != wanted:  # an agent passes a registration on to the catalog later
         pass
 
 
@@ -154,14 +154,14 @@ def test_an_empty_list_names_the_policy_and_a_corrected_policy_applies_soon(agai
     against(main, needs_acls=True)
 
 
-def test_an_unknown_token_and_a_missing_right_for_sessions_are_told_apart(against, tmp_path):
+def test_an_unknown_token_is_distinguished_from_a_missing_session_permission(against, tmp_path):
     async def main(consul):
-        assert "key_prefix" in (await consul.strategy("of=sessions").look()).notes[0]
+        assert "key_prefix" in (await consul.strategy("of=sessions").lookup()).notes[0]
         await consul.grant("key:read")
-        assert "session_prefix" in (await consul.strategy("of=sessions", endpoint="tcp://10.0.0.1:7400").look()).fault
+        assert "session_prefix" in (await consul.strategy("of=sessions", endpoint="tcp://10.0.0.1:7400").lookup()).fault
         (tmp_path / "token").write_text(str(uuid.uuid4()))
         for options in ((), ("of=sessions",)):
             with pytest.raises(LookFailed, match="does not know the token"):
-                await consul.strategy(*options).look()
+                await consul.strategy(*options).lookup()
 
     against(main, needs_acls=True)

@@ -16,7 +16,7 @@ from fdn.hosting.processes.ports import free_port
 from fdn.runtime.diagnostics.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import DiscoverySettings
 from fdn.transports.endpoint import Endpoint
-from fdn.values.sources import parse_source
+from fdn.values.discovery_sources import parse_source
 from tests.integration.discovery.dnsmasq import NameServer
 from tests.integration.node.test_life import run
 from tests.unit.fdn.discovery.around import AROUND
@@ -66,7 +66,7 @@ async def told(facts: AsyncIterator[Fact], which: Callable[[NodesFound], tuple[s
                 return
 
 
-def test_records_that_come_are_followed_and_those_that_go_end_nothing(server: NameServer) -> None:
+def test_new_records_are_followed_and_removed_records_disconnect_nothing(server: NameServer) -> None:
     # libcluster 86: a record that went took the connection with it, in the middle of a graceful stop.
     async def main() -> None:
         port = free_port(8, HOSTS[0])
@@ -132,7 +132,7 @@ def test_the_search_list_applies_to_the_service_and_not_to_its_targets(tmp_path,
             configure(resolver)
 
         monkeypatch.setattr(dns_module, "_configure", on_its_port)
-        found = asyncio.run(dns_module.Services(parse_source("srv://_fdn._tcp"), AROUND).look())
+        found = asyncio.run(dns_module.Services(parse_source("srv://_fdn._tcp"), AROUND).lookup())
     assert [*found.nodes] == ["tcp://127.0.1.1:7400"]
     assert found.notes == ('_fdn._tcp has the target ".": the service is not available',)
 

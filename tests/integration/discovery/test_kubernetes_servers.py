@@ -17,7 +17,7 @@ import pytest
 from fdn.cli.root import run as run_command
 from fdn.discovery import kubernetes
 from fdn.discovery.strategy import LookFailed
-from fdn.values.sources import parse_source
+from fdn.values.discovery_sources import parse_source
 from tests.doubles.kubernetes import KubernetesApi, slice_of
 from tests.doubles.serving import serving
 from tests.integration.discovery.servers import Api, real_kubernetes
@@ -118,7 +118,7 @@ def against(request, tmp_path, monkeypatch):
 
 async def sees(strategy, *numbers):
     wanted = {f"tcp://10.0.0.{number}:7400" for number in numbers}
-    while (found := await strategy.look()).nodes.keys() != wanted:
+    while (found := await strategy.lookup()).nodes.keys() != wanted:
         pass
     return found
 
@@ -146,16 +146,16 @@ def test_a_missing_right_a_wrong_token_and_a_selector_without_a_match_are_named(
     async def main(namespace):
         await namespace.grant("get")
         with pytest.raises(LookFailed, match="may not list endpointslices"):
-            await namespace.strategy("app=fdn-test").look()
+            await namespace.strategy("app=fdn-test").lookup()
         await namespace.grant("list")
-        assert 'the selector "app=fdn-tset"' in (await namespace.strategy("app=fdn-tset").look()).notes[0]
+        assert 'the selector "app=fdn-tset"' in (await namespace.strategy("app=fdn-tset").lookup()).notes[0]
         strategy = namespace.strategy("app=fdn-test")
         await sees(strategy)
         await namespace.create("a", "10.0.0.1")
         assert "may not watch" in (await sees(strategy, 1)).notes[0]
         (tmp_path / "token").write_text("expired")
         with pytest.raises(LookFailed, match="401"):
-            await namespace.strategy("app=fdn-test").look()
+            await namespace.strategy("app=fdn-test").lookup()
 
     against(main, needs_rbac=True)
 
@@ -177,7 +177,7 @@ def test_the_manifest_becomes_restricted_pods_that_discovery_finds(against, caps
         await until(lambda: namespace.send("GET", pods), lambda listed: len(listed["items"]) == 4)  # no autoscaler runs
         await namespace.grant("list", "watch")
         strategies = namespace.strategy("app=shop"), namespace.strategy("app=shop&of=pods")
-        assert "no pod with an address" in (await strategies[1].look()).notes[0]
+        assert "no pod with an address" in (await strategies[1].lookup()).notes[0]
         for number in range(3):  # as a kubelet would
             status = {"status": {"phase": "Running", "podIP": f"10.0.0.{number + 1}"}}
             await namespace.send("PATCH", f"{pods}/shop-{number}/status", status, "application/merge-patch+json")

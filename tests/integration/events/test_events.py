@@ -75,7 +75,9 @@ def test_subscribed_when_subscribe_returns(nodes: list[NodeProcess]) -> None:
 
 
 @pytest.mark.long
-def test_a_paused_member_is_named_and_those_that_are_not_know(nodes: list[NodeProcess]) -> None:
+def test_a_paused_member_is_named_as_unaware_and_unnamed_members_know_the_subscription(
+    nodes: list[NodeProcess],
+) -> None:
     async def work(node: fdn.Node) -> None:
         nodes[2].pause()
         subscription = await node.subscribe("a", timeout=1)

@@ -8,7 +8,7 @@ from fdn.testing import ProcessCluster, eventually
 APP = "tests.integration.federation.shop"
 
 
-def test_those_fail_that_were_said_to_depend_on_it(cluster: ProcessCluster) -> None:
+def test_the_services_reported_as_dependents_fail_with_their_dependency(cluster: ProcessCluster) -> None:
     cluster.environment["FDN_CLUSTER"] = cluster.name
     (one,) = cluster.start(1, app=f"{APP}:web")
     cluster.start(1, app=f"{APP}:orders")

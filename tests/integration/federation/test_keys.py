@@ -40,9 +40,9 @@ def test_a_gateway_may_call_what_rules_allow_its_key(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_who_is_dialled_lets_the_gateway_serve_the_way_back(tmp_path: Path) -> None:
+def test_the_dialled_cluster_lets_the_gateway_serve_the_return_route(tmp_path: Path) -> None:
     keys = Keys(tmp_path / "keys")
-    keys.rule(Rule.parse("allow shop serve federation.east.>"))
+    keys.set_rule(Rule.parse("allow shop serve federation.east.>"))
     app = fdn.App()
     app.service("stock")(lambda item: len(item))
 

@@ -7,7 +7,7 @@ import pytest
 
 import fdn
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import eventually
 from fdn.transports.zmq.keypair import new_keypair
@@ -39,7 +39,7 @@ def keys(tmp_path_factory):
         public, secret = new_keypair()
         folder.issue(AuthorizedKey("client", name, public, until="2020-01-01T00:00:00Z" * (name == "expired")), secret)
         for rule in rules:
-            folder.rule(Rule.parse(f"allow {name} {rule}"))
+            folder.set_rule(Rule.parse(f"allow {name} {rule}"))
     public, secret = new_keypair()
     write_tokens(path / "tokens", *NAMES)
     return path / "tokens", str(folder.issue(AuthorizedKey("node", "n1", public), secret))

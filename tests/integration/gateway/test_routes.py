@@ -143,7 +143,7 @@ def test_a_call_continues_the_trace_of_its_request(gateway):
     assert gateway.ask("POST /v1/calls/math.trace", None, parent) == (200, "ab" * 16)
 
 
-def test_a_mutated_request_is_answered_or_refused_and_never_fails_the_gateway(gateway, caplog):
+def test_a_mutated_request_is_served_or_refused_and_never_fails_the_gateway(gateway, caplog):
     """`~` parts the request line, a header and the body."""
     samples = (
         'POST /v1/calls/math.add?timeout_s=5~traceparent: 00-ab-cd-01~{"a": 1, "b": 2}',

@@ -13,8 +13,8 @@ import pytest
 
 import fdn
 from fdn.cli.root import run
-from fdn.services.schema.document import describe_apps, merge, mixed_names
 from fdn.services.schema.requests import DescribeCluster
+from fdn.services.schema.signature_document import describe_apps, merge, mixed_names
 from fdn.testing import Cluster, virtual
 from tests.integration.gateway import shop
 from tools.clients.typescript_build import PACKAGE, TSC, build
@@ -157,7 +157,7 @@ async def test_members_that_differ_are_named_and_their_classes_stay_apart():
         await cluster.advance(5)
         await cluster.start("n2", other)
         await cluster.settle()
-        found = DescribeCluster().read_answer(await cluster.client().call(DescribeCluster.NAME, channel="coordination"))
+        found = DescribeCluster().read_reply(await cluster.client().call(DescribeCluster.NAME, channel="coordination"))
     tasks, definitions = found.document["tasks"], found.document["$defs"]
     assert (found.mixed, found.missing) == (["repeat"], {})
     assert tasks["repeat"]["input"]["properties"] == {"first": {"$ref": "#/$defs/Line"}}

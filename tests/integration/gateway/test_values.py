@@ -9,9 +9,9 @@ import pydantic
 import pytest
 
 import fdn
-from fdn.messages.payloads import decode, decoder_of, encode, signature_of, wire
+from fdn.messages.payloads import decode, decoder_of, encode, received_form, signature_of
 from fdn.services.schema.json_schema import TypeDescriber
-from fdn.services.tasks.decisions import granting
+from fdn.services.tasks.decisions import task_assignment
 from fdn.testing import Cluster, virtual
 from tools.sim.values import play_seeds
 from tools.testing.components import missing_typescript
@@ -72,12 +72,12 @@ def test_a_bound_beside_a_union_of_models_holds_for_new_input_only(kind, right, 
     def handler(value: kind, other: int = 0): ...
 
     adapter, describer = pydantic.TypeAdapter(kind), TypeDescriber()
-    assert decode(wire(encode(right)), decoder_of(kind, checks=True)) == adapter.validate_python(right)
-    assert decode(wire(encode(wrong)), decoder_of(kind)) == adapter.validate_python(wrong)
+    assert decode(received_form(encode(right)), decoder_of(kind, checks=True)) == adapter.validate_python(right)
+    assert decode(received_form(encode(wrong)), decoder_of(kind)) == adapter.validate_python(wrong)
     with pytest.raises(fdn.BadRequest, match=reason):
-        decode(wire(encode(wrong)), decoder_of(kind, checks=True))
+        decode(received_form(encode(wrong)), decoder_of(kind, checks=True))
     with pytest.raises(fdn.BadRequest, match="Expected"):
-        signature_of("handler", handler).arguments(wire(encode({"value": wrong})))
+        signature_of("handler", handler).arguments(received_form(encode({"value": wrong})))
     schema = repr([describer.describe(kind), describer.definitions])
     assert keyword in schema
     assert "lives" in schema
@@ -88,7 +88,7 @@ def test_a_plain_default_in_a_field_of_a_pydantic_dataclass_is_encoded_again():
     class Line:
         count: int = pydantic.Field(default=1)
 
-    assert msgspec.to_builtins(decode(wire(encode({})), decoder_of(Line))) == {"count": 1}
+    assert msgspec.to_builtins(decode(received_form(encode({})), decoder_of(Line))) == {"count": 1}
 
 
 def test_a_default_with_the_key_ref_is_no_reference():
@@ -149,9 +149,9 @@ User = Annotated[str, pydantic.Field(pattern=r"^(?!admin).*")]
 )
 def test_constraints_hold_and_no_validator_outside_a_model_changes_a_value(kind, right, wrong, keyword):
     decoder, describer = decoder_of(kind, checks=True), TypeDescriber()
-    assert decode(wire(encode(right)), decoder) == right
+    assert decode(received_form(encode(right)), decoder) == right
     with pytest.raises(fdn.BadRequest):
-        decode(wire(encode(wrong)), decoder)
+        decode(received_form(encode(wrong)), decoder)
     assert keyword in repr([describer.describe(kind), describer.definitions])
 
 
@@ -191,9 +191,9 @@ class Prepared:
 )
 def test_a_value_that_pydantic_accepts_arrives_unchanged(kind, right, wrong):
     decoder = decoder_of(kind, checks=True)
-    assert decode(wire(encode(right)), decoder) == decode(wire(encode(right)), decoder_of(kind))
+    assert decode(received_form(encode(right)), decoder) == decode(received_form(encode(right)), decoder_of(kind))
     with pytest.raises(fdn.BadRequest):
-        decode(wire(encode(wrong)), decoder)
+        decode(received_form(encode(wrong)), decoder)
 
 
 @pytest.mark.slow
@@ -250,7 +250,7 @@ async def test_constraints_hold_for_each_kind_of_handler_and_name_the_path():
 
 @virtual
 async def test_a_task_that_an_earlier_release_has_stored_runs_without_the_constraints(monkeypatch):
-    app, grant_of = fdn.App("shop"), granting.grant_of
+    app, grant_of = fdn.App("shop"), task_assignment.grant_of
 
     @app.task
     async def refund(cents: pydantic.PositiveInt) -> int:
@@ -260,6 +260,6 @@ async def test_a_task_that_an_earlier_release_has_stored_runs_without_the_constr
         record.is_constrained = False
         return grant_of(record, *others)
 
-    monkeypatch.setattr(granting, "grant_of", as_stored_before)
+    monkeypatch.setattr(task_assignment, "grant_of", as_stored_before)
     async with Cluster(1, app=app) as cluster:
         assert await (await cluster.client().submit("refund", -5)).result(30) == -5

@@ -332,7 +332,7 @@ async def test_replace_needs_a_spare_that_stores_and_takes_no_credit_for_a_retur
 
 
 @virtual
-async def test_the_healer_stops_at_its_budget_and_says_so():
+async def test_the_healer_stops_at_its_budget_and_reports_it():
     async with shop(parts={"healing": {"enable": ["all"], "actions_max": 0}}) as (cluster, delays, _):
         delays["n2"] = 0.1
         await cluster.advance(25)

@@ -13,7 +13,7 @@ import zmq.asyncio
 
 import fdn
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.runtime.diagnostics.facts import HandshakeRefused
 from fdn.transports.wire.envelope import Kind
@@ -31,7 +31,7 @@ class Keys(KeyFolder):
         for name in ("n1", "n2", "n3"):
             self.make(name)
         self.make("shop", "client")
-        self.rule(Rule("allow", "shop", "call", "math"))
+        self.set_rule(Rule("allow", "shop", "call", "math"))
 
     def make(self, name: str, role: str = "node") -> str:
         public, secret = new_keypair()
@@ -95,7 +95,7 @@ def alive(node: fdn.Node) -> set[str]:
 def bare(endpoint: str, keys: tuple[bytes, bytes, bytes] | None, routing_id: bytes = b"") -> "zmq.asyncio.Socket":
     """What a foreign client would use: a DEALER, with (server's key, own key, its secret) or without."""
     socket = zmq.asyncio.Context.instance().socket(zmq.DEALER)
-    socket.linger = 0
+    socket.before_race_decision = 0
     if routing_id:
         socket.routing_id = routing_id
     if keys is not None:

@@ -55,7 +55,7 @@ def test_a_node_that_is_stopped_under_load_loses_nothing(cluster: ProcessCluster
 
 
 @pytest.mark.long
-def test_its_clients_go_elsewhere_and_lose_nothing(cluster: ProcessCluster) -> None:
+def test_clients_of_a_draining_node_fail_over_and_lose_nothing(cluster: ProcessCluster) -> None:
     _one, _two, three = cluster.start(3, app=APP)  # clients hear of the others from this one
     enough = threading.Event()
     done = [0] * CALLERS

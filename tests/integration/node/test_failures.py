@@ -101,7 +101,7 @@ def test_a_loop_that_stays_blocked_makes_the_node_unreachable(cluster: ProcessCl
     eventually("back", lambda: one.members()["n2"]["reachable"])
 
 
-def test_a_call_under_way_to_a_killed_node_fails_soon_and_a_retry_goes_elsewhere(cluster: ProcessCluster) -> None:
+def test_a_call_in_flight_to_a_killed_node_fails_soon_and_a_retry_goes_elsewhere(cluster: ProcessCluster) -> None:
     one, two = cluster.start(2, app=APP)
 
     async def scenario() -> None:

@@ -11,10 +11,10 @@ import zmq.asyncio
 
 import fdn
 from fdn.errors import ConfigError, Denied, Unreachable
-from fdn.keys import spreading
+from fdn.keys import authorized_replication
 from fdn.keys.audit import check, entries
 from fdn.keys.authorized import AuthorizedKey, utc
-from fdn.keys.files import AUTHORIZED, read_authorized, read_key
+from fdn.keys.key_files import AUTHORIZED, read_authorized, read_key
 from fdn.runtime.links.binding import bind_all
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Kind
@@ -75,7 +75,7 @@ def test_strangers_are_refused_on_every_channel(keys: Keys, caplog: pytest.LogCa
     assert check(audit)[1] == 0
 
 
-def test_clients_are_told_why(keys: Keys, tmp_path: Path) -> None:
+def test_refused_clients_get_the_reason(keys: Keys, tmp_path: Path) -> None:
     stranger = Keys(tmp_path / "others").of("shop")
     shutil.copy(keys.path / AUTHORIZED, tmp_path / "others")
 
@@ -102,7 +102,7 @@ def test_clients_are_told_why(keys: Keys, tmp_path: Path) -> None:
         ("shop", "n2-1", "node", "may not speak for"),
     ],
 )
-def test_nobody_speaks_for_another(keys: Keys, key: str, node: str, role: str, why: str) -> None:
+def test_a_peer_cannot_impersonate_another(keys: Keys, key: str, node: str, role: str, why: str) -> None:
     async def scenario() -> None:
         async with watched(keys.of("n1")) as one:
             own = read_key(keys.of(key))
@@ -121,7 +121,7 @@ def test_nobody_speaks_for_another(keys: Keys, key: str, node: str, role: str, w
     assert why in entry["why"]
 
 
-def test_nobody_takes_the_name_of_another(keys: Keys) -> None:
+def test_a_peer_cannot_take_the_name_of_another(keys: Keys) -> None:
     """Who has the name of one that is away would get what is for it, and keep it from coming back."""
 
     async def scenario() -> None:
@@ -245,7 +245,7 @@ def test_the_cluster_agrees_on_who_is_authorised(keys: Keys, tmp_path: Path) -> 
     assert requests[:3] == [("request denied", "shop"), ("request denied", "shop"), ("authorised set changed", "n1")]
 
 
-def test_a_start_that_takes_long_asks_consensus_nothing_before(
+def test_a_slow_start_sends_no_early_request_to_consensus(
     keys: Keys, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def bind_late(*arguments: Any) -> Any:
@@ -256,7 +256,7 @@ def test_a_start_that_takes_long_asks_consensus_nothing_before(
         settings: dict[str, Any] = {"key_file": keys.of("n1"), "data_dir": str(tmp_path / "n1")}
         async with fdn.Node(**settings) as node:
             await node.kv.put("color", "red")
-        monkeypatch.setattr(spreading, "_PAUSE_S", 0.01)
+        monkeypatch.setattr(authorized_replication, "_POLL_S", 0.01)
         monkeypatch.setattr("fdn.node.bind_all", bind_late)
         async with fdn.Node(**settings) as node:
             found = await node.kv.get("color")
@@ -273,7 +273,7 @@ def test_keys_change_without_a_pause(keys: Keys) -> None:
             async with watched(keys.of("n2"), one.node.endpoint):
                 await until(lambda: alive(one.node) == {"n1", "n2"}, "with the old key")
                 public, secret = new_keypair()
-                keys.issue(former._replace(key=public), secret, anew=True)
+                keys.issue(former._replace(key=public), secret, is_rotation=True)
             async with watched(keys.of("n2"), one.node.endpoint) as two:
                 await until(lambda: alive(one.node) == alive(two.node) == {"n1", "n2"}, "with the new one")
                 keys.revoke(former.key.hex())
@@ -290,7 +290,7 @@ def test_a_node_without_a_good_key_does_not_start(keys: Keys, tmp_path: Path) ->
             await fdn.Node(key_file=keys.of("shop")).start()
         # It lets the others in, and they do not know it.
         others = Keys(tmp_path / "others")
-        theirs = [read_key(keys.of("n1")).entry, others.authorized().of("n2")[0]]
+        theirs = [read_key(keys.of("n1")).entry, others.authorized().entries_of("n2")[0]]
         (others.path / AUTHORIZED).write_text("".join(f"{entry}\n" for entry in theirs))
         async with watched(keys.of("n1")) as one:
             with pytest.raises(Denied, match="it does not let our key in") as caught:

@@ -50,7 +50,7 @@ def settings(**data: Any) -> Settings:
 
 
 @on_loop
-async def test_pieces_arrays_streams_and_order_over_tcp():
+async def test_chunks_arrays_streams_and_order_over_tcp():
     order: list[Any] = []
     async with fdn.Node(store(order), name="n1") as server, fdn.Node(name="n2", join=[server.endpoint]) as node:
         assert await node.call("store.echo", {"a": HUGE, "n": 1}, timeout=30) == {"a": HUGE, "n": 1}
@@ -68,7 +68,7 @@ async def test_pieces_arrays_streams_and_order_over_tcp():
 
 
 @on_loop
-async def test_small_calls_pass_while_a_large_one_is_on_its_way():
+async def test_small_calls_pass_while_a_large_call_is_in_flight():
     slow = settings(bulk_bytes_per_s=2e5)
     async with (
         fdn.Node(store([]), name="n1") as server,
@@ -88,7 +88,7 @@ async def test_small_calls_pass_while_a_large_one_is_on_its_way():
 
 
 @on_loop
-async def test_a_receiver_without_room_says_so():
+async def test_a_receiver_without_capacity_reports_it():
     tight = settings(body_bytes_max=4 << 20)
     async with (
         fdn.Node(store([]), settings=tight, name="n1") as server,

@@ -13,7 +13,7 @@ import pytest
 import fdn
 import fdn.sync
 from fdn.hosting.processes.ports import free_port
-from fdn.transports.zmq.watch import watch
+from fdn.transports.zmq.unread_watchdog import watch
 
 HARD_TIMEOUT_S = 120.0
 app = fdn.App()

@@ -25,7 +25,7 @@ class Peer:
     def __init__(self, endpoint: str) -> None:
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.DEALER)
-        self._socket.linger = 0
+        self._socket.before_race_decision = 0
         self._socket.connect(endpoint)
 
     async def say(self, *envelopes: list[Any]) -> None:
@@ -162,7 +162,7 @@ async def _running(node: fdn.Node, count: int) -> bool:
     return (await node.stats()).dispatch.running == count
 
 
-def test_an_answer_from_another_node_than_was_asked_is_not_believed() -> None:
+def test_a_reply_from_the_wrong_node_is_not_accepted() -> None:
     async def scenario() -> None:
         async with fdn.Node(settings=settings("n1")) as server:
             gate = asyncio.Event()
@@ -320,7 +320,7 @@ async def _no_links(node: fdn.Node) -> bool:
     return not (await node.stats()).data.links
 
 
-def test_an_idle_link_with_a_call_under_way_stays() -> None:
+def test_an_idle_link_with_a_call_in_flight_stays() -> None:
     async def scenario() -> None:
         quick = LinkSettings(idle_close_s=0.1)
         done = asyncio.Event()

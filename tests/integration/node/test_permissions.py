@@ -28,7 +28,7 @@ RULES = (
 def keys(tmp_path: Path) -> Keys:
     keys = Keys(tmp_path / "keys")
     for rule in RULES:
-        keys.rule(Rule.parse(rule))
+        keys.set_rule(Rule.parse(rule))
     return keys
 
 
@@ -55,7 +55,7 @@ def test_a_client_may_do_what_rules_allow_and_nothing_else(keys: Keys) -> None:
 
             async def cast() -> None:
                 await shop.cast("other", 7)
-                await until(lambda: shop._verbs.core.denied, "the node has answered")
+                await until(lambda: shop._operations.core.denied, "the node has answered")
                 await shop.flush()
 
             async def hold() -> None:
@@ -109,11 +109,11 @@ def test_a_permission_that_is_taken_back_ends_what_stands_on_it(keys: Keys) -> N
             asyncio.timeout(HARD_TIMEOUT_S),
         ):
             prices = await shop.subscribe("prices.*")
-            keys.rule(Rule.parse("allow shop subscribe prices.*"), forget=True)
+            keys.set_rule(Rule.parse("allow shop subscribe prices.*"), remove=True)
             with pytest.raises(Denied, match=r"may not subscribe 'prices\.\*'"):
                 await anext(prices)
             assert await shop.call("math", [2, 3]) == 5
-            keys.rule(Rule.parse("allow shop call math"), forget=True)
+            keys.set_rule(Rule.parse("allow shop call math"), remove=True)
             with pytest.raises(Denied, match="may not call 'math'"):  # noqa: PT012, until the file has been looked at
                 while True:
                     await shop.call("math", [2, 3])
@@ -121,10 +121,10 @@ def test_a_permission_that_is_taken_back_ends_what_stands_on_it(keys: Keys) -> N
     asyncio.run(scenario())
 
 
-def test_what_is_under_way_ends_with_its_permission(keys: Keys) -> None:
+def test_work_in_flight_ends_when_its_permission_is_revoked(keys: Keys) -> None:
     """A stream without an end, and a watch, are no more than subscriptions by another name."""
     rules = [Rule.parse(rule) for rule in ("allow shop call ticks", "allow shop read config/shop/>")]
-    keys.rule(rules[0])
+    keys.set_rule(rules[0])
 
     async def scenario() -> None:
         async with (
@@ -138,7 +138,7 @@ def test_what_is_under_way_ends_with_its_permission(keys: Keys) -> None:
             ticks = shop.stream("ticks")
             assert await anext(ticks) == 0
             for rule in rules:
-                keys.rule(rule, forget=True)
+                keys.set_rule(rule, remove=True)
             with pytest.raises(Denied, match="may not call 'ticks'"):  # noqa: PT012, until the file has been looked at
                 while True:
                     await anext(ticks)
@@ -151,7 +151,7 @@ def test_what_is_under_way_ends_with_its_permission(keys: Keys) -> None:
 
 def test_members_may_do_what_no_rule_denies(keys: Keys) -> None:
     for rule in ("deny n2 call math", "deny n2 publish news", "deny n2 admin topology.set", "deny n2 write config/>"):
-        keys.rule(Rule.parse(rule))
+        keys.set_rule(Rule.parse(rule))
 
     async def scenario() -> None:
         async with (
@@ -190,9 +190,9 @@ async def published_to(node: fdn.Node, count: int) -> None:
 
 
 def test_members_neither_hear_serve_nor_change_what_a_rule_denies(keys: Keys) -> None:
-    keys.rule(Rule.parse("deny n2 subscribe secret.>"))
-    keys.rule(Rule.parse("deny n3 serve vault"))
-    keys.rule(Rule.parse("deny n2 write fdn.eventual/counter/hits"))
+    keys.set_rule(Rule.parse("deny n2 subscribe secret.>"))
+    keys.set_rule(Rule.parse("deny n3 serve vault"))
+    keys.set_rule(Rule.parse("deny n2 write fdn.eventual/counter/hits"))
 
     async def scenario() -> None:
         async with (
@@ -206,7 +206,7 @@ def test_members_neither_hear_serve_nor_change_what_a_rule_denies(keys: Keys) ->
                 await two.node.eventual.counter("hits").add(1)
             async with await two.node.subscribe("news"):
                 await published_to(one.node, 1)
-                keys.rule(Rule.parse("deny n2 subscribe news"))
+                keys.set_rule(Rule.parse("deny n2 subscribe news"))
                 await published_to(one.node, 0)
             vault = fdn.App()
             vault.service("vault")(lambda: 1)

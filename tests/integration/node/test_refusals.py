@@ -13,7 +13,7 @@ import fdn
 import fdn.sync
 from fdn.cli.root import run
 from fdn.errors import Denied, Unreachable
-from fdn.keys.files import AUTHORIZED
+from fdn.keys.key_files import AUTHORIZED
 from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys, until, watched
 
 # Who: what the client hears, and what the node writes down.
@@ -27,7 +27,7 @@ REFUSALS = {
 }
 
 
-def test_whoever_does_not_belong_is_refused_and_written_down(
+def test_an_unauthorized_peer_is_refused_and_recorded(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     caplog.set_level(logging.INFO, "fdn")

@@ -20,7 +20,7 @@ def way(one: NodeProcess, other: NodeProcess) -> list[str]:
 
 
 @pytest.mark.long
-def test_members_talk_over_a_third_while_the_way_between_them_is_cut(cluster: ProcessCluster):
+def test_members_use_a_relay_while_their_direct_path_is_cut(cluster: ProcessCluster):
     n1, n2, n3 = cluster.start(3, app=APP, faults=True)
     eventually("n1 sends to n3 directly", lambda: way(n1, n3) == [])
     cluster.cut([n1], [n3])
@@ -40,7 +40,7 @@ def test_members_talk_over_a_third_while_the_way_between_them_is_cut(cluster: Pr
 
 
 @pytest.mark.long
-def test_a_slow_way_is_left_and_taken_again(cluster: ProcessCluster):
+def test_a_slow_path_is_abandoned_and_later_used_again(cluster: ProcessCluster):
     n1, n2, n3 = cluster.start(3, app=APP, faults=True)
     eventually("n1 sends to n3 directly", lambda: way(n1, n3) == [])
     cluster.slow(n1, n3, delay="200ms")
@@ -52,7 +52,7 @@ def test_a_slow_way_is_left_and_taken_again(cluster: ProcessCluster):
     eventually("n1 sends to n3 directly", lambda: way(n1, n3) == [])
 
 
-def test_a_way_that_is_cut_in_one_direction_is_gone_round_in_both(cluster: ProcessCluster):
+def test_a_path_cut_in_one_direction_is_bypassed_in_both(cluster: ProcessCluster):
     n1, n2, n3 = cluster.start(3, app=APP, faults=True)
     cluster._faults().change("n1", "n3", cut=True)  # what n3 sends still arrives
     eventually("n1 sends to n3 over n2", lambda: way(n1, n3) == [n2.id])

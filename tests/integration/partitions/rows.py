@@ -18,7 +18,7 @@ class RowsTenant:
     def __init__(self, table):
         self.table, self.members, self.is_closed = table, [], False
 
-    async def answer(self, sender, request):
+    async def handle_request(self, sender, request):
         verb, *arguments = decode(request)
         result = getattr(self, verb)(*arguments)
         await self.table.write({})
@@ -73,7 +73,7 @@ async def part_of(node):
 
 
 async def ask(node, partition, *request, timeout=None):
-    return decode(await (await part_of(node)).ask(partition, "rows", encode(request), timeout=timeout))
+    return decode(await (await part_of(node)).request_tenant(partition, "rows", encode(request), timeout=timeout))
 
 
 async def listing(node):

@@ -19,8 +19,8 @@ async def double(number: int) -> int:
 
 @pytest.mark.long
 @virtual
-async def test_only_the_leader_of_consensus_asks_for_stores_and_only_state_nodes(monkeypatch):
-    monkeypatch.setattr("fdn.services.log.logs._MANY", 2)
+async def test_only_the_consensus_leader_requests_stores_and_only_from_state_nodes(monkeypatch):
+    monkeypatch.setattr("fdn.services.log.part._LARGE_CLUSTER_MEMBERS", 2)
     asked, answer = [], PartitionsPart._await_serial
     monkeypatch.setattr(
         PartitionsPart, "_await_serial", lambda self, it: asked.append(self.kernel.identity.name) or answer(self, it)
@@ -51,7 +51,7 @@ async def test_a_small_cluster_on_a_starved_machine_repeats_a_lost_request_in_ti
     async with Cluster(1, app=app) as cluster:
         await (await cluster[0].submit(double, 1)).result()
         with monkeypatch.context() as lossy:
-            lossy.setattr(PartitionsPart, "_pass", lambda *_: None)
+            lossy.setattr(PartitionsPart, "_send_batch", lambda *_: None)
             submitting = asyncio.create_task(cluster[0].submit(double, 2))
             await asyncio.sleep(0.5)
         assert await (await submitting).result() == 4

@@ -1,6 +1,6 @@
 """A disk that hangs in a read on the user's loop. Virtual time cannot block one node's loop."""
 
-from fdn.cli.connection import ask
+from fdn.cli.connection import send_request
 from fdn.services.partitions.requests import ListPartitions
 from fdn.testing import ProcessCluster, eventually
 
@@ -36,7 +36,7 @@ def test_the_others_take_the_actors_of_a_node_that_hangs_in_a_read_and_name_its_
         nodes = cluster.start(3, app="shop:app")
         with nodes[0].client() as client:
             _, name = client.call("tally.add", {"key": "a"})
-            eventually("it leads", lambda: name in {it.leader for it in ask(client, ListPartitions())}, 30)
+            eventually("it leads", lambda: name in {it.leader for it in send_request(client, ListPartitions())}, 30)
         victim, other = cluster[name], next(it for it in nodes if it.name != name)
         with other.client() as client:
 

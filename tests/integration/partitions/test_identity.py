@@ -36,7 +36,7 @@ async def bill(order: int) -> None:
 
 
 @virtual
-async def test_a_restarted_node_does_not_get_the_answers_of_its_former_process():
+async def test_a_restarted_node_does_not_get_the_replies_of_its_former_process():
     async def wait_for(node, name):
         watching = asyncio.ensure_future(anext(node.kv.watch(f"{name}/")))
         return [watching, asyncio.create_task(node.lock(name, ttl=30).acquire())]

@@ -45,7 +45,7 @@ def test_taking_from_the_head_of_a_queue_does_not_read_the_taken_rows_again():
     assert stored.rows_read <= 3 * 300
 
 
-def test_rising_absent_keys_cost_one_look_at_the_disk():
+def test_ascending_absent_keys_cost_one_disk_lookup():
     stored, asked = Rows({"000": b"x", "999": b"y"}), []
     stored.get = lambda key: asked.append(key) or dict.get(stored, key)
     overlay = RowOverlay(stored)

@@ -46,13 +46,13 @@ async def test_rows_and_their_outbox_survive_a_failover_within_two_seconds():
         target = next(it.number for it in found if it.leader == other.name)
         await ask(other, target, "scan")
         await ask(other, 1, "send", target, "rows", [["append", bytes([n])] for n in range(50)])
-        tenant = (await part_of(victim)).led("rows")[1]
+        tenant = (await part_of(victim)).local_tenants("rows")[1]
         cluster.kill(victim)
         assert await ask(other, 1, "scan", timeout=2) == {"b": b"2", "c": b"3"}
         await cluster.advance(1)
         assert tenant.is_closed
         assert await ask(other, target, "scan") == {"list": bytes(range(50))}
-        assert victim.id not in (await part_of(other)).led("rows")[target].members[-1]
+        assert victim.id not in (await part_of(other)).local_tenants("rows")[target].members[-1]
         assert await kinds(other) == {"partition_copies"}
 
 
@@ -78,9 +78,9 @@ async def test_a_copy_that_missed_the_log_gets_pages_while_the_writes_go_on(monk
         await cluster.advance(5)
         assert (await part_of(late)).stats().pages > 10
         store = (await part_of(late))._store
-        assert dict(store.reader((await part_of(late)).rows()[0].uid, pytest.fail).scan("", "~", 999, False)) == {
-            f"rows/{key}": value for key, value in rows.items()
-        }
+        assert dict(
+            store.reader((await part_of(late)).all_metadata()[0].uid, pytest.fail).scan("", "~", 999, False)
+        ) == {f"rows/{key}": value for key, value in rows.items()}
         cluster.kill(first)
         assert await ask(third, 0, "scan") == rows
 
@@ -100,7 +100,7 @@ async def test_rewriting_a_large_row_does_not_grow_the_store():
 
 @pytest.mark.long
 @virtual
-async def test_leaders_and_copies_spread_to_new_nodes_and_leave_a_retiring_one():
+async def test_leaders_and_replicas_spread_to_new_nodes_and_leave_a_retiring_one():
     async with Cluster(1, parts={"partitions": {"balance_after_s": 1}}) as cluster:
         for number in range(8):
             await ask(cluster[0], number, "put", {"n": bytes([number])})
@@ -149,7 +149,7 @@ async def test_a_damaged_row_is_never_returned_and_becomes_a_problem():
     async with Cluster(1) as cluster:
         await ask(cluster[0], 0, "put", {"a": b"right"})
         await cluster.advance(3)
-        slot = (part := await part_of(cluster[0]))._store._logs[part.rows()[0].uid].slot
+        slot = (part := await part_of(cluster[0]))._store._logs[part.all_metadata()[0].uid].slot
         await cluster[0].stop()
         database = sqlite3.connect(Path(cluster[0].settings.data_dir, "partitions.db"))
         database.executescript(f"UPDATE rows_{slot} SET value = CAST('wrong' AS BLOB)")
@@ -167,7 +167,9 @@ async def test_a_damaged_row_of_one_copy_in_three_is_a_passing_error():
         await cluster.advance(3)
         node = await leader(cluster, cluster[0], 0)
         store = (part := await part_of(node))._store
-        store._db.execute(f"UPDATE rows_{store._logs[part.rows()[0].uid].slot} SET value = CAST('wrong' AS BLOB)")
+        store._db.execute(
+            f"UPDATE rows_{store._logs[part.all_metadata()[0].uid].slot} SET value = CAST('wrong' AS BLOB)"
+        )
 
         with pytest.raises(fdn.Unreachable, match="fails its checksum"):
             await ask(node, 0, "scan")
@@ -209,7 +211,9 @@ async def test_an_outbox_entry_for_an_unknown_tenant_stays_and_is_a_problem():
         await cluster[0].stop()
         with listed("later"):
             part = await part_of(await cluster.start("n1"))
-            await until(lambda: 3 in part.led("later") and part.led("later")[3].scan() == {"list": b"x"})
+            await until(
+                lambda: 3 in part.local_tenants("later") and part.local_tenants("later")[3].scan() == {"list": b"x"}
+            )
 
 
 @virtual
@@ -225,8 +229,8 @@ async def test_a_denied_outbox_entry_waits_as_a_problem_and_holds_up_no_later_en
 
 def test_a_member_that_may_not_write_rows_stores_values_of_every_size_and_holds_no_copy(tmp_path):
     keys = Keys(tmp_path / "keys")
-    keys.rule(Rule.parse("deny n2 read >"))
-    keys.rule(Rule.parse("deny n2 write >"))
+    keys.set_rule(Rule.parse("deny n2 read >"))
+    keys.set_rule(Rule.parse("deny n2 write >"))
 
     async def scenario():
         async with (
@@ -262,7 +266,7 @@ async def test_partitions_in_memory_go_on_after_most_of_their_nodes_have_ended(c
     [({"expect": 3}, {"data_dir": ""}), ({}, {"data_dir": ""}), ({}, {"stateless": True})],
 )
 @virtual
-async def test_a_node_that_restarts_alone_without_the_rows_does_not_say_that_there_are_none(shared, own):
+async def test_a_node_that_restarts_alone_without_the_metadata_does_not_report_it_as_empty(shared, own):
     async with Cluster(2, **shared) as cluster:
         await cluster.start("x", **own)
         await ask(cluster[0], 0, "put", {"a": b"1"})
@@ -280,7 +284,7 @@ async def test_a_node_that_restarts_alone_without_the_rows_does_not_say_that_the
 
 
 @virtual
-async def test_workers_that_lose_the_founder_before_the_first_use_do_not_say_that_nothing_is_stored():
+async def test_workers_that_lose_the_bootstrapper_before_first_use_do_not_report_an_empty_store():
     async with Cluster(1) as cluster:
         workers = [await cluster.start(name, stateless=True) for name in ("x", "y")]
         await cluster.settle()
@@ -294,7 +298,7 @@ async def test_workers_that_lose_the_founder_before_the_first_use_do_not_say_tha
 
 
 @virtual
-async def test_workers_that_meet_only_each_other_do_not_say_that_nothing_is_stored():
+async def test_workers_that_meet_only_each_other_do_not_report_an_empty_store():
     async with Cluster(1) as cluster:
         await cluster[0].tasks.submit("bill", after="1d")
         cluster.kill("n1")
@@ -307,7 +311,7 @@ async def test_workers_that_meet_only_each_other_do_not_say_that_nothing_is_stor
 
 
 @virtual
-async def test_a_living_founder_shows_that_no_task_is_stored_although_a_listed_node_is_absent():
+async def test_a_live_bootstrapper_shows_that_no_task_is_stored_despite_an_absent_listed_node():
     async with Cluster(1) as cluster:
         worker = await cluster.start("x", stateless=True, join=("memory://n1", "memory://x", "memory://absent"))
         await cluster.advance(5)
@@ -315,7 +319,7 @@ async def test_a_living_founder_shows_that_no_task_is_stored_although_a_listed_n
 
 
 @virtual
-async def test_a_founder_that_replaces_a_dead_one_knows_that_nothing_is_stored():
+async def test_a_bootstrapper_that_replaces_a_dead_one_knows_that_nothing_is_stored():
     async with Cluster(1, data_dir="") as cluster:
         worker = await cluster.start("x", stateless=True)
         await cluster.settle()
@@ -329,7 +333,7 @@ async def test_a_founder_that_replaces_a_dead_one_knows_that_nothing_is_stored()
 @pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize(("count", "settings"), [(1, {}), (1, {"data_dir": ""}), (3, {}), (3, {"expect": 3})])
 @virtual
-async def test_a_new_cluster_says_at_once_that_it_has_no_partitions(count, settings):
+async def test_a_new_cluster_reports_at_once_that_it_has_no_partitions(count, settings):
     async with Cluster(count, **settings) as cluster, asyncio.timeout(1):
         for node in cluster.nodes:
             assert await listing(node) == []

@@ -8,15 +8,15 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.services.actors.host import ActorHost
-from fdn.services.actors.messages import LedgerRequest
-from fdn.services.log.orders import OrderAnswers
+from fdn.services.actors.actor_host import ActorHost
+from fdn.services.actors.messages import ActorStoreRequest
+from fdn.services.log.reply_cache import LogReplyCache
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.tenant import partition_of
 from fdn.services.streams.consumers import requests as groups
 from fdn.services.streams.part import StreamsPart
-from fdn.services.supervision import ledger as trees
-from fdn.services.supervision.messages import LedgerMessage, TreeRequest
+from fdn.services.supervision import tree_store as trees
+from fdn.services.supervision.messages import TreeRequest, TreeStoreMessage
 from fdn.services.tasks import messages
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.requests import CancelTasks, NewTask
@@ -28,14 +28,16 @@ ORDER = "it carries an id, and gets its first answer again"
 TABLE = {
     # tasks and workflows
     **dict.fromkeys(["FindTask", "AwaitEnds", "ScanTasks", "CountQueues", "LoadTaskChunk", "LoadSchedules"], READS),
-    **dict.fromkeys(["LoadGroup", "LoadSteps", "AwaitAnswer", "NoteWaits", "TraceWaits"], READS),
-    **dict.fromkeys(["AddTasksOnce", "StoreTaskChunk", "PullTasks", "ReportRuns", "AskCredits", "GiveCredits"], STATE),
-    **dict.fromkeys(["RecordSteps", "DeliverSignal", "AdoptChild", "CancelChild", "EndChild"], STATE),
-    **dict.fromkeys(["AskParent", "ReleaseChild", "RecordRuns", "NoteFlow"], STATE),
+    **dict.fromkeys(["LoadGroup", "LoadSteps", "AwaitWorkflowReply", "ReportWaits", "TraceWaits"], READS),
+    **dict.fromkeys(
+        ["AddTasksOnce", "StoreTaskChunk", "PullTasks", "ReportRuns", "RequestCredits", "IssueCredits"], STATE
+    ),
+    **dict.fromkeys(["RecordSteps", "DeliverSignal", "AddChild", "CancelChild", "EndChild"], STATE),
+    **dict.fromkeys(["RequestChildRelease", "ReleaseChild", "RecordRuns", "ReportWorkflowNote"], STATE),
     **dict.fromkeys(["AddTasks", "SteerTasks", "RewindFlow", "SetPause", "ChangeSchedule", "DropQueue"], ORDER),
     # actors
     **dict.fromkeys(["ScanActors", "ScanStates", "InspectActor"], READS),
-    **dict.fromkeys(["ClaimActor", "CommitActor", "CommitActors", "DirectActor"], STATE),
+    **dict.fromkeys(["ClaimActor", "CommitActor", "CommitActors", "ControlActor"], STATE),
     # trees
     **dict.fromkeys(["ListChildren", "ReadDeaths"], READS),
     "HostReport": STATE,
@@ -45,7 +47,7 @@ TABLE = {
     **dict.fromkeys(["JoinGroup", "PullEvents", "SettleEvents"], STATE),
     **dict.fromkeys(["UpdateGroup", "DeleteGroup", "RetryDeadLetters", "DropDeadLetters"], ORDER),
 }
-TYPES = {"tasks": messages.ToTaskLeader, "actors": LedgerRequest, "supervision": LedgerMessage}
+TYPES = {"tasks": messages.ToTaskLeader, "actors": ActorStoreRequest, "supervision": TreeStoreMessage}
 GROUP_TYPES = {
     it.NAME.replace("fdn.stream.", "consumers."): it
     for it in vars(groups).values()
@@ -138,13 +140,18 @@ class Delivery(typing.NamedTuple):
 @pytest.fixture
 def deliveries(monkeypatch):
     """Record each request that has got an answer from a leader, or from an actor's holder."""
-    seen, ask_tenant, ask_stream, direct = [], PartitionsPart._ask_tenant, StreamsPart.ask, ActorHost.direct
+    seen, ask_tenant, ask_stream, direct = (
+        [],
+        PartitionsPart._send_tenant_request,
+        StreamsPart.request_leader,
+        ActorHost.direct,
+    )
 
     async def to_tenant(part, partition, tenant, request, *limits):
         answer = await ask_tenant(part, partition, tenant, request, *limits)
         for each in request if isinstance(request, list) else [request]:
             message = msgspec.msgpack.decode(each, type=TYPES[tenant])
-            if isinstance(message, messages.AdoptChild) and message.name == "wrap":
+            if isinstance(message, messages.AddChild) and message.name == "wrap":
                 continue  # its `keep` is over before the repetition, so its id is free again
             kind = trees._REQUESTS[message.name] if isinstance(message, TreeRequest) else type(message)
 
@@ -167,11 +174,11 @@ def deliveries(monkeypatch):
     async def to_holder(host, request, timeout_s):
         answer = await direct(host, request, timeout_s)
         if request.order and not request.is_forwarded:
-            seen.append(Delivery("DirectActor", host.peers.name, lambda node: direct(host, request, 5), None))
+            seen.append(Delivery("ControlActor", host.peers.name, lambda node: direct(host, request, 5), None))
         return answer
 
-    monkeypatch.setattr(PartitionsPart, "_ask_tenant", to_tenant)
-    monkeypatch.setattr(StreamsPart, "ask", to_stream)
+    monkeypatch.setattr(PartitionsPart, "_send_tenant_request", to_tenant)
+    monkeypatch.setattr(StreamsPart, "request_leader", to_stream)
     monkeypatch.setattr(ActorHost, "direct", to_holder)
     effects.clear()
     return seen
@@ -209,11 +216,11 @@ async def first_orders(node):
         await node.subscribe("orders.>", refuse, durable=group, retries=0)
     await node.publish("orders.a", 1)
     await asyncio.sleep(1)
-    assert await node._port.ask(groups.RetryDeadLetters("orders", "billing")) == 1
-    assert await node._port.ask(groups.DropDeadLetters("orders", "audit")) == 1
+    assert await node._port.send_request(groups.RetryDeadLetters("orders", "billing")) == 1
+    assert await node._port.send_request(groups.DropDeadLetters("orders", "audit")) == 1
     await (await node.subscribe("orders.c", durable="spare")).close()
     await node.streams.update_group("orders", "spare", pattern="orders.d")
-    await node._port.ask(groups.DeleteGroup("orders", "spare"))
+    await node._port.send_request(groups.DeleteGroup("orders", "spare"))
     await (await node.subscribe("orders.c", durable="spare")).close()
 
 
@@ -235,7 +242,7 @@ async def stored(cluster):
     for node in cluster.nodes[:3]:
         for led in node._parts.get("partitions").leaderships():
             rows |= dict(led.scan("a", "z", 10_000))
-        for led in node._parts.get("streaming")._holder.led.values():
+        for led in node._parts.get("streaming")._driver.leaders.values():
             rows |= led.state
     # A claim renews the holder's token, and a request for credits its own number.
     passing = ("actors/a/", "actors/r/", "actors/d/", "tasks/n/", "tasks/limit/")
@@ -245,7 +252,7 @@ async def stored(cluster):
 
 def test_the_table_has_every_request():
     kinds = [*(it for each in TYPES.values() for it in typing.get_args(each)), *trees._REQUESTS.values()]
-    assert {it.__name__ for it in (*kinds, *GROUP_TYPES.values())} - {"TreeRequest"} == TABLE.keys() - {"DirectActor"}
+    assert {it.__name__ for it in (*kinds, *GROUP_TYPES.values())} - {"TreeRequest"} == TABLE.keys() - {"ControlActor"}
 
 
 @pytest.mark.long
@@ -274,7 +281,7 @@ async def test_each_request_acts_once_although_it_is_delivered_again_after_a_fai
 
 
 @virtual
-async def test_a_client_that_loses_its_node_with_the_answer_gets_the_first_answer(monkeypatch):
+async def test_a_client_that_loses_its_node_with_the_reply_gets_the_first_reply(monkeypatch):
     async with Cluster(3, expect=3) as cluster:
         entry = await cluster.start("entry", stateless=True)
         run = await cluster[0].submit("mail", id="m", after="1h")
@@ -304,7 +311,7 @@ async def test_a_client_does_not_call_its_own_repeated_event_a_duplicate(monkeyp
         client = cluster.client(entry)
         await client.publish("orders.a", 1, id="first")
         await cluster.advance(2)  # the client learns the other members
-        monkeypatch.setattr(entry._parts.get("streaming")._requests, "on_answer", lambda *_: cluster.kill(entry))
+        monkeypatch.setattr(entry._parts.get("streaming")._requests, "on_reply", lambda *_: cluster.kill(entry))
         assert (await client.publish("orders.a", 2, id="second")).duplicate is None
         assert (await client.publish("orders.a", 2, id="second")).duplicate is True
         assert (await client.streams.info("orders")).events == 2
@@ -312,7 +319,7 @@ async def test_a_client_does_not_call_its_own_repeated_event_a_duplicate(monkeyp
 
 @virtual
 async def test_a_client_omits_the_id_for_a_node_of_an_earlier_release(monkeypatch):
-    class Earlier(fdn.port.Request[list[str]]):
+    class Earlier(fdn.typed.Request[list[str]]):
         NAME = CancelTasks.NAME
         name: str
         ids: list[str]
@@ -340,7 +347,7 @@ async def test_a_second_cancellation_at_a_new_leader_skips_the_undos_only_withou
         leader = cluster[cluster[0]._parts.get("partitions").leader_of(partition_of("fulfil"))[:2]]
         other = next(it for it in cluster.nodes if it is not leader)
         if worker == "slow":
-            cluster["w1"]._parts.get("partitions")._asks._send = lambda *_: None
+            cluster["w1"]._parts.get("partitions")._tenant_requests._send = lambda *_: None
         else:
             await cluster["w1"].stop()
         await leader.stop()
@@ -353,11 +360,11 @@ async def test_a_second_cancellation_at_a_new_leader_skips_the_undos_only_withou
         assert (await other.tasks.run(fulfil, "w").status() == "cancelled") == (worker == "gone")
 
 
-def test_the_oldest_answers_are_forgotten_past_the_limit():
+def test_the_oldest_replies_are_forgotten_past_the_limit():
     rows = {}
     for number in range(100):
-        answers = OrderAnswers("o/", rows.items(), 1024)  # each order meets a new leader
-        rows = {key: value for key, value in (rows | answers.keep(str(number), b"x" * 52)).items() if value}
+        answers = LogReplyCache("o/", rows.items(), 1024)  # each order meets a new leader
+        rows = {key: value for key, value in (rows | answers.store(str(number), b"x" * 52)).items() if value}
     assert len(rows) == 10
     assert [answers.find(it) for it in ("89", "90", "99")] == [None, b"x" * 52, b"x" * 52]
 

@@ -54,7 +54,7 @@ with fdn.sync.Node(name="b") as node, fdn.sync.Client(node.endpoint, timeout=60)
             face.notes.set(5)
         except fdn.BadRequest as error:
             print(error.message)
-    from fdn.services.dashboard.pages import FEEDS, browser_files
+    from fdn.services.dashboard.feed_registry import FEEDS, browser_files
 
     async def ask(request, payload):
         return node.ask("b", request, payload)
@@ -101,7 +101,7 @@ def test_the_checks_pass_and_the_manual_shows_the_entry(checkout):
 
 
 @pytest.mark.long
-def test_the_handle_is_typed_on_four_faces_and_the_dashboard_has_the_page(checkout):
+def test_the_handle_is_typed_in_four_api_variants_and_the_dashboard_has_the_page(checkout):
     output = python(checkout, FOUR_FACES)
     assert output.count("Expected `str`, got `int` - at `$.text`") == 2
     assert """{'notes': {'b': {'text': "<class 'fdn.sync.client.Client'>"}}} True""" in output
@@ -113,8 +113,8 @@ def test_the_command_the_setting_and_the_permission_work_on_real_nodes(checkout,
     (saved := tmp_path / "saved").mkdir()
     keys = Keys(tmp_path / "keys")
     keys.make("editor", "client")
-    keys.rule(Rule("allow", "editor", "write", "notes"))
-    keys.rule(Rule("allow", "editor", "admin", "node.work"))
+    keys.set_rule(Rule("allow", "editor", "write", "notes"))
+    keys.set_rule(Rule("allow", "editor", "admin", "node.work"))
     cluster.environment |= {"PYTHONPATH": str(checkout), "FDN_NOTES__FOLDER": str(saved), "FDN_HTTP": "127.0.0.1:0"}
     seed = endpoint_of(launch(cluster, keys.of("n1")))
     target = endpoint_of(two := launch(cluster, keys.of("n2"), seed))

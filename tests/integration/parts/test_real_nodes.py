@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 from fdn import sync
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import eventually
 from fdn.testing.node_process import first_line
@@ -31,7 +31,7 @@ def test_ask_all_names_the_killed_the_stopped_and_the_denying_member_of_ten(clus
     for number in range(4, 11):
         keys.make(f"n{number}")
     strict = shutil.copytree(keys.path, tmp_path / "strict")
-    KeyFolder(strict).rule(Rule("deny", "n1", "admin", "node.stats"))
+    KeyFolder(strict).set_rule(Rule("deny", "n1", "admin", "node.stats"))
     cluster.environment["FDN_PRESET"] = "wan"  # a stopped process is declared dead only after 30 s
     with sync.Node(key_file=keys.of("n1"), preset="wan") as node:
         others = {

@@ -164,7 +164,7 @@ def test_forked_workers_are_children_with_their_own_app_and_random_numbers(clust
 
 
 @pytest.mark.long
-def test_what_is_under_way_is_finished(cluster: ProcessCluster, shop: Path) -> None:
+def test_work_in_flight_is_finished(cluster: ProcessCluster, shop: Path) -> None:
     cluster.environment["FDN_DRAIN_TIMEOUT_S"] = "60"
     run = Running(cluster, "--workers", "2", "--name", "shop")
     calling = cluster.spawn(
@@ -200,7 +200,7 @@ def test_no_worker_outlives_its_parent(cluster: ProcessCluster, shop: Path) -> N
 
 
 @pytest.mark.long
-def test_it_follows_the_source(cluster: ProcessCluster, shop: Path) -> None:
+def test_reload_follows_changes_to_the_source(cluster: ProcessCluster, shop: Path) -> None:
     run = Running(cluster, "--reload", "--name", "shop")
     with run.client() as client:
         assert client.call("answer") == "one"
@@ -227,7 +227,7 @@ def test_it_follows_the_source(cluster: ProcessCluster, shop: Path) -> None:
 
 
 @pytest.mark.long
-def test_an_app_that_cannot_start_says_why(cluster: ProcessCluster, shop: Path) -> None:
+def test_an_app_that_cannot_start_reports_why(cluster: ProcessCluster, shop: Path) -> None:
     (shop / "answer.py").write_text("import nothing_of_that_name\n")
     for more in ((), ("--workers", "2")):
         done = cluster.command("run", "shop.app:app", *LOCAL, *more)

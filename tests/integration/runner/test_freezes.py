@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import fdn
 import fdn.sync
-from fdn.metrics.interpreter import GilWatch
-from fdn.runner.surroundings import call_surrounded
+from fdn.metrics.interpreter_pauses import GilWatch
+from fdn.runner.run_hooks import call_with_hooks
 
 
 def test_the_problem_names_the_function_that_holds_the_gil():
@@ -34,10 +34,10 @@ def test_a_handler_is_blamed_before_a_waiting_thread_that_has_computed_a_little(
 
     with ThreadPoolExecutor(1) as pool:
         frames = {
-            1: pool.submit(call_surrounded, (), None, render, (), {}).result(),
+            1: pool.submit(call_with_hooks, (), None, render, (), {}).result(),
             2: pool.submit(bystander).result(),
         }
-    monkeypatch.setattr("fdn.metrics.interpreter._thread_times", lambda: {1: 0.0, 2: 0.01})
+    monkeypatch.setattr("fdn.metrics.interpreter_pauses._thread_times", lambda: {1: 0.0, 2: 0.01})
     watch = GilWatch()
     watch.report(frames, 4.0, 1.0)
     assert ["render" in name for name in watch.frozen_by(0.0)] == [True]

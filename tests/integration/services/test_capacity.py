@@ -8,7 +8,7 @@ import pytest
 
 import fdn
 from fdn.metrics.query import MetricPoint
-from fdn.services.capacity.knee import InstanceShape, LoadSample, find_knee
+from fdn.services.capacity.knee import InstanceResources, LoadSample, find_knee
 from fdn.services.capacity.plan import STEP_S, WeeklyDemand, plan_service, weekly_demand
 from fdn.services.capacity.requests import InstanceKnee
 from fdn.testing import Cluster, virtual
@@ -29,12 +29,12 @@ def queued(rate: float, servers: int, service_s: float, before_s: float, cpu_s: 
 @pytest.mark.parametrize(
     ("servers", "service_s", "cpu_s", "shape", "knee", "bottleneck"),
     [
-        (100, 0.04, 0.0002, InstanceShape(8), 200, "workers"),
-        (4, 0.02, 0.0002, InstanceShape(4, has_inner_queue=True), 200, "workers"),
-        (1, 0.01, 0.0002, InstanceShape(1, has_inner_queue=True), 100, "workers"),
-        (100, 0.02, 0.005, InstanceShape(64), 190, "event loop"),
-        (100, 0.02, 0.0002, InstanceShape(8, cores=2, worker_cpu_s=0.02), 97, "cores"),
-        (1, 0.01, 0.0002, InstanceShape(64), 100, "contention"),
+        (100, 0.04, 0.0002, InstanceResources(8), 200, "workers"),
+        (4, 0.02, 0.0002, InstanceResources(4, has_inner_queue=True), 200, "workers"),
+        (1, 0.01, 0.0002, InstanceResources(1, has_inner_queue=True), 100, "workers"),
+        (100, 0.02, 0.005, InstanceResources(64), 190, "event loop"),
+        (100, 0.02, 0.0002, InstanceResources(8, cores=2, worker_cpu_s=0.02), 97, "cores"),
+        (1, 0.01, 0.0002, InstanceResources(64), 100, "contention"),
     ],
 )
 def test_the_knee_is_found_from_at_most_60_percent_of_it(servers, service_s, cpu_s, shape, knee, bottleneck) -> None:
@@ -47,7 +47,7 @@ def test_the_knee_is_found_from_at_most_60_percent_of_it(servers, service_s, cpu
 def test_a_steady_low_rate_is_not_charged_with_the_nodes_own_work(quiet, control_load) -> None:
     start, survey = LoadSample(4, 0, 0, 0, 1.5), LoadSample(1, 5, 0.1, 0, 0.3)
     steady = [LoadSample(10, 0, 0, 0, 0.2)] * quiet + [LoadSample(10, 50, 1.0, 0, 0.2 + 50 * 0.002)] * 4
-    found = find_knee([start, *steady, survey], InstanceShape(64, control_load=control_load))
+    found = find_knee([start, *steady, survey], InstanceResources(64, control_load=control_load))
     assert found.rate == pytest.approx(0.98 / 0.002)
 
 
@@ -57,7 +57,7 @@ def test_a_steady_low_rate_is_not_charged_with_the_nodes_own_work(quiet, control
 )
 def test_other_work_is_not_charged_to_a_service(handler_s, others, runs_tasks, knee_min) -> None:
     samples = [LoadSample(10, 40, 40 * handler_s, 0, 2.0, others)] * 6
-    found = find_knee(samples, InstanceShape(64, runs_tasks=runs_tasks))
+    found = find_knee(samples, InstanceResources(64, runs_tasks=runs_tasks))
     assert found.is_shared if knee_min is None else (found.rate > knee_min and not found.is_shared)
 
 

@@ -116,7 +116,7 @@ def test_dig_is_answered() -> None:
     run(main)
 
 
-def test_py_consul_reads_the_catalog_and_waits_for_news() -> None:
+def test_py_consul_reads_the_catalog_and_waits_for_changes() -> None:
     async def main() -> None:
         async with pair() as (first, second):
             client = consul.Consul(port=int(first.http.rpartition(":")[2]))

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import fdn
-from fdn.services.tuning.judging import ClusterActivity, WorkRate, judge, may_switch_in_s, next_move
+from fdn.services.tuning.decisions import ClusterActivity, WorkRate, compare_measurements, may_switch_in_s, next_move
 from fdn.services.tuning.requests import KnownLoad, TuningAttempt, TuningState, TuningStatus
 from fdn.testing import Cluster, virtual
 
@@ -42,14 +42,14 @@ def samples(*rates: float, failed: int = 0, other: float = 50) -> list[ClusterAc
     ],
 )
 def test_only_a_clear_gain_without_any_loss_counts(after, gain, evidence) -> None:
-    verdict = judge(samples(100, 98, 102, 100, 101), after, 0.1)
+    verdict = compare_measurements(samples(100, 98, 102, 100, 101), after, 0.1)
     assert verdict.gain == pytest.approx(gain)
     assert verdict.evidence.startswith(evidence)
-    assert verdict.is_blurred == (evidence == "no clear gain: a: 150")
+    assert verdict.is_inconclusive == (evidence == "no clear gain: a: 150")
 
 
 @pytest.mark.parametrize("verdicts", range(8))
-def test_a_setting_never_returns_to_a_value_whatever_the_measurements_say(verdicts: int) -> None:
+def test_a_setting_never_returns_to_a_value_regardless_of_the_measurements(verdicts: int) -> None:
     setting, load = "data.sends_per_pass_max", KnownLoad("a", {})
     while move := next_move(load, [ClusterActivity({}, frozenset({setting}))], 0.0, 60.0):
         assert move[1] not in (512, *(it.tried for it in load.attempts))

@@ -21,7 +21,7 @@ def output_of(script):
     return done.stdout.splitlines()
 
 
-def test_a_scripts_worker_process_delays_through_its_node_and_tells_its_hook():
+def test_a_scripts_worker_process_delays_through_its_node_and_notifies_its_hook():
     assert output_of("""
         import fdn.sync
 

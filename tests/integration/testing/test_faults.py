@@ -53,7 +53,7 @@ def test_one_cut_cable_is_gone_around_and_nobody_dies(cluster: ProcessCluster, n
 
 
 @pytest.mark.long
-def test_a_long_way_shows_in_the_round_trip(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
+def test_added_latency_shows_in_the_round_trip(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.slow(0, 1, delay="20ms", jitter="2ms")
 
     def far() -> bool:
@@ -62,7 +62,7 @@ def test_a_long_way_shows_in_the_round_trip(cluster: ProcessCluster, nodes: list
     eventually("40 ms there and back", far)
 
 
-def test_a_narrow_way_still_carries_everything(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
+def test_a_throttled_link_still_carries_everything(cluster: ProcessCluster, nodes: list[NodeProcess]) -> None:
     cluster.slow(0, 1, rate="2MiB/s", channel="data")
     with nodes[0].client(30) as client:
         assert client.call("echo@n2", b"x" * 500_000) == b"x" * 500_000

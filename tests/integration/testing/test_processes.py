@@ -47,7 +47,7 @@ def test_a_node_stops_and_starts_again(cluster: ProcessCluster) -> None:
         two.start()
 
 
-def test_what_an_app_prints_is_in_its_log_and_holds_up_nobody(cluster: ProcessCluster) -> None:
+def test_app_output_goes_to_its_log_and_blocks_nothing(cluster: ProcessCluster) -> None:
     (cluster.folder / "loud.py").write_text(LOUD)
     (node,) = cluster(1, app="loud:app")
     with node.client() as client:

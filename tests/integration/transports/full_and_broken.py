@@ -12,7 +12,7 @@ import time
 
 import zmq
 
-from fdn.client.wires import _Wire
+from fdn.client.client_sockets import _ChannelSocket
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
@@ -40,7 +40,7 @@ def main(what: str, channel: str) -> None:
     with zmq.Context() as context, socket.create_server(("127.0.0.1", 0)) as server:
         endpoint = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         if what == "client":
-            ours = _Wire(context, channel, endpoint, None).socket
+            ours = _ChannelSocket(context, channel, endpoint, None).socket
             ours.disable_monitor()
         else:
             kind = zmq.ROUTER if what == "bound" else zmq.DEALER

@@ -24,7 +24,7 @@ def rig() -> Rig:
 
 
 @scenario
-async def test_it_says_hello_calls_and_is_answered(rig: Rig):
+async def test_the_minimal_client_sends_hello_calls_and_gets_a_reply(rig: Rig):
     log = Inbox()
 
     def serve(batch: Batch) -> None:

@@ -61,7 +61,7 @@ async def test_everything_sent_is_received(rig: Rig, scheme: str, tmp_path: Path
         body = b"x" * 100
         for number in range(count):
             if dialled.connection.full:
-                await dialled.connection.wait_room()
+                await dialled.connection.wait_capacity()
             dialled.connection.send(cast(number, body))
         end = cast(count)
         end.to = "end"

@@ -18,7 +18,7 @@ import pytest
 import fdn
 from fdn.settings import WorkerSettings
 from fdn.testing import Cluster, until, virtual
-from fdn.workers.site import worker_site
+from fdn.workers.loop_state import loop_pool_state
 from tests.integration.workers.test_pool import closing
 
 
@@ -190,7 +190,7 @@ def test_a_hanging_import_is_a_problem_and_its_start_outlives_the_caller(module,
     shop = module("hanging", text)
 
     async def main():  # in real time, because a virtual clock stands still while a worker starts
-        site = worker_site(asyncio.get_running_loop())
+        site = loop_pool_state(asyncio.get_running_loop())
         site.settings = WorkerSettings(slow_start_s=0.1, imports="each")
         async with closing(shop.answer, processes=1) as pool:
             impatient = asyncio.ensure_future(pool.run())

@@ -18,8 +18,8 @@ import pytest
 import fdn
 from fdn.errors import WorkerDied, WorkerTimeout
 from fdn.testing import virtual
-from fdn.workers.limits import pool_limits
 from fdn.workers.pool import Callback, WorkerPool
+from fdn.workers.pool_limits import pool_limits
 
 
 def closing(function=os.getpid, **options):

@@ -99,7 +99,7 @@ def test_a_dead_voter_is_swapped_for_a_spare_in_one_change():
     assert plan.reason == "removing dead voters: c, replaced by f"
 
 
-def test_who_comes_back_in_time_stays():
+def test_a_member_that_returns_in_time_stays():
     scene = Scene("abcde", "fg")
     scene.after(11)
     scene.kill("c")
@@ -111,7 +111,7 @@ def test_who_comes_back_in_time_stays():
     assert scene.after(4) is None, "the count begins anew"
 
 
-def test_who_has_left_goes_at_once():
+def test_a_member_that_has_left_is_removed_at_once():
     scene = Scene("abcde", "fg")
     scene.after(11)
     scene.leave("c")
@@ -246,7 +246,7 @@ def test_spares_come_from_the_zones_with_the_fewest_voters():
     assert learners_of(plan) == "qr"
 
 
-def test_nothing_while_a_change_is_under_way_or_by_who_does_not_lead():
+def test_nothing_is_proposed_during_a_change_or_by_a_non_leader():
     scene = Scene("abc", "", "xyz")
     scene.configuration = Configuration(names("abc"), (), names("abd"))
     assert scene.after(60) is None
@@ -264,12 +264,12 @@ def test_a_new_leader_sees_for_itself_who_is_well_and_has_seen_who_is_dead():
     scene.role, scene.term = RaftRole.LEADER, 4
     assert scene.after(4) is None
     assert scene.autopilot.dead_for(NodeId("c"), scene.now) == 8.0
-    assert scene.autopilot.well_for(NodeId("b"), scene.now) == 4.0
-    assert scene.autopilot.well_for(NodeId("c"), scene.now) == -1.0
+    assert scene.autopilot.healthy_for(NodeId("b"), scene.now) == 4.0
+    assert scene.autopilot.healthy_for(NodeId("c"), scene.now) == -1.0
     assert scene.autopilot.dead_for(NodeId("b"), scene.now) == -1.0
 
 
-def test_who_was_dead_when_nobody_looked_may_have_lived_since():
+def test_unobserved_time_does_not_count_toward_a_members_death():
     scene = Scene("abcde", "fg")
     scene.kill("c")
     scene.after(4)
@@ -315,7 +315,7 @@ def test_nine_voters_lose_one_after_another_until_five_are_dead(seed: int, with_
     writable = True
     cluster.elapse(2.0)
     for round_ in range(5):
-        victim = cluster.chance.choice(sorted(node for node in cluster.nodes if node not in dead))
+        victim = cluster.rng.choice(sorted(node for node in cluster.nodes if node not in dead))
         if round_ == 2:
             victim = NodeId(leader_of(cluster))
         cluster.nodes[victim].is_up = False

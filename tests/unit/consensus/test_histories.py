@@ -2,7 +2,7 @@
 
 import pytest
 
-from fdn.consensus.histories import LogSummary, distrusts, fork_of, gives_way, newest
+from fdn.consensus.forks import LogSummary, fork_index, must_discard_log, newest_log, refuses_candidate
 from fdn.consensus.raft import Entry, EntryKind, Snapshot
 from fdn.consensus.raft.lineage import TENURES_MAX, UNKNOWN, Tenure, make_stamp
 from fdn.consensus.raft.log import Log
@@ -35,32 +35,35 @@ def log(node, *lineage, committed=9, **more):
     ],
 )
 def test_only_a_difference_that_raft_cannot_produce_is_a_fork(one, other, fork):
-    assert fork_of(one, other) == fork_of(other, one) == fork
+    assert fork_index(one, other) == fork_index(other, one) == fork
 
 
 @pytest.mark.parametrize(("leader", "is_decided"), [("", False), ("a", True)])
 def test_a_wrong_clock_does_not_let_the_earlier_history_win(leader, is_decided):
     later = log("a", FIRST, AFTER, committed=20, leader=leader)
     earlier = log("c", FIRST, Tenure(3, 10, 33, 10**9), committed=20, acknowledged={"a": (3, 20)})
-    assert (gives_way(later, earlier), gives_way(earlier, later, has_kept_lead=True)) == (False, is_decided)
+    assert (must_discard_log(later, earlier), must_discard_log(earlier, later, has_kept_lead=True)) == (
+        False,
+        is_decided,
+    )
 
 
 def test_a_thawed_leader_of_the_earlier_history_does_not_win():
-    assert not gives_way(log("a", FIRST, AFTER, committed=20), log("c", FIRST, BEFORE, committed=20, leader="c"))
+    assert not must_discard_log(log("a", FIRST, AFTER, committed=20), log("c", FIRST, BEFORE, committed=20, leader="c"))
 
 
 def test_of_two_lasting_leaders_the_later_one_wins():
     later, earlier = log("a", FIRST, AFTER, committed=20, leader="a"), log("c", FIRST, BEFORE, committed=20, leader="c")
-    assert not gives_way(earlier, later)
-    assert gives_way(earlier, later, has_kept_lead=True)
-    assert not gives_way(later, earlier, has_kept_lead=True)
+    assert not must_discard_log(earlier, later)
+    assert must_discard_log(earlier, later, has_kept_lead=True)
+    assert not must_discard_log(later, earlier, has_kept_lead=True)
 
 
 def test_a_voter_defends_a_later_tail_while_a_majority_may_hold_it():
     voter, candidate = log("a", FIRST, AFTER), log("c", FIRST, BEFORE, committed=20)
-    assert distrusts(voter, candidate, [candidate])
-    assert newest([voter, candidate]) is voter
-    assert not distrusts(voter, candidate, [candidate, log("b", FIRST, BEFORE)])
+    assert refuses_candidate(voter, candidate, [candidate])
+    assert newest_log([voter, candidate]) is voter
+    assert not refuses_candidate(voter, candidate, [candidate, log("b", FIRST, BEFORE)])
 
 
 def test_a_snapshot_keeps_the_identity_and_a_bounded_lineage():

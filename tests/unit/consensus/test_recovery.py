@@ -68,7 +68,7 @@ def test_the_new_group_serves_with_all_that_the_survivor_held(tmp_path: Path):
 
     storage = SqliteStorage(tmp_path / "b", best.node, FOUNDING)
     storage.open()
-    assert storage.refound() == Configuration(FIVE)
+    assert storage.force_new_group() == Configuration(FIVE)
     storage.close()
     durable = storage.open().durable
     raft = Raft(best.node, durable, RaftSettings(), random.Random(1), 100.0)

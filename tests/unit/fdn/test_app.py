@@ -221,7 +221,7 @@ async def test_services_and_subscriptions_get_their_node():
 
 
 @virtual
-async def test_interceptors_of_the_node_are_around_those_of_the_apps():
+async def test_interceptors_of_the_node_wrap_the_interceptors_of_the_apps():
     passed: list[str] = []
 
     class Named(fdn.Interceptor):

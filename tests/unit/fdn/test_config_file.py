@@ -5,10 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn import config_file
-from fdn.config_file import Loaded, load, read_toml
 from fdn.errors import ConfigError
-from fdn.settings import Settings, setting_fields, value_of
+from fdn.settings import Settings, config_file, setting_fields, value_of
+from fdn.settings.config_file import LoadedSettings, load, read_toml
 from fdn.settings.policy import Policy
 
 
@@ -20,7 +19,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def loaded(folder: Path, text: str, **sources: Any) -> Loaded:
+def loaded(folder: Path, text: str, **sources: Any) -> LoadedSettings:
     (folder / "fdn.toml").write_text(text)
     return load(**sources)
 
@@ -39,7 +38,7 @@ def test_nothing_given_is_the_defaults(folder: Path) -> None:
     assert found.files == ()
 
 
-def test_each_source_wins_over_those_below(folder: Path) -> None:
+def test_each_source_overrides_the_lower_sources(folder: Path) -> None:
     """Flag > variable > context > ./fdn.toml > /etc/fdn/fdn.toml > default: take them away one by one."""
     (folder / "etc.toml").write_text('cluster = "etc"\n')
     (folder / "fdn.toml").write_text('# ours\ncluster = "here"\n')
@@ -59,7 +58,7 @@ def test_each_source_wins_over_those_below(folder: Path) -> None:
     assert load().files == (folder / "etc.toml",)
 
 
-def test_an_environment_stands_below_all_that_is_said(folder: Path) -> None:
+def test_an_environment_ranks_below_all_explicit_settings(folder: Path) -> None:
     found = loaded(folder, 'environment = "prod"\n[log]\nformat = "console"\n')
     assert (found.settings.log.format, found.origins["log.format"]) == ("console", "fdn.toml:3")
     assert (found.settings.drain_timeout_s, found.origins["drain_timeout_s"]) == (30.0, "environment prod")
@@ -164,7 +163,7 @@ def test_variables_and_flags_are_text_and_may_be_lists_and_words(folder: Path) -
         ("[services.math]\nretries = 99", "fdn.toml:2: services.math.retries = 99: expected 0 to 16"),
     ],
 )
-def test_a_mistake_is_told_with_file_and_line(folder: Path, text: str, message: str) -> None:
+def test_a_mistake_is_reported_with_file_and_line(folder: Path, text: str, message: str) -> None:
     assert refused(folder, text).startswith(message)
 
 
@@ -181,11 +180,11 @@ def test_a_mistake_is_told_with_file_and_line(folder: Path, text: str, message: 
         ({"FDN_BIND": "tcp://1.2.3.4:5"}, 'FDN_BIND: bind = "tcp://1.2.3.4:5" can be reached'),
     ],
 )
-def test_a_mistake_in_a_variable_is_told_with_its_name(folder: Path, env: dict[str, str], message: str) -> None:
+def test_a_mistake_in_a_variable_is_reported_with_its_name(folder: Path, env: dict[str, str], message: str) -> None:
     assert refused(folder, env=env).startswith(message)
 
 
-def test_a_mistake_in_a_flag_or_context_is_told(folder: Path) -> None:
+def test_a_mistake_in_a_flag_or_context_is_reported(folder: Path) -> None:
     assert refused(folder, flags={"nme": "x"}) == "flag: unknown key nme; did you mean name?"
     (folder / "up.toml").write_text("pid = 5\njoin = 3\n")
     assert refused(folder, context=folder / "up.toml").startswith("context up:2: join = 3: expected a list of strings")
@@ -202,7 +201,7 @@ def test_variables_that_are_not_ours_are_left_alone_and_reported(folder: Path) -
     assert found.ignored == ("FDN_JION (did you mean FDN_JOIN?)", "FDN_PORT_7400_TCP")
 
 
-def test_the_line_is_found_in_every_way_to_write_a_key(folder: Path) -> None:
+def test_the_line_is_found_for_every_key_syntax(folder: Path) -> None:
     text = """# data.credit_bytes = 0
 "cluster" = "c"
 calls . "retries" = 1

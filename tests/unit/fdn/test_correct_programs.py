@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 import fdn
-from fdn.config_file import load
+from fdn.settings.config_file import load
 from fdn.testing import Cluster, ProcessCluster, eager_tasks, follow_project, virtual
 from fdn.warnings.kinds import AREAS, kinds_of
 

@@ -9,10 +9,10 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from fdn.config_file import load
 from fdn.deployment import compose, kubernetes, name_of, systemd
 from fdn.errors import BadRequest
 from fdn.settings import Settings
+from fdn.settings.config_file import load
 from tools.testing import components
 
 ROOT = Path(__file__).parents[3]
@@ -95,7 +95,7 @@ def test_systemd_takes_it(tmp_path, monkeypatch, folder):
         pytest.skip(missing)
     (tmp_path / folder / ".venv/bin").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / folder)
-    monkeypatch.setattr("fdn.deployment.units._HOMES", (tmp_path,))
+    monkeypatch.setattr("fdn.deployment.systemd_unit._HOMES", (tmp_path,))
     Path(".venv/bin/fdn").touch(0o755)
     unit = tmp_path / "shop.service"
     unit.write_text(systemd(APP, "shop", ".venv/bin/fdn", "."))
@@ -154,6 +154,6 @@ def test_the_name_is_that_of_the_package() -> None:
         lambda: systemd(APP, "shop", "fdn", "/srv\nUser=root"),
     ],
 )
-def test_what_cannot_be_is_refused(make: Callable[[], Any]) -> None:
+def test_an_invalid_deployment_is_refused(make: Callable[[], Any]) -> None:
     with pytest.raises(BadRequest):
         make()

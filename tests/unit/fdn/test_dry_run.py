@@ -128,7 +128,7 @@ def test_a_loop_in_a_notebook_cell_keeps_every_declaration():
 
 def test_a_node_whose_loop_has_ended_refuses_no_declaration():
     app, loop = fdn.App(), asyncio.new_event_loop()
-    app._in_use("n1", loop)
+    app._mark_in_use("n1", loop)
     loop.close()
     app.service("s")(takes_two)
 

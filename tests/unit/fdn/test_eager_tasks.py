@@ -8,8 +8,8 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.background import start_task
-from fdn.services.actors.eager import _BegunWork
+from fdn.scopes.background import start_task
+from fdn.services.actors.eager_tasks import _StartedCoroutine
 from fdn.settings import CallSettings
 
 pytestmark = pytest.mark.timeout(180)
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.timeout(180)
 def eager_on_3_11(loop, work, context=None):
     """Run the first step inside `create_task`, as `asyncio.eager_task_factory` does from Python 3.12."""
     context = contextvars.copy_context() if context is None else context
-    begun, caller = _BegunWork(), asyncio.current_task(loop)
+    begun, caller = _StartedCoroutine(), asyncio.current_task(loop)
     task = asyncio.Task(begun, loop=loop, context=context)
 
     async def outlast_first_step():
@@ -119,7 +119,7 @@ def test_tasks_workflows_actors_streams_keys_and_locks_work(tmp_path):
         async with node, fdn.Client(node.endpoint, timeout=30) as client:
             await use_features(node, "node", False)
             await use_features(client, "client", False)
-            await use_features(fdn.sync.Node._around(node), "blocking_node", True)
+            await use_features(fdn.sync.Node._wrap(node), "blocking_node", True)
             blocking = fdn.sync.Client(node.endpoint, timeout=30)
             try:
                 await use_features(blocking, "blocking_client", True)

@@ -84,7 +84,7 @@ def test_message_and_hint_are_shown_and_facts_are_kept() -> None:
     assert error.facts == {"key": "x"}
 
 
-def test_a_missed_deadline_is_a_timeout_for_those_who_catch_that() -> None:
+def test_a_missed_deadline_can_be_caught_as_a_timeout() -> None:
     with pytest.raises(TimeoutError):
         raise DeadlineExceeded("took too long", hint="wait longer")
     assert str(DeadlineExceeded("took too long")) == "took too long"
@@ -131,7 +131,7 @@ def test_tracebacks_are_stitched_over_nodes() -> None:
     assert second.remote_traceback.count("in raised") == 2
 
 
-def test_what_crosses_is_bounded_and_keeps_the_end_of_a_traceback() -> None:
+def test_a_transmitted_error_is_bounded_and_keeps_the_end_of_a_traceback() -> None:
     body = to_wire(raised(Haiku("é" * 100_000)))
     assert len(body["message"].encode()) <= MESSAGE_BYTES_MAX
     assert len(body["traceback"].encode()) <= TRACEBACK_BYTES_MAX

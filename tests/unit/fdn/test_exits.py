@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.exits import run_loop
+from fdn.scopes.process_exits import run_loop
 from fdn.testing import Cluster, until, virtual
 
 

@@ -10,8 +10,8 @@ import weakref
 import pytest
 
 import fdn
-from fdn.failures import log_failure
 from fdn.testing import Cluster, virtual
+from fdn.values.exception_reports import log_failure
 
 
 class LooksUpAttributes(Exception):

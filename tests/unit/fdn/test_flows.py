@@ -129,7 +129,7 @@ async def test_a_full_node_does_not_delay_the_same_events_for_other_nodes(kind, 
 
 @pytest.mark.parametrize("verb", ["cast", "publish"])
 @virtual
-async def test_a_released_client_gets_the_room_of_a_flow_and_then_back_pressure(verb, monkeypatch):
+async def test_a_released_client_gets_the_capacity_of_a_flow_and_then_back_pressure(verb, monkeypatch):
     async with Cluster(2) as cluster:
         hung = Receiver(hangs=True)
         await hung.attach(cluster[1], verb, "ticks")
@@ -389,7 +389,7 @@ async def test_the_backlog_of_a_broken_connection_does_not_arrive_after_newer_me
         send = getattr(client, verb)
         accepted = await flood(send, "ticks")
         receiver.go.set()
-        monkeypatch.setattr(client._core.connection.addresses, "round", lambda: [cluster[next_node].endpoint])
+        monkeypatch.setattr(client._core.connection.addresses, "next_round", lambda: [cluster[next_node].endpoint])
         cluster.disconnect(0, client)
         await until(lambda: client.connections == 2)
         for number in range(accepted, accepted + 20):

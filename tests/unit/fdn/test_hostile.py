@@ -16,7 +16,7 @@ from fdn.topologies.swim.messages import Gossip, Message, Ping
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity, Role
-from fdn.transports.wire.runs import members
+from fdn.transports.wire.runs import run_length
 from tests.unit.fdn.harness import Mallory, World, body, hello, until, virtual
 
 GARBAGE = [
@@ -89,7 +89,7 @@ async def test_garbage_of_every_kind_on_every_channel_stops_nobody(introduced: b
                     for to in ("", "fdn.swim", "fdn.records", "fdn.other"):
                         envelope = Envelope(kind, to, 1, 0, None, msgspec.Raw(garbage))
                         line.connection.send_exempt(envelope)
-                        sent += kind != Kind.RUN or members(envelope) > 0  # else it is malformed, whoever sends it
+                        sent += kind != Kind.RUN or run_length(envelope) > 0  # else it is malformed, whoever sends it
             await asyncio.sleep(1)
             stats = await first.stats()
             unintroduced = stats.control.sessions.unintroduced + stats.data.sessions.unintroduced
@@ -163,7 +163,7 @@ async def test_an_absurd_identity_harms_nobody():
 
 
 @virtual
-async def test_refusals_are_told():
+async def test_refusals_are_reported():
     async with World() as world:
         first = await world.start("n1")
         facts = first.facts()
@@ -236,7 +236,7 @@ async def test_invented_members_are_found_out():
 
 
 @virtual
-async def test_clients_have_no_say_in_membership():
+async def test_clients_cannot_influence_membership():
     async with World() as world:
         first, second = await world.cluster(2)
         line = await Mallory(world).dial(first, Channel.GOSSIP, role=Role.CLIENT, identity=Identity(second.id, "n2"))
@@ -249,7 +249,7 @@ async def test_clients_have_no_say_in_membership():
 
 
 @virtual
-async def test_whoever_borrows_an_identity_gets_none_of_its_answers_and_silences_nobody():
+async def test_an_impostor_gets_no_replies_of_the_real_node_and_does_not_silence_it():
     async with World() as world:
         first, second = await world.cluster(2, who())
         thief = Mallory(world, "thief", second.id)

@@ -59,7 +59,7 @@ def store() -> tuple[fdn.App, list[Any]]:
 
 
 @virtual
-async def test_every_verb_carries_large_payloads():
+async def test_every_method_carries_large_payloads():
     async with World() as world:
         app, got = store()
         await world.start("n1", app)
@@ -103,7 +103,7 @@ async def test_events_carry_them_to_iterators_and_to_handlers():
 
 
 @virtual
-async def test_a_client_without_the_feature_is_sent_everything_in_one_piece():
+async def test_a_client_without_the_feature_is_sent_everything_unchunked():
     async with World() as world:
         app, _ = store()
         node = await world.start("n1", app)
@@ -119,7 +119,7 @@ async def test_a_client_without_the_feature_is_sent_everything_in_one_piece():
 
 
 @virtual
-async def test_what_a_peer_names_and_does_not_send_is_counted_and_dropped():
+async def test_data_that_a_peer_names_and_does_not_send_is_counted_and_dropped():
     async with World() as world:
         app, got = store()
         node = await world.start("n1", app)
@@ -158,7 +158,7 @@ def nodes_of(*nodes: fdn.Node) -> list[Any]:
 
 
 @virtual
-async def test_what_is_too_large_for_a_frame_goes_in_pieces_by_every_verb():
+async def test_every_method_sends_a_payload_too_large_for_a_frame_in_chunks():
     async with World() as world:
         app, got = store()
         server = await world.start("n1", app)
@@ -218,7 +218,7 @@ async def _cast_all(caller: fdn.Node, count: int) -> None:
 
 
 @virtual
-async def test_who_is_refused_is_told_at_once():
+async def test_a_refused_sender_is_notified_at_once():
     async with World() as world:
         app, _ = store()
         server = await world.start("n1", app, data={"assembly_bytes_max": 1 << 20, "body_bytes_max": 6 << 20})
@@ -245,7 +245,7 @@ async def test_who_is_refused_is_told_at_once():
 
 
 @virtual
-async def test_leaving_a_call_stops_its_pieces_in_both_directions():
+async def test_leaving_a_call_stops_its_chunks_in_both_directions():
     async with World() as world:
         app, _ = store()
         server = await world.start("n1", app, data={"bulk_bytes_per_s": 1e6})
@@ -266,7 +266,7 @@ async def test_leaving_a_call_stops_its_pieces_in_both_directions():
 
 
 @virtual
-async def test_a_lost_link_drops_what_was_on_its_way_and_counts_it():
+async def test_a_lost_link_drops_and_counts_the_messages_in_flight():
     async with World() as world:
         app, _ = store()
         server = await world.start("n1", app)
@@ -291,7 +291,7 @@ async def test_a_client_with_the_feature_is_sent_large_parts_beside_the_message(
         node = await world.start("n1", app)
         client = Mallory(world)
         dialled = await client.dial(node, role=Role.CLIENT, identity=Identity("c-1"), features=("attachments",))
-        dialled.connection.agree(("attachments",))
+        dialled.connection.enable_features(("attachments",))
         dialled.connection.send_exempt(Envelope(Kind.CALL, "store.echo", 1, 0, None, BIG))
         answers = await dialled.inbox.count(2)
         assert (answers[-1].kind, type(answers[-1].body)) == (Kind.REPLY, Parcel)

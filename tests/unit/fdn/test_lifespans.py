@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.lifespans import Lifespans
+from fdn.assembly.lifespans import Lifespans
 from tests.unit.fdn.harness import World, until, virtual
 
 
@@ -46,7 +46,7 @@ async def test_in_order_and_back():
 
 
 @virtual
-async def test_it_is_a_member_and_serves_nothing_yet():
+async def test_during_lifespan_startup_the_node_is_a_member_and_serves_nothing_yet():
     seen: list[Any] = []
     app = fdn.App()
     app.service("late")(lambda: 1)
@@ -174,7 +174,7 @@ async def test_an_error_at_the_end_is_logged_and_keeps_nobody_from_leaving(caplo
 
 
 @virtual
-async def test_one_that_does_not_end_is_left_behind(caplog: pytest.LogCaptureFixture):
+async def test_a_lifespan_that_does_not_end_is_abandoned(caplog: pytest.LogCaptureFixture):
     ended: list[str] = []
     app = fdn.App()
 
@@ -195,7 +195,7 @@ async def test_one_that_does_not_end_is_left_behind(caplog: pytest.LogCaptureFix
 
 
 @virtual
-async def test_one_that_breaks_stops_the_node(caplog: pytest.LogCaptureFixture):
+async def test_a_lifespan_that_fails_stops_the_node(caplog: pytest.LogCaptureFixture):
     done: list[str] = []
     fail = asyncio.Event()
     broken = fdn.App("broken")

@@ -161,7 +161,7 @@ async def test_two_islands_become_one_cluster():
 
 
 @virtual
-async def test_two_islands_that_share_a_name_say_so():
+async def test_two_islands_that_share_a_name_report_it():
     async with World() as world:
         hub = await world.start("hub")
         await world.start("n1")
@@ -310,7 +310,7 @@ async def test_stopping_a_node_that_was_never_started():
 
 
 @virtual
-async def test_stop_goes_on_when_whoever_waits_for_it_is_cancelled():
+async def test_stop_continues_when_its_waiter_is_cancelled():
     async with World() as world:
         recorder = Recorder()
         app = fdn.App()
@@ -642,7 +642,7 @@ def test_a_forked_child_may_not_use_the_node_and_harms_nobody(how: str, tmp_path
 
 
 @virtual
-async def test_what_is_served_can_be_called_here_at_once():
+async def test_a_new_service_can_be_called_locally_at_once():
     async with World() as world:
         node = await world.start("n1")
         node.serve("echo", lambda value: value)

@@ -17,8 +17,8 @@ from tools.testing.part_imports import owner_of
 def test_a_part_implements_exactly_what_it_declares(part):
     kind = resolve(part.module)
     hooks = {
-        "answer": not isinstance(part.requests, Requests) and part.requests,
-        "answer_http": part.routes,
+        "handle_request": not isinstance(part.requests, Requests) and part.requests,
+        "handle_http": part.routes,
         "on_message": part.protocols,
         "drain": part.drains_before,
     }
@@ -41,7 +41,7 @@ def test_an_idle_node_imports_no_part():
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     # Every member gossips its standing and whether it may found a group. `node.queue` has a default for `tries`.
     always = tuple(
-        f"fdn.coordination.{name}" for name in ("raft_group.lazy_consensus", "founding", "job_queue.failed_items")
+        f"fdn.coordination.{name}" for name in ("raft_group.lazy_consensus", "founding", "job_queue.dead_letter_queue")
     )
     always += ("fdn.services.blackbox",)  # every node uses it: a death gives no notice
     owned = {name for name in done.stdout.split() if owner_of(name, PARTS) and not name.startswith(always)}

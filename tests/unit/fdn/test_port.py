@@ -6,12 +6,12 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.keys.acts import acts_of, is_audited
+from fdn.keys.request_permissions import acts_of, is_audited
 from fdn.parts import PARTS, Requests, typed_request
-from fdn.reasons import reason_of, unknown_field
 from fdn.services.config.requests import SetConfig
 from fdn.services.streams.requests import CreateStream, ListStreams
 from fdn.sync.blocking import at_once
+from fdn.system_requests.reason_codes import reason_of, unknown_field
 from fdn.testing import Cluster, virtual
 
 TYPED = [part.requests for part in PARTS if isinstance(part.requests, Requests)]
@@ -27,13 +27,13 @@ def test_a_request_keeps_its_shape_on_the_wire_and_omits_defaults():
         assert type(request).from_payload(payload) == request
 
 
-def test_a_misfit_names_its_request():
+def test_a_validation_error_names_its_request():
     with pytest.raises(fdn.BadRequest, match=r"fdn\.stream\.ls cannot be sent"):
         ListStreams(object()).to_payload()
     with pytest.raises(fdn.BadRequest, match="takes a map of after, limit"):
         ListStreams.from_payload({"after": 5})
     with pytest.raises(fdn.Error, match=r"the answer to fdn\.stream\.ls cannot be read"):
-        ListStreams().read_answer([{"name": "orders"}])
+        ListStreams().read_reply([{"name": "orders"}])
 
 
 @virtual
@@ -66,7 +66,7 @@ def test_each_request_has_its_prefix_a_name_of_its_own_and_a_type_that_can_be_re
 
 
 @virtual
-async def test_a_node_answers_every_declared_request():
+async def test_a_node_replies_to_every_declared_request():
     async with Cluster(1) as cluster:
         node = cluster[0]
         await node.streams.create("orders", "orders.>")
@@ -93,7 +93,7 @@ async def test_a_node_answers_every_declared_request():
             assert not any(text in refusal[1] for text in ("not answer", "cannot be read")), (name, refusal)
 
 
-def test_a_handle_that_waits_for_a_loop_fails_loudly_on_a_blocking_face():
+def test_a_handle_that_waits_for_a_loop_fails_loudly_in_a_blocking_api_variant():
     class Suspends:
         def __await__(self):
             yield
@@ -102,12 +102,12 @@ def test_a_handle_that_waits_for_a_loop_fails_loudly_on_a_blocking_face():
         at_once(Suspends())
 
 
-def test_each_released_request_keeps_its_bytes_and_its_repetition():
+def test_each_released_request_keeps_its_bytes_and_its_retry_policy():
     for line in Path(__file__).with_name("released_requests.txt").read_text().splitlines()[1:]:
         name, repetition, text = line.split(" ", 2)
         kind, payload = typed_request(name)[1], ast.literal_eval(text)
         assert msgspec.msgpack.encode(kind.from_client(payload).to_payload()) == msgspec.msgpack.encode(payload), name
-        assert repetition == kind.REPETITION, name
+        assert repetition == kind.RETRY_SAFETY, name
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ async def test_an_error_has_its_reason_as_a_code_and_in_the_released_words(name,
         assert (reason_of(error), unknown_field(error)) == (reason, field)
 
 
-def test_a_misfit_of_a_users_value_has_no_reason():
+def test_a_validation_error_of_a_users_value_has_no_reason():
     assert not reason_of(fdn.BadRequest("payload does not fit: Object contains unknown field `order`"))
 
 

@@ -54,7 +54,7 @@ async def cut_between(world: World, one: fdn.Node, other: fdn.Node) -> None:
 
 
 @virtual
-async def test_calls_go_on_over_a_third_when_the_direct_way_is_cut():
+async def test_calls_continue_over_a_relay_when_the_direct_path_is_cut():
     async with World() as world:
         n1, n2, n3 = await world.cluster(3, app)
         facts = n1.facts()
@@ -104,7 +104,7 @@ async def test_casts_streams_and_events_go_over_it_too():
 
 
 @virtual
-async def test_when_the_direct_way_is_back_it_is_taken_again():
+async def test_the_direct_path_is_used_again_when_it_is_back():
     async with World() as world:
         n1, n2, n3 = await world.cluster(3, app)
         await cut_between(world, n1, n3)
@@ -228,7 +228,7 @@ async def test_a_data_connection_that_cannot_be_had_is_gone_round_and_tried_on()
 
 @pytest.mark.long
 @virtual
-async def test_a_call_that_waits_for_the_direct_way_goes_on_over_another():
+async def test_a_call_that_waits_for_the_direct_path_continues_over_another():
     async with World() as world:
         n1, n2, n3 = await world.cluster(3, app)
         await cut_between(world, n1, n3)
@@ -242,7 +242,7 @@ async def test_a_call_that_waits_for_the_direct_way_goes_on_over_another():
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.long(keep_one_in=5)
 @virtual
-async def test_calls_are_answered_once_or_fail_while_ways_come_and_go(seed: int):
+async def test_calls_get_one_reply_or_fail_while_paths_come_and_go(seed: int):
     """Each call has one answer, of the node that was asked, whatever way it took; and after all is healed they are
     direct.
     """
@@ -281,11 +281,11 @@ async def test_an_unsent_call_outlasts_one_refusal_of_a_relay(has_route):
     async with World() as world:
         n1, n2, n3 = await world.cluster(3, app)
         links = n1._data.links
-        links.choose_way(n3.id, (n2.id,))
-        n2._data.links.choose_way(n3.id, (n1.id,))  # the relay has lost its own direct route
+        links.set_route(n3.id, (n2.id,))
+        n2._data.links.set_route(n3.id, (n1.id,))  # the relay has lost its own direct route
         if has_route:
             links.on_undeliverable = lambda node, _: asyncio.get_running_loop().call_later(
-                0.001, links.choose_way, node, ()
+                0.001, links.set_route, node, ()
             )
             await talk(n1, n3)
         else:

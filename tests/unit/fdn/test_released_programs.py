@@ -37,7 +37,7 @@ def deadline_at():
 
 @pytest.mark.parametrize("answer", ["reply", "error", "none"])
 @virtual
-async def test_an_answer_lifts_the_deadline_in_blocks_and_other_processes(answer):
+async def test_a_reply_lifts_the_deadline_in_blocks_and_other_processes(answer):
     jobs = []
 
     async def submit() -> None:

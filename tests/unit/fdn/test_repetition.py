@@ -4,9 +4,9 @@ import pytest
 
 import fdn
 from fdn.parts import Permission
-from fdn.port import Port, Request, request
-from fdn.repetition import repeat
 from fdn.sync.blocking import at_once
+from fdn.system_requests.retry import with_retries
+from fdn.system_requests.typed import Port, Request, request
 from fdn.values.backoff import Backoff
 
 
@@ -67,15 +67,15 @@ def reported():
 
 def test_a_pause_doubles_up_to_its_limit_and_jitter_only_shortens_it():
     backoff = Backoff(1, 5, jitter=0.5)
-    assert [backoff.pause_s(failures) for failures in (1, 2, 3, 4, 10**6)] == [1, 2, 4, 5, 5]
+    assert [backoff.delay_s(failures) for failures in (1, 2, 3, 4, 10**6)] == [1, 2, 4, 5, 5]
     assert [backoff.after(pause_s) for pause_s in (0, 1, 2, 4, 5)] == [1, 2, 4, 5, 5]
-    assert [backoff.pause_s(3, draw) for draw in (0, 0.5)] == [2, 3]
+    assert [backoff.delay_s(3, draw) for draw in (0, 0.5)] == [2, 3]
 
 
 @pytest.mark.parametrize("repetition", ["read", "idempotent", "deduplicated"])
 def test_a_lost_request_is_repeated_within_its_time_limit(repetition):
     port = ScriptedPort(lost, "text")
-    assert at_once(port.ask(declared(repetition)(), 5)) == "text"
+    assert at_once(port.send_request(declared(repetition)(), 5)) == "text"
     assert [timeout_s for _, timeout_s in port.sent] == [5, pytest.approx(3.95)]
 
 
@@ -91,10 +91,10 @@ def test_a_lost_request_is_repeated_within_its_time_limit(repetition):
         ("idempotent", [lost, refused], 9, False),
     ],
 )
-def test_the_last_error_says_whether_any_attempt_may_have_run(repetition, outcomes, timeout_s, is_retryable):
+def test_the_last_error_reports_whether_any_attempt_may_have_run(repetition, outcomes, timeout_s, is_retryable):
     port = ScriptedPort(*outcomes, "text")
     with pytest.raises(type(outcomes[-1]())) as raised:
-        at_once(port.ask(declared(repetition)(), timeout_s))
+        at_once(port.send_request(declared(repetition)(), timeout_s))
     assert (len(port.sent), raised.value.retryable) == (len(outcomes), is_retryable)
 
 
@@ -102,13 +102,13 @@ def test_a_client_that_is_closed_during_the_pause_sends_nothing_more():
     port = ScriptedPort(lost, "text")
     port.closes_at = 1.01
     with pytest.raises(fdn.Unreachable):
-        at_once(port.ask(declared("read")()))
+        at_once(port.send_request(declared("read")()))
 
 
 def test_a_bug_is_not_repeated():
     port = ScriptedPort(refused, KeyError, "text")
     with pytest.raises(KeyError):
-        at_once(repeat(lambda: port.send("", None), clock=port))
+        at_once(with_retries(lambda: port.send("", None), clock=port))
 
 
 def test_a_long_poll_outlasts_each_short_outage_but_no_long_one():
@@ -119,7 +119,7 @@ def test_a_long_poll_outlasts_each_short_outage_but_no_long_one():
 
 
 @pytest.mark.parametrize(("timeout_s", "waits_s"), [(0, [0]), (2.5, [1, 1, 0.5])])
-def test_a_long_poll_returns_its_last_answer_at_the_time_limit(timeout_s, waits_s):
+def test_a_long_poll_returns_its_last_reply_at_the_time_limit(timeout_s, waits_s):
     port = ScriptedPort("", "", "", "late")
     assert at_once(port.poll(port.wait, timeout_s=timeout_s, wait_s=1)) == ""
     assert port.sent == [(wait_s, None) for wait_s in waits_s]

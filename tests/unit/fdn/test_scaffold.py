@@ -7,8 +7,8 @@ import pytest
 
 import fdn
 from fdn.cli.scaffold import new_app, new_service
-from fdn.config_file import load
 from fdn.errors import BadRequest, ConfigError, Conflict
+from fdn.settings.config_file import load
 
 ROOT = Path(fdn.__file__).parents[1]
 
@@ -30,7 +30,7 @@ def python(folder: Path, *arguments: str) -> None:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["shop", "my-shop"])
-def test_what_is_made_is_sound(name: str, tmp_path: Path, mypy_options):
+def test_the_generated_project_is_sound(name: str, tmp_path: Path, mypy_options):
     package = name.replace("-", "_")
     made = new_app(name, tmp_path)
     assert {str(path) for path in made} == {

@@ -11,10 +11,10 @@ import pytest
 import fdn
 from fdn.cli import bench
 from fdn.cli.root import run as run_command
-from fdn.config_file import load
+from fdn.settings.config_file import load
 from fdn.soak.app import SoakHandlers
-from fdn.soak.figures import SoakFigures, percentile
-from fdn.soak.ledger import PromiseLedger
+from fdn.soak.availability import SoakFigures, percentile
+from fdn.soak.promise_ledger import PromiseLedger
 from fdn.soak.run import KEEP, RunPlan, SoakRun, SoakTarget, remove_names
 from fdn.soak.running_cluster import close_alerts
 from fdn.soak.settings import as_toml, split_settings
@@ -45,7 +45,7 @@ class VirtualTarget(SoakTarget):
                 await handlers.serve(client)
                 yield {"workflow": "a client serves"}
 
-    async def disturb(self, stop):
+    async def inject_faults(self, stop):
         await asyncio.sleep(3)
         await self.fault()
         return []
@@ -140,7 +140,7 @@ async def test_a_cluster_that_stays_down_ends_the_soak_with_unfinished_work(tmp_
 
 
 @virtual
-async def test_a_removal_says_whether_it_has_found_a_name(caplog):
+async def test_a_removal_reports_whether_it_has_found_a_name(caplog):
     async with Cluster(1) as cluster, cluster.client() as client:
         await client.kv.put(f"{PREFIX}/key/1", b"1")
         assert [await remove_names(client, PREFIX, RATES) for _ in range(2)] == [True, False]
@@ -198,13 +198,13 @@ def test_a_promise_needs_exactly_one_effect(tmp_path, promised, effects, faults)
     ledger.effect("event/2", 7)
     for value in effects:
         ledger.effect("event/1", value)
-    assert [it["fault"] for it in ledger.judge()["examples"]] == faults
+    assert [it["fault"] for it in ledger.check()["examples"]] == faults
 
 
 def test_overlapping_slow_requests_form_one_outage():
     figures = SoakFigures()
     for kind, began_at, ended_at in [("call", 2, 4), ("call", 5, 7), ("key", 1, 8), ("call", 9, 9.5), ("key", 10, 12)]:
-        figures.note_end(kind, began_at, ended_at, has_failed=False)
+        figures.record_end(kind, began_at, ended_at, has_failed=False)
     assert figures.summary(0)["outages"] == [
         {"at_s": 1, "duration_s": 7, "requests": {"call": 2, "key": 1}},
         {"at_s": 10, "duration_s": 2, "requests": {"key": 1}},

@@ -69,7 +69,7 @@ async def test_a_stalled_node_is_avoided_a_wedged_one_unreachable_and_both_come_
 
 
 @virtual
-async def test_whoever_serves_alone_is_asked_while_stalled_and_not_while_wedged():
+async def test_a_sole_provider_is_called_while_stalled_and_not_while_wedged():
     async with World() as world:
         first = await world.start("n1")
         second = await world.start("n2", who(), **SETTINGS)

@@ -26,7 +26,7 @@ def warns(caplog, kind, strict=False):
 @faces
 @modes
 @virtual
-async def test_a_new_loop_tells_that_it_acknowledges(is_client, strict, caplog):
+async def test_a_new_loop_warns_that_it_acknowledges(is_client, strict, caplog):
     async def first_of(events):
         async for event in events:
             return event.payload
@@ -52,7 +52,7 @@ async def test_a_new_loop_tells_that_it_acknowledges(is_client, strict, caplog):
 @pytest.mark.parametrize("path", ["node", "client", "client beside a subscriber"])
 @pytest.mark.parametrize("strict", ["", "node", "client"])
 @virtual
-async def test_one_id_on_two_subjects_is_told(path, strict, caplog):
+async def test_one_id_on_two_subjects_gives_a_warning(path, strict, caplog):
     async with Cluster(1, strict=strict == "node") as cluster:
         face = cluster[0] if path == "node" else cluster.client(strict=strict == "client")
         await face.streams.create("s", "s.>")
@@ -64,7 +64,7 @@ async def test_one_id_on_two_subjects_is_told(path, strict, caplog):
 
 
 @virtual
-async def test_a_large_dead_letter_tells_that_its_payload_will_go(caplog):
+async def test_a_large_dead_letter_warns_that_its_payload_will_go(caplog):
     async with Cluster(1) as cluster:
         await (node := cluster[0]).streams.create("s", "s.>")
         await node.subscribe("s.>", lambda payload: 1 / 0, durable="g", retries=0)
@@ -76,7 +76,7 @@ async def test_a_large_dead_letter_tells_that_its_payload_will_go(caplog):
 
 
 @virtual
-async def test_a_narrower_pattern_tells_of_the_skipped_events(caplog):
+async def test_a_narrower_pattern_warns_of_the_skipped_events(caplog):
     async with Cluster(1) as cluster:
         await (node := cluster[0]).streams.create("s", "s.>")
         await (await node.subscribe("s.>", durable="g")).close()
@@ -89,7 +89,7 @@ async def test_a_narrower_pattern_tells_of_the_skipped_events(caplog):
 
 @faces
 @virtual
-async def test_an_update_tells_that_it_ends_an_expiry(is_client, caplog):
+async def test_an_update_warns_that_it_ends_an_expiry(is_client, caplog):
     async with Cluster(1) as cluster:
         kv = (cluster.client() if is_client else cluster[0]).kv
         for key, ttl in [*(("k", it) for it in (None, "1m", math.inf, None, "1m")), *[("k" * 1024, None)] * 2]:
@@ -101,7 +101,7 @@ async def test_an_update_tells_that_it_ends_an_expiry(is_client, caplog):
 @modes
 @pytest.mark.parametrize("option", [{"rate": "1/s"}, {"concurrency": 1}, {"retries": 2}, {"slots": 1}])
 @virtual
-async def test_a_map_tells_of_the_options_that_it_ignores(option, strict, caplog):
+async def test_a_map_warns_of_the_options_that_it_ignores(option, strict, caplog):
     app, runs, refuses = fdn.App(), [], strict and "retries" not in option
 
     @app.task(timeout=5)
@@ -163,7 +163,7 @@ async def test_a_parent_that_waits_through_a_service_is_a_problem():
     ("when", "fields"), [([{"key": "a", "value": "1", "modified": 0}], {}), ([], {"prefix": True, "start": "b"})]
 )
 @virtual
-async def test_a_transaction_tells_of_a_field_that_it_ignores(is_client, strict, when, fields, caplog):
+async def test_a_transaction_warns_of_a_field_that_it_ignores(is_client, strict, when, fields, caplog):
     async with Cluster(1, strict=strict) as cluster:
         kv = (cluster.client(strict=False) if is_client else cluster[0]).kv
         await kv.txn([{"key": "a", "modified": 0}], [fdn.Put("a", "1"), fdn.Add("n"), fdn.Get("", True, "a", 1)])

@@ -19,16 +19,16 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer
 
 import fdn
-from fdn.cli.calling import items_of
-from fdn.events.patterns.files import named_sentence
+from fdn.cli.call_payloads import items_of
+from fdn.events.patterns.pattern_file import named_sentence
 from fdn.messages.encoding import encode_inline
-from fdn.messages.payloads import decode, decoder_of, encode, signature_of, wire
-from fdn.services.actors.state import LoadedState, StateCodec
+from fdn.messages.payloads import decode, decoder_of, encode, received_form, signature_of
+from fdn.services.actors.state_codec import LoadedState, StateCodec
 from fdn.services.gateway import bodies
 from fdn.services.schema.json_schema import TypeDescriber
-from fdn.services.tasks.commands.argument_lines import calls_in
-from fdn.services.tasks.decisions import granting
-from fdn.services.workflows.calls import digests_of
+from fdn.services.tasks.commands.argument_lines import read_argument_lines
+from fdn.services.tasks.decisions import task_assignment
+from fdn.services.workflows.call_identity import digests_of
 from fdn.testing import Cluster, virtual
 from fdn.values.unset_marks import without_marks
 
@@ -69,7 +69,7 @@ def warned(caplog) -> list[str]:
 def test_nested_models_keep_their_values_and_their_unset_fields(size):
     home = Home(pets={uuid.uuid4(): [Dog(x=None), Cat(name="a")]}, rows=[Update()])
     home.rows.root[0].tags.append("changed in place")
-    arrived, _ = decode(wire(encode((home, bytes(size)))), decoder_of(tuple[Home, bytes]))
+    arrived, _ = decode(received_form(encode((home, bytes(size)))), decoder_of(tuple[Home, bytes]))
     assert arrived == home
     assert arrived.model_dump(exclude_unset=True) == home.model_dump(exclude_unset=True)
 
@@ -265,7 +265,7 @@ async def test_a_validator_that_refuses_its_own_result_is_named_with_a_remedy_th
 
 @virtual
 async def test_validators_refuse_new_input_and_spare_stored_work(monkeypatch):
-    app, grant_of = fdn.App("bank"), granting.grant_of
+    app, grant_of = fdn.App("bank"), task_assignment.grant_of
 
     @app.task
     async def book(entry: tuple[Cents, Upper]) -> int:
@@ -297,7 +297,7 @@ async def test_validators_refuse_new_input_and_spare_stored_work(monkeypatch):
         def as_stored_before(record, *others):
             return grant_of(msgspec.structs.replace(record, is_unvalidated=False), *others)
 
-        monkeypatch.setattr(granting, "grant_of", as_stored_before)
+        monkeypatch.setattr(task_assignment, "grant_of", as_stored_before)
         assert await run((-1, "A"), "book") == -1
 
 
@@ -359,8 +359,8 @@ async def test_a_signal_and_an_update_that_break_a_constraint_warn(caplog):
 
 def test_the_gateway_scores_no_member_that_a_tag_excludes(monkeypatch):
     describer, rows = TypeDescriber(), [{"kind": "dog", "x": 1.0}, {}, {"x": 1}]
-    monkeypatch.delattr(bodies._Walk, "_score")
-    read = bodies.typed(rows, describer.describe(list[Cat | Dog]), describer.definitions)
+    monkeypatch.delattr(bodies._SchemaWalker, "_score")
+    read = bodies.from_json(rows, describer.describe(list[Cat | Dog]), describer.definitions)
     assert repr(read) == repr([{"kind": "dog", "x": 1}, {}, {"x": 1}])
 
 
@@ -368,15 +368,15 @@ def test_the_gateway_scores_no_member_that_a_tag_excludes(monkeypatch):
 def test_the_gateway_lets_no_other_member_take_a_number_that_breaks_its_bound(other):
     describer = TypeDescriber()
     schema = describer.describe(pydantic.create_model("Api", it=(Annotated[int, Field(multiple_of=5)] | other, ...)))
-    assert bodies.typed({"it": 5}, schema, describer.definitions) == {"it": 5}
+    assert bodies.from_json({"it": 5}, schema, describer.definitions) == {"it": 5}
     with pytest.raises(fdn.BadRequest, match=r"constraint - at `\$.it`"):
-        bodies.typed({"it": 1}, schema, describer.definitions)
+        bodies.from_json({"it": 1}, schema, describer.definitions)
 
 
 def test_the_gateway_notices_a_lost_number_and_a_secret():
     found, describer = [], TypeDescriber()
     for number in (None, math.inf):
-        assert bodies.write_answer({"a": [number]}, lambda *it: found.append(it[1]), str(number)) == b'{"a":[null]}'
+        assert bodies.write_reply({"a": [number]}, lambda *it: found.append(it[1]), str(number)) == b'{"a":[null]}'
     assert found == ["inf"]
     login = pydantic.create_model("Login", word=(pydantic.SecretStr, ...))
     schemas = [describer.describe(list[it], is_result=True) for it in (login, Update)]
@@ -418,7 +418,10 @@ def test_tags_keep_their_values(tags):
 def test_ordinary_files_are_read_as_meant(tmp_path):
     (tmp_path / "items").write_bytes(b"1\r2\r\n\n3")
     assert [*items_of(str(tmp_path / "items"))] == [1, 2, 3]
-    assert [*calls_in(io.BytesIO(b"```json\n# users\n#ff0000\n[1]\n```"), "list", False, print)] == [["#ff0000"], [1]]
+    assert [*read_argument_lines(io.BytesIO(b"```json\n# users\n#ff0000\n[1]\n```"), "list", False, print)] == [
+        ["#ff0000"],
+        [1],
+    ]
     assert named_sentence("rule", {"when": "", "severity": "CRITICAL"}).severity == "critical"
 
 

@@ -11,19 +11,19 @@ import pytest
 
 import fdn
 from fdn.cli.arguments import fields_of, is_field
-from fdn.cli.gathered import clock
+from fdn.cli.cluster_queries import format_clock
 from fdn.cli.root import run
-from fdn.config_file import load
-from fdn.coordination.key_value.rows import ttl_seconds
-from fdn.events.patterns.files import NamedSentence
+from fdn.coordination.key_value.kv_validation import ttl_seconds
 from fdn.events.patterns.grammar import parse_pattern
+from fdn.events.patterns.pattern_file import NamedSentence
 from fdn.services.alerts.rules import MetricRule, load_rules
 from fdn.services.alerts.settings import AlertSettings
-from fdn.services.config.layers import local_layers, tops
+from fdn.services.config.layers import effective_values, local_layers
 from fdn.services.config.schema import ConfigSchema
 from fdn.settings import value_of
+from fdn.settings.config_file import load
 from fdn.testing import Cluster, virtual
-from fdn.values.moments import read_moment
+from fdn.values.time_parsing import read_moment
 
 DAY, MIB = 86_400, 2**20
 NOW = datetime.datetime(2026, 12, 25, 20, 0).timestamp()
@@ -61,7 +61,7 @@ def rule(text):
 def live(**variables):
     schema = ConfigSchema(Archive)
     env = {f"FDN_CONFIG__ARCHIVE__{name.upper()}": text for name, text in variables.items()}
-    return schema.build(tops(local_layers(schema, [], env)))
+    return schema.build(effective_values(local_layers(schema, [], env)))
 
 
 def flag(*words):
@@ -245,7 +245,7 @@ def test_moments_that_are_not_text(value, moment):
 @pytest.mark.parametrize("age_s", [0.0004, 3 * DAY])
 def test_a_period_from_a_printed_time_to_itself_includes_the_record(age_s):
     now = time.time()
-    printed = clock(now - age_s)
+    printed = format_clock(now - age_s)
     assert read_moment("since", printed, now) - 1e-6 <= now - age_s <= read_moment("until", printed, now) + 1e-6
 
 
@@ -305,7 +305,7 @@ def test_a_field_that_no_event_has_is_reported(caplog):
     assert ["amuont" in record.message for record in caplog.records] == [True]
 
 
-def test_months_are_refused_before_a_node_is_asked(capsys):
+def test_months_are_refused_before_any_request_is_sent(capsys):
     assert run(["stream", "update", "o", "--max-age", "6M", "--join", "memory://nowhere"]) == 2
     assert "180d" in capsys.readouterr().err
 

@@ -24,7 +24,7 @@ def record(row, sent, received, at=0, tag="t"):
         ([("group", "", "store-1")], 1),
     ],
 )
-def test_wrong_answers(records, wrong):
+def test_wrong_replies_are_detected(records, wrong):
     assert len(wrong_answers([record(*it) for it in records])) == wrong
 
 

@@ -123,4 +123,4 @@ async def test_releases_that_are_due_faster_than_they_finish_form_no_backlog(tmp
     await traffic.run(stop)
     assert client.step > 590
     assert not traffic.figures.failed
-    assert not LEDGER.judge()["unfinished"]
+    assert not LEDGER.check()["unfinished"]

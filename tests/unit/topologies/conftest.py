@@ -11,16 +11,16 @@ import pytest
 
 from fdn.topologies import records, swim
 from fdn.topologies.full_mesh import FullMesh
-from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Connect, DropLink
-from fdn.topologies.records import PeerGone, PeerUp, Publish, RecordChanged, RecordReceived, Records, RecordSend
+from fdn.topologies.partition_healer import HealerSettings, PartitionHealer, SeedReplied
+from fdn.topologies.records import PeerGone, PeerUp, PublishRecord, RecordChanged, RecordReceived, Records, RecordSend
 from fdn.topologies.swim import (
-    Evidence,
     EvidenceKind,
+    LinkEvidence,
     MemberChanged,
     MemberClaim,
-    Met,
+    PeerMet,
     Received,
     Send,
     Status,
@@ -52,7 +52,7 @@ class Node:
         self.endpoint = claim.endpoints["coordination"]
         self.swim = Swim(claim, cluster.settings, rng)
         self.mesh = FullMesh()
-        self.healer = Healer(self.id, seeds, "coordination", HealerSettings(), rng)
+        self.healer = PartitionHealer(self.id, seeds, "coordination", HealerSettings(), rng)
         self.records = Records(self.id, claim.incarnation[0], records.RecordsSettings(), rng)
         self.links: dict[NodeId, Link] = {}
         self.asides: dict[NodeId, list[bytes]] = {}  # for peers that are no neighbours, until a dial has succeeded
@@ -116,14 +116,14 @@ class Node:
     def send(self, peer: NodeId, data: bytes) -> None:
         link = self.links.get(peer)
         if link is None:
-            self.send_aside(peer, data)
+            self.send_to_claimed(peer, data)
             return
         if not link.open:
             link.pending = [*link.pending[-63:], data]
             return
         self.cluster.carry(self, peer, data)
 
-    def send_aside(self, peer: NodeId, data: bytes) -> None:
+    def send_to_claimed(self, peer: NodeId, data: bytes) -> None:
         """To one that is no neighbour, over a connection made for it."""
         claim = self.swim.members().get(peer)
         if claim is None or peer in self.asides:
@@ -180,7 +180,7 @@ class Cluster:
         claim = MemberClaim(node_id, (generation, 0), Status.ALIVE, name=name, endpoints=endpoints, by=node_id)
         node = Node(self, claim, seeds, random.Random(self.rng.getrandbits(64)))
         self.nodes[node_id] = self.listening[endpoint] = node
-        node.feed_records(Publish(f"offers of {name} in its life {generation}".encode()))
+        node.feed_records(PublishRecord(f"offers of {name} in its life {generation}".encode()))
         self.schedule_tick(node)
         return node
 
@@ -306,12 +306,12 @@ class Cluster:
         def hello() -> None:
             if target is not node:
                 target.sessions.add(node.id)
-                target.feed_swim(Met(node.swim.me))
+                target.feed_swim(PeerMet(node.swim.me))
 
             def welcome() -> None:
-                node.healer.handle(SeedAnswered(endpoint, target.id), self.now)
+                node.healer.handle(SeedReplied(endpoint, target.id), self.now)
                 if target is not node:
-                    node.feed_swim(Met(target.swim.me))
+                    node.feed_swim(PeerMet(target.swim.me))
                 then()
 
             self.at(self.latency(), lambda: node.deliver(welcome))
@@ -335,7 +335,7 @@ class Cluster:
         def hello() -> None:
             assert target is not None
             target.sessions.add(node.id)
-            target.feed_swim(Met(node.swim.me))
+            target.feed_swim(PeerMet(node.swim.me))
             self.at(self.latency(), lambda: node.deliver(lambda: welcome(target.swim.me)))
 
         def welcome(claim: MemberClaim) -> None:
@@ -343,7 +343,7 @@ class Cluster:
                 return
             link.open = True
             link.attempts = 0
-            node.feed_swim(Met(claim))
+            node.feed_swim(PeerMet(claim))
             pending, link.pending = link.pending, []
             for data in pending:
                 self.carry(node, peer, data)
@@ -364,7 +364,7 @@ class Cluster:
         link.pending = []
         pause = self.rng.uniform(0.5, 1.0) * min(REDIAL_S[1], REDIAL_S[0] * 2.0 ** min(link.attempts, 16))
         self.at(pause, lambda: node.deliver(lambda: self.dial(node, peer, link)))
-        node.deliver(lambda: node.feed_swim(Evidence(peer, EvidenceKind(kind))))
+        node.deliver(lambda: node.feed_swim(LinkEvidence(peer, EvidenceKind(kind))))
 
 
 @pytest.fixture

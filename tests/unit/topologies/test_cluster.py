@@ -2,7 +2,7 @@
 
 import pytest
 
-from fdn.topologies.records import Publish
+from fdn.topologies.records import PublishRecord
 from fdn.topologies.swim import LeaveCluster, Status
 
 SEEDS = range(5)
@@ -147,7 +147,7 @@ def test_a_seed_restarted_alone_is_found_by_the_others(make_cluster):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_who_left_never_comes_back(make_cluster, seed):
+def test_a_member_that_left_never_returns(make_cluster, seed):
     cluster = make_cluster(5, seed)
     cluster.converge()
     leaver = cluster.nodes["n1"]
@@ -165,7 +165,7 @@ def test_a_publication_reaches_all_even_where_messages_are_lost(make_cluster):
     cluster = make_cluster(5, 3, loss=0.3)
     cluster.run(10.0)
     for node in cluster.nodes.values():
-        node.feed_records(Publish(f"news of {node.id}".encode()))
+        node.feed_records(PublishRecord(f"news of {node.id}".encode()))
     wanted = {node_id: f"news of {node_id}".encode() for node_id in cluster.nodes}
 
     def known() -> bool:

@@ -27,13 +27,13 @@ def test_a_suspect_keeps_its_link(mesh, claim_about):
 
 
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
-def test_who_is_gone_loses_its_link_and_gets_it_back_with_a_new_life(mesh, claim_about, status):
+def test_a_gone_member_loses_its_link_and_regains_it_with_a_new_incarnation(mesh, claim_about, status):
     gone, back = claim_about("n1", status=status), claim_about("n1", (2, 0))
     assert [type(effect) for effect in mesh.handle(changed(claim_about("n1"), gone), 0.0)] == [DropLink]
     assert mesh.handle(changed(gone, back), 0.0) == [Connect(back.subject, back.endpoints)]
 
 
-def test_who_moved_is_dialled_at_the_new_address(mesh, claim_about):
+def test_a_moved_member_is_dialled_at_the_new_address(mesh, claim_about):
     moved = msgspec.structs.replace(claim_about("n1", (2, 0)), endpoints={"gossip": "tcp://elsewhere:1"})
     assert mesh.handle(changed(claim_about("n1"), moved), 0.0) == [
         DropLink(moved.subject, "it moved"),

@@ -3,8 +3,8 @@ import random
 
 import pytest
 
-from fdn.topologies.healer import Dial, Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
 from fdn.topologies.identity import NodeId
+from fdn.topologies.partition_healer import Dial, HealerSettings, PartitionHealer, SeedReplied, SeedsAdded, SeedsFound
 from fdn.topologies.swim import MemberChanged, Status, Tick
 
 ME = NodeId("me")
@@ -12,7 +12,7 @@ SEED = "tcp://seed:7400"
 
 
 def make(*seeds, **settings):
-    return Healer(ME, seeds, "coordination", HealerSettings(**settings), random.Random(1))
+    return PartitionHealer(ME, seeds, "coordination", HealerSettings(**settings), random.Random(1))
 
 
 def changed(after, before=None):
@@ -45,9 +45,9 @@ def test_a_seed_is_left_alone_while_a_live_member_listens_there(claim_about):
     assert healer.handle(Tick(), 10.0) == []
 
 
-def test_a_seed_known_by_another_name_is_left_alone_once_it_said_who_it_is(claim_about):
+def test_a_seed_known_by_another_name_is_left_alone_once_it_has_identified_itself(claim_about):
     healer = make(SEED)
-    healer.handle(SeedAnswered(SEED, NodeId("n1")), 0.0)
+    healer.handle(SeedReplied(SEED, NodeId("n1")), 0.0)
     assert healer.next_deadline() is not None  # it answered, but is not known as alive
     healer.handle(changed(claim_about("n1")), 0.0)
     assert healer.next_deadline() is None
@@ -57,7 +57,7 @@ def test_a_seed_known_by_another_name_is_left_alone_once_it_said_who_it_is(claim
 
 def test_a_seed_that_is_ourselves_is_never_dialled_again():
     healer = make(SEED)
-    healer.handle(SeedAnswered(SEED, ME), 0.0)
+    healer.handle(SeedReplied(SEED, ME), 0.0)
     assert healer.next_deadline() is None
 
 
@@ -66,14 +66,14 @@ def test_seeds_may_be_added_and_are_dialled_at_once(claim_about):
     healer.handle(changed(claim_about("n1")), 0.0)
     healer.handle(SeedsAdded((SEED,)), 5.0)
     assert rounds(healer, 1, 5.0) == [(5.0, [Dial(SEED, None, "it is a seed")])]
-    healer.handle(SeedAnswered(SEED, NodeId("n1")), 5.0)
+    healer.handle(SeedReplied(SEED, NodeId("n1")), 5.0)
     healer.handle(SeedsAdded((SEED,)), 6.0)  # again: still known to be n1
     assert healer.next_deadline() is None
 
 
-def test_an_answer_from_what_is_no_seed_means_nothing():
+def test_a_reply_from_a_non_seed_is_ignored():
     healer = make()
-    healer.handle(SeedAnswered("tcp://stranger:1", NodeId("n1")), 0.0)
+    healer.handle(SeedReplied("tcp://stranger:1", NodeId("n1")), 0.0)
     assert healer.next_deadline() is None
 
 
@@ -87,7 +87,7 @@ def test_the_dead_are_dialled_every_one_to_two_seconds(claim_about):
 
 
 @pytest.mark.parametrize("status", [Status.LEFT, Status.ALIVE, Status.SUSPECT])
-def test_nobody_else_is_dialled(claim_about, status):
+def test_members_in_other_states_are_not_dialled(claim_about, status):
     healer = make()
     healer.handle(changed(claim_about("n1", status=status)), 0.0)
     assert healer.next_deadline() is None
@@ -101,7 +101,7 @@ def test_the_forgotten_are_not_dialled(claim_about):
     assert healer.next_deadline() is None
 
 
-def test_nobody_is_looked_for_where_a_living_one_listens_now(claim_about):
+def test_no_lost_member_is_sought_at_the_address_of_a_live_member(claim_about):
     healer = make()
     healer.handle(changed(claim_about("n1", status=Status.DEAD)), 0.0)
     successor = MemberChanged(NodeId("n1b"), None, claim_about("n1"), 0.0)  # another id at the same address
@@ -122,7 +122,7 @@ def test_a_few_a_round_and_everybody_in_turn(claim_about):
 def test_where_many_live_each_dials_less_and_not_the_same_first(claim_about):
     dialled = []
     for seed in range(63):
-        healer = Healer(ME, (), "coordination", HealerSettings(), random.Random(seed))
+        healer = PartitionHealer(ME, (), "coordination", HealerSettings(), random.Random(seed))
         for index in range(62):
             healer.handle(changed(claim_about(f"n{index}")), 0.0)
         for index in range(100, 120):
@@ -172,7 +172,7 @@ def test_a_found_seed_that_is_added_is_one_for_good():
 def test_finding_the_same_again_changes_nothing(claim_about):
     healer = make()
     healer.handle(SeedsFound((SEED,)), 0.0)
-    healer.handle(SeedAnswered(SEED, NodeId("n1")), 0.0)
+    healer.handle(SeedReplied(SEED, NodeId("n1")), 0.0)
     healer.handle(changed(claim_about("n1")), 0.0)
     healer.handle(SeedsFound((SEED,)), 9.0)
     assert healer.next_deadline() is None

@@ -6,7 +6,7 @@ N1 = NodeId("n1")
 HERE, THERE = {"gossip": "tcp://h:1"}, {"gossip": "tcp://h:2"}
 
 
-def test_a_link_is_asked_for_once_and_given_up_once():
+def test_a_link_is_requested_once_and_given_up_once():
     links = HeldLinks()
     assert links.hold(N1, HERE) == [Connect(N1, HERE)]
     assert links.hold(N1, HERE) == []
@@ -15,7 +15,7 @@ def test_a_link_is_asked_for_once_and_given_up_once():
     assert links.release(N1, "enough") == []
 
 
-def test_who_moved_is_dialled_at_the_new_address_and_is_not_up_yet():
+def test_a_moved_peer_is_dialled_at_the_new_address_and_is_not_up_yet():
     links = HeldLinks()
     links.hold(N1, HERE)
     links.mark(N1, is_up=True)

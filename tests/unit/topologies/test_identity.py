@@ -1,7 +1,7 @@
 from fdn.topologies.identity import Incarnation, NodeId
 
 
-def test_a_restart_outranks_any_counter_of_the_life_before():
+def test_a_restart_outranks_any_counter_of_the_previous_incarnation():
     before: Incarnation = (1, 99)
     after: Incarnation = (2, 0)
     assert after > before

@@ -14,7 +14,7 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import LinkDown, LinkUp, Overlay, OverlayMessage, OverlayReceived, OverlaySend
 from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, Status, Tick
-from fdn.topologies.switching import Shape, Switcher, SwitchingSettings
+from fdn.topologies.switching import OverlaySwitcher, Shape, SwitchingSettings
 from tools.sim.graphs import components
 from tools.sim.overlay_network import OverlayNetwork, claim_of, is_server, pin
 
@@ -44,7 +44,9 @@ def client_server(me: Peer, rng: random.Random) -> Overlay:
 
 def switching(me: Peer, rng: random.Random) -> Overlay:
     """One that could be changed."""
-    switcher = Switcher(me.node, Shape.HYPARVIEW, lambda shape: hyparview(me, rng), SwitchingSettings(), joins=True)
+    switcher = OverlaySwitcher(
+        me.node, Shape.HYPARVIEW, lambda shape: hyparview(me, rng), SwitchingSettings(), joins=True
+    )
     return cast("Overlay", switcher)
 
 
@@ -96,7 +98,7 @@ def test_links_are_held_to_neighbours_and_to_nobody_else(network: OverlayNetwork
 
 @pytest.mark.parametrize("share", [0.3, 0.6])
 @pytest.mark.long(keep_one_in=7)
-def test_who_survives_is_connected_again(network: OverlayNetwork, make: Make, share: float):
+def test_survivors_are_connected_again(network: OverlayNetwork, make: Make, share: float):
     nodes = members(network, 40, 0.0)
     dead = network.rng.sample(nodes, int(share * 40))
     network.kill(dead, notice=True)
@@ -111,7 +113,7 @@ def test_who_survives_is_connected_again(network: OverlayNetwork, make: Make, sh
 
 
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
-def test_who_is_gone_is_no_neighbour_from_that_moment(network: OverlayNetwork, status: Status):
+def test_a_gone_member_stops_being_a_neighbour_at_once(network: OverlayNetwork, status: Status):
     nodes = members(network, 10, 0.0)
     network.kill([nodes[3]])
     network.bury([nodes[3]], status)
@@ -119,7 +121,7 @@ def test_who_is_gone_is_no_neighbour_from_that_moment(network: OverlayNetwork, s
     assert all(nodes[3] not in host.links for host in network.living())
 
 
-def test_who_comes_back_elsewhere_is_one_neighbour_not_two(network: OverlayNetwork):
+def test_a_member_that_returns_elsewhere_is_one_neighbour_not_two(network: OverlayNetwork):
     nodes = members(network, 10, 0.0)
     network.kill([nodes[3]], notice=True)
     network.run(1.0)
@@ -130,7 +132,7 @@ def test_who_comes_back_elsewhere_is_one_neighbour_not_two(network: OverlayNetwo
     assert network.asymmetric() == []
 
 
-def test_a_restart_that_nobody_noticed_is_noticed_when_membership_tells(network: OverlayNetwork):
+def test_an_unnoticed_restart_is_noticed_when_membership_reports_it(network: OverlayNetwork):
     nodes = members(network, 10, 0.0)
     network.kill([nodes[3]])
     others = network.living()
@@ -143,7 +145,7 @@ def test_a_restart_that_nobody_noticed_is_noticed_when_membership_tells(network:
 
 
 @pytest.mark.long(keep_one_in=4)
-def test_pinned_peers_have_direct_links_beside_those_that_the_overlay_chose(network: OverlayNetwork, make: Make):
+def test_pinned_peers_have_direct_links_beside_the_links_that_the_overlay_chose(network: OverlayNetwork, make: Make):
     nodes = members(network, 30, 0.0)
     pinned = nodes[:8]
     pin(network, pinned)
@@ -162,7 +164,7 @@ def test_pinned_peers_have_direct_links_beside_those_that_the_overlay_chose(netw
     assert all(pinned[0] in network.hosts[node].overlay.neighbours() for node in pinned[1:])
 
 
-def test_news_of_strangers_and_messages_of_other_overlays_change_nothing(make: Make):
+def test_updates_about_non_members_and_messages_of_other_overlays_change_nothing(make: Make):
     overlay = make(Peer(NodeId("me")), random.Random(1))
     for input in (LinkUp(NodeId("x")), LinkDown(NodeId("x")), OverlayReceived(NodeId("x"), Foreign()), Tick()):
         assert list(overlay.handle(input, 0.0)) == []
@@ -170,7 +172,7 @@ def test_news_of_strangers_and_messages_of_other_overlays_change_nothing(make: M
     assert overlay.next_deadline() is None
 
 
-def test_what_is_due_is_done_by_one_tick(network: OverlayNetwork):
+def test_one_tick_does_all_due_work(network: OverlayNetwork):
     members(network, 20, 0.0)
     for host in network.living():
         due = host.overlay.next_deadline()
@@ -191,7 +193,7 @@ def test_a_seed_replays_a_run_exactly(make: Make):
     assert run() == run()
 
 
-def test_effects_are_those_that_the_protocol_names(make: Make):
+def test_only_effects_named_by_the_protocol_are_emitted(make: Make):
     overlay = make(Peer(NodeId("n0")), random.Random(1))
     joined = MemberChanged(NodeId("n4"), None, claim_of("n4"), 0.0)
     effects = [*overlay.handle(joined, 0.0), *overlay.handle(LinkUp(NodeId("n4")), 0.0)]

@@ -9,12 +9,11 @@ from fdn.topologies.anti_entropy.messages import Compare, Entries, Listing, Vers
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import (
-    Broadcasts,
     PeerAlive,
     PeerDown,
     PeerGone,
     PeerUp,
-    Publish,
+    PublishRecord,
     Record,
     RecordChanged,
     RecordPublished,
@@ -22,6 +21,7 @@ from fdn.topologies.records import (
     Records,
     RecordSend,
     RecordsSettings,
+    SetBroadcastMode,
     decode,
     encode,
 )
@@ -66,37 +66,37 @@ def test_a_publication_is_pushed_to_all_peers():
     node.handle(PeerUp(B), 0.0)
     node.handle(PeerUp(C), 0.0)
     message = push(Record(A, (1, 1), b"x"))
-    assert node.handle(Publish(b"x"), 0.0) == [RecordSend(B, message), RecordSend(C, message)]
+    assert node.handle(PublishRecord(b"x"), 0.0) == [RecordSend(B, message), RecordSend(C, message)]
 
 
 def test_a_publication_is_broadcast_where_there_are_few_links():
     node = make()
     node.handle(PeerUp(B), 0.0)
-    assert node.handle(Broadcasts(True), 0.0) == []
-    assert node.handle(Publish(b"x"), 0.0) == [RecordPublished(push(Record(A, (1, 1), b"x")))]
-    node.handle(Broadcasts(False), 0.0)
-    assert node.handle(Publish(b"y"), 0.0) == [RecordSend(B, push(Record(A, (1, 2), b"y")))]
+    assert node.handle(SetBroadcastMode(True), 0.0) == []
+    assert node.handle(PublishRecord(b"x"), 0.0) == [RecordPublished(push(Record(A, (1, 1), b"x")))]
+    node.handle(SetBroadcastMode(False), 0.0)
+    assert node.handle(PublishRecord(b"y"), 0.0) == [RecordSend(B, push(Record(A, (1, 2), b"y")))]
 
 
-def test_one_that_is_no_neighbour_any_more_is_told_nothing_and_believed():
+def test_a_former_neighbour_is_sent_nothing_and_its_records_are_accepted():
     node = make()
     node.handle(PeerUp(B), 0.0)
     node.handle(PeerDown(B), 0.0)
     assert node.next_deadline() is None
-    assert node.handle(Publish(b"x"), 0.0) == []
+    assert node.handle(PublishRecord(b"x"), 0.0) == []
     assert node.handle(RecordReceived(B, push(Record(B, (1, 1), b"b"))), 0.0) == [RecordChanged(B, (1, 1), b"b")]
 
 
 def test_the_same_again_is_no_publication():
     node = make()
     node.handle(PeerUp(B), 0.0)
-    node.handle(Publish(b"x"), 0.0)
-    assert node.handle(Publish(b"x"), 0.0) == []
+    node.handle(PublishRecord(b"x"), 0.0)
+    assert node.handle(PublishRecord(b"x"), 0.0) == []
 
 
 def test_an_own_record_too_long_is_the_callers_mistake():
     with pytest.raises(ValueError, match="record_bytes_max=4"):
-        make(record_bytes_max=4).handle(Publish(b"12345"), 0.0)
+        make(record_bytes_max=4).handle(PublishRecord(b"12345"), 0.0)
 
 
 def test_newest_wins_whatever_the_order():
@@ -112,14 +112,14 @@ def test_a_link_that_opens_begins_with_a_comparison():
     node = make()
     (compared,) = node.handle(PeerUp(B), 0.0)
     assert compared == RecordSend(B, Compare((("", NOTHING),)))
-    node.handle(Publish(b"x"), 0.0)
+    node.handle(PublishRecord(b"x"), 0.0)
     (compared,) = node.handle(PeerUp(C), 0.0)
     assert compared != RecordSend(C, Compare((("", NOTHING),)))
 
 
-def test_what_differs_is_given_third_party_records_included():
+def test_differing_records_are_sent_including_third_party_records():
     node = make()
-    node.handle(Publish(b"mine"), 0.0)
+    node.handle(PublishRecord(b"mine"), 0.0)
     node.handle(RecordReceived(C, push(Record(C, (1, 5), b"third party"))), 0.0)
     effects = node.handle(RecordReceived(B, Listing((("", ()),))), 0.0)
     (given,) = [effect.message for effect in effects]
@@ -129,7 +129,7 @@ def test_what_differs_is_given_third_party_records_included():
 def test_all_end_up_with_all_records_through_one_in_the_middle():
     nodes = [make(NodeId(name)) for name in "abcdefg"]
     for node in nodes:
-        node.handle(Publish(node._me.encode()), 0.0)
+        node.handle(PublishRecord(node._me.encode()), 0.0)
     middle = nodes[0]
     for other in nodes[1:]:
         settle(middle, other)
@@ -137,7 +137,7 @@ def test_all_end_up_with_all_records_through_one_in_the_middle():
     assert payloads(nodes[1], "abcdefg") == {NodeId(name): name.encode() for name in "abcdefg"}
 
 
-def test_equal_ones_say_so_in_a_few_bytes_however_many_there_are():
+def test_equal_record_sets_agree_in_a_few_bytes_whatever_their_size():
     nodes = [make(A), make(B)]
     for node in nodes:
         for number in range(1000):
@@ -146,7 +146,7 @@ def test_equal_ones_say_so_in_a_few_bytes_however_many_there_are():
     assert len(encode(nodes[0].handle(PeerUp(B), 0.0)[0].message)) < 40
 
 
-def test_who_is_gone_takes_its_record_along():
+def test_a_gone_members_record_is_removed():
     node = make()
     node.handle(RecordReceived(B, push(Record(B, (1, 1), b"x"))), 0.0)
     assert node.handle(PeerGone(B), 0.0) == [RecordChanged(B, (1, 1), None)]
@@ -155,7 +155,7 @@ def test_who_is_gone_takes_its_record_along():
     assert node.stats().total_bytes == 0
 
 
-def test_a_record_of_one_that_is_gone_is_neither_taken_nor_asked_for():
+def test_a_gone_members_record_is_neither_accepted_nor_requested():
     node = make()
     node.handle(PeerGone(B), 0.0)
     assert node.handle(RecordReceived(C, push(Record(B, (1, 1), b"x"))), 0.0) == []
@@ -163,9 +163,9 @@ def test_a_record_of_one_that_is_gone_is_neither_taken_nor_asked_for():
     assert node.stats().ignored == 2
 
 
-def test_who_comes_back_brings_its_record_back():
+def test_a_returning_member_brings_its_record_back():
     ours, theirs = make(A), make(B)
-    theirs.handle(Publish(b"x"), 0.0)
+    theirs.handle(PublishRecord(b"x"), 0.0)
     settle(ours, theirs)
     ours.handle(PeerGone(B), 0.0)
     settle(ours, theirs)
@@ -174,7 +174,7 @@ def test_who_comes_back_brings_its_record_back():
     assert record.payload == b"x"
 
 
-def test_who_was_held_dead_and_lives_has_its_record_at_once():
+def test_a_member_wrongly_declared_dead_has_its_record_back_at_once():
     node = make()
     node.handle(RecordReceived(B, push(Record(B, (1, 1), b"x"))), 0.0)
     node.handle(PeerGone(B), 0.0)
@@ -185,7 +185,7 @@ def test_who_was_held_dead_and_lives_has_its_record_at_once():
     assert node.handle(PeerAlive(B), 0.0) == []
 
 
-def test_what_it_said_before_it_was_started_again_means_nothing():
+def test_a_record_from_before_a_restart_is_ignored():
     node = make()
     node.handle(RecordReceived(B, push(Record(B, (1, 1), b"x"))), 0.0)
     node.handle(PeerGone(B), 0.0)
@@ -193,22 +193,22 @@ def test_what_it_said_before_it_was_started_again_means_nothing():
     assert node.get(B) is None
 
 
-def test_what_is_laid_aside_is_bounded():
+def test_records_set_aside_are_bounded():
     node = make(total_bytes_max=10)
     for peer in (B, C):
         node.handle(RecordReceived(peer, push(Record(peer, (1, 1), b"x" * 8))), 0.0)
         node.handle(PeerGone(peer), 0.0)
-    assert node._aside_bytes == 9
+    assert node._hidden_bytes == 9
     assert node.handle(RecordReceived(B, push(Record(B, (1, 1), b"x"))), 0.0) == []  # it is gone all the same
     assert node.handle(PeerAlive(B), 0.0) == []
     assert node.handle(PeerAlive(C), 0.0) == [RecordChanged(C, (1, 1), b"x" * 8)]
-    assert node._aside_bytes == 0
+    assert node._hidden_bytes == 0
 
 
 @pytest.mark.parametrize("bound", [{"records_max": 3}, {"total_bytes_max": 300}])
-def test_records_of_nobody_make_room_for_those_of_members(bound):
+def test_records_of_unknown_nodes_are_evicted_for_records_of_members(bound):
     node = make(**bound)
-    node.handle(Publish(b"ours"), 0.0)
+    node.handle(PublishRecord(b"ours"), 0.0)
     lies = [Record(NodeId(f"nobody-{number}"), (1, 1), b"x" * 100) for number in range(9)]
     node.handle(RecordReceived(C, push(*lies)), 0.0)
     assert node.handle(RecordReceived(C, push(Record(B, (1, 1), b"b" * 99))), 0.0) == []  # nobody yet
@@ -221,7 +221,7 @@ def test_records_of_nobody_make_room_for_those_of_members(bound):
 def test_a_later_record_of_ours_than_we_know_is_outdone():
     node = make()
     node.handle(PeerUp(B), 0.0)
-    node.handle(Publish(b"now"), 0.0)
+    node.handle(PublishRecord(b"now"), 0.0)
     effects = node.handle(RecordReceived(B, push(Record(A, (3, 7), b"from a lost disk"))), 0.0)
     assert effects == [RecordSend(B, push(Record(A, (3, 8), b"now")))]
     assert node.handle(RecordReceived(B, push(Record(A, (3, 8), b"now"))), 0.0) == []
@@ -230,14 +230,14 @@ def test_a_later_record_of_ours_than_we_know_is_outdone():
 def test_another_record_of_our_version_is_outdone():
     node = make()
     node.handle(PeerUp(B), 0.0)
-    node.handle(Publish(b"now"), 0.0)
+    node.handle(PublishRecord(b"now"), 0.0)
     effects = node.handle(RecordReceived(B, push(Record(A, (1, 1), b"forged"))), 0.0)
     assert effects == [RecordSend(B, push(Record(A, (1, 2), b"now")))]
 
 
-def test_nobody_is_taken_to_where_no_lie_can_be_outdone():
+def test_a_record_with_an_irrefutably_high_version_is_ignored():
     owner, reader, liar = make(), make(B), NodeId("liar")
-    owner.handle(Publish(b"true"), 0.0)
+    owner.handle(PublishRecord(b"true"), 0.0)
     settle(owner, reader)
     for version in ((1, 2**53 - 1), (2**53 - 1, 2**53 - 1)):
         lie = push(Record(A, version, b"a lie"))
@@ -252,14 +252,14 @@ def test_the_owners_word_counts_against_a_lie_that_came_first():
     owner, reader = make(), make(B)
     reader.handle(RecordReceived(C, push(Record(A, (1, 2**40), b"a lie"))), 0.0)
     assert payloads(reader, "a") == {A: b"a lie"}
-    owner.handle(Publish(b"true"), 0.0)
+    owner.handle(PublishRecord(b"true"), 0.0)
     settle(owner, reader)
     assert payloads(reader, "a") == {A: b"true"}
 
 
-def test_who_has_a_link_is_told_what_others_say_of_it():
+def test_a_linked_owner_is_sent_third_party_versions_of_its_record():
     owner, reader, liar = make(), make(B), NodeId("liar")
-    owner.handle(Publish(b"true"), 0.0)
+    owner.handle(PublishRecord(b"true"), 0.0)
     settle(owner, reader)
     lie = push(Record(A, (1, 9), b"a lie"))
     assert reader.handle(RecordReceived(liar, lie), 0.0) == [RecordSend(A, lie), RecordChanged(A, (1, 9), b"a lie")]
@@ -271,7 +271,7 @@ def test_who_has_a_link_is_told_what_others_say_of_it():
 def test_many_lies_in_one_message_are_one():
     owner = make()
     owner.handle(PeerUp(B), 0.0)
-    owner.handle(Publish(b"true"), 0.0)
+    owner.handle(PublishRecord(b"true"), 0.0)
     lies = push(*(Record(A, (1, number), b"a lie") for number in range(1, 1000)))
     assert owner.handle(RecordReceived(C, lies), 0.0) == [RecordSend(B, push(Record(A, (1, 1000), b"true")))]
 
@@ -279,7 +279,7 @@ def test_many_lies_in_one_message_are_one():
 def test_before_the_first_publication_it_only_learns_how_high_to_go():
     node = make()
     node.handle(RecordReceived(B, push(Record(A, (3, 7), b"from a lost disk"))), 0.0)
-    node.handle(Publish(b"now"), 0.0)
+    node.handle(PublishRecord(b"now"), 0.0)
     own = node.get(A)
     assert own is not None
     assert own.version == (3, 8)
@@ -316,7 +316,7 @@ def test_all_payloads_together_are_bounded():
     assert node.stats().total_bytes == 9  # its owner's name included
 
 
-def test_the_memory_of_those_gone_is_bounded():
+def test_the_memory_of_gone_members_is_bounded():
     node = make(records_max=3)
     for index in range(10):
         node.handle(PeerGone(NodeId(f"n{index}")), 0.0)
@@ -338,14 +338,14 @@ def test_a_random_peer_is_compared_with_from_time_to_time():
 
 def test_where_links_are_few_any_living_member_may_be_compared_with():
     node = make()
-    node.handle(Broadcasts(True), 0.0)
+    node.handle(SetBroadcastMode(True), 0.0)
     node.handle(PeerUp(B), 0.0)
     node.handle(PeerAlive(C), 0.0)
     asked = {effect.peer for now in range(10, 200, 10) for effect in node.handle(Tick(), float(now))}
     assert asked == {B, C}
 
 
-def test_who_lives_after_all_is_listened_to_without_a_link():
+def test_records_of_a_member_that_proves_alive_are_accepted_without_a_link():
     node = make()
     node.handle(PeerGone(C), 0.0)
     record = Record(C, (1, 1), b"x")
@@ -390,7 +390,7 @@ def test_a_pace_of_zero_is_refused():
 
 def test_with_few_links_only_every_sixth_round_may_dial_a_non_neighbour():
     node = make()
-    for input in (Broadcasts(True), PeerUp(B), PeerAlive(C, False)):
+    for input in (SetBroadcastMode(True), PeerUp(B), PeerAlive(C, False)):
         node.handle(input, 0.0)
     partners = [node.handle(Tick(), node.next_deadline())[0].peer for _ in range(120)]
     assert {number % 6 for number, partner in enumerate(partners) if partner == C} == {5}

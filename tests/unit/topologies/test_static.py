@@ -21,12 +21,12 @@ def overlay(claim_about):
     return overlay
 
 
-def test_neighbours_are_those_with_whom_we_stand_in_a_pair(overlay):
+def test_neighbours_are_the_members_paired_with_this_node(overlay):
     assert overlay.neighbours() == {"n1", "n2"}
 
 
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
-def test_who_is_gone_loses_its_link_and_gets_it_back_with_a_new_life(overlay, claim_about, status):
+def test_a_gone_member_loses_its_link_and_regains_it_with_a_new_incarnation(overlay, claim_about, status):
     gone, back = claim_about("n1", status=status, reason="silent"), claim_about("n1", (2, 0))
     said = f"{status.value}: silent"
     assert overlay.handle(changed(claim_about("n1"), gone), 0.0) == [DropLink(NodeId("n1"), said)]
@@ -41,7 +41,7 @@ def test_a_suspect_and_a_lost_link_change_nothing(overlay, claim_about):
     assert overlay.next_deadline() is None
 
 
-def test_who_moved_is_dialled_at_the_new_address(overlay, claim_about):
+def test_a_moved_member_is_dialled_at_the_new_address(overlay, claim_about):
     moved = msgspec.structs.replace(claim_about("n1", (2, 0)), endpoints={"gossip": "tcp://elsewhere:1"})
     effects = overlay.handle(changed(claim_about("n1"), moved), 0.0)
     assert effects == [DropLink(moved.subject, "it moved"), Connect(moved.subject, moved.endpoints)]

@@ -3,7 +3,7 @@ import msgspec
 import pytest
 
 from fdn.topologies.errors import RemoteProtocolError
-from fdn.topologies.versions import pack, unpack
+from fdn.topologies.versioning import pack, unpack
 
 
 class Word(msgspec.Struct, array_like=True, tag=True):

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 import pytest
 
 from fdn.testing import until, virtual
-from fdn.transports.answers import HELD_S_MAX, ListenerSender, SendOutcome
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer
+from fdn.transports.reply_batching import HELD_S_MAX, ListenerSender, SendOutcome
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -86,7 +86,7 @@ async def test_a_full_batch_does_not_wait_for_the_end_of_the_pass():
 
 
 @virtual
-async def test_the_end_of_a_session_goes_behind_what_was_said_before_and_at_once():
+async def test_the_end_of_a_session_is_sent_at_once_behind_earlier_messages():
     wire = Wire()
     wire.send(1)
     wire.send(2)
@@ -95,7 +95,7 @@ async def test_the_end_of_a_session_goes_behind_what_was_said_before_and_at_once
 
 
 @virtual
-async def test_who_has_no_room_is_refused_and_what_was_accepted_is_kept_in_order():
+async def test_a_reply_without_capacity_is_refused_and_accepted_replies_stay_in_order():
     wire = Wire()
     wire.send(0)
     wire.send(1)
@@ -127,7 +127,7 @@ async def test_a_large_one_behind_what_is_held_is_refused_too():
 
 
 @virtual
-async def test_who_takes_nothing_for_long_or_goes_has_its_batch_dropped_and_counted():
+async def test_the_batch_of_a_stalled_or_gone_peer_is_dropped_and_counted():
     wire = Wire()
     for number in range(4):
         wire.send(number, b"a")
@@ -163,7 +163,7 @@ async def test_closing_lets_go_what_waits_and_tries_nothing_again():
 
 
 @virtual
-async def test_one_that_cannot_be_encoded_takes_no_neighbour_with_it():
+async def test_an_unencodable_reply_does_not_affect_other_replies():
     wire = Wire()
     wire.send(0)
     wire.send(1)

@@ -3,9 +3,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.transports.assembly import Assembled, BufferPool, Reassembly, TransferRefusal
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel
+from fdn.transports.reassembly import Assembled, BufferPool, Reassembly, TransferRefusal
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -85,7 +85,7 @@ def test_transfers_may_be_mixed(assembly: Reassembly):
         pytest.param([piece(10, 0, 10, 5, b"abcde"), end(parts=2)], id="names a part that did not come"),
     ],
 )
-def test_what_does_not_fit_together_is_dropped_and_counted(
+def test_inconsistent_chunks_are_dropped_and_counted(
     assembly: Reassembly, pool: BufferPool, hostile: list[msgspec.Raw | Parcel]
 ):
     assembly.on_chunk(1, piece(10, 0, 10, 0, b"abcde"))
@@ -98,7 +98,7 @@ def test_what_does_not_fit_together_is_dropped_and_counted(
 @pytest.mark.parametrize(
     "head", [[1, 2, 3], "x", [1.5, 0, 1, 0], [2**64 - 1, 0, 1, 0], [5, 0, -1, 0], [5, 0, 6, 0], [5, 1, 1, 0]]
 )
-def test_a_first_piece_that_makes_no_sense_begins_nothing(assembly: Reassembly, pool: BufferPool, head: object):
+def test_an_invalid_first_chunk_begins_nothing(assembly: Reassembly, pool: BufferPool, head: object):
     assert assembly.on_chunk(1, Parcel(raw(head), [memoryview(b"a")])) is None
     assert (assembly.stats().malformed, assembly.stats().open, pool.held_bytes) == (1, 0, 0)
 
@@ -112,7 +112,7 @@ def test_absurd_totals_are_refused_and_take_no_memory(assembly: Reassembly, pool
 
 
 @pytest.mark.parametrize("size", [0, 1])
-def test_a_part_that_is_less_than_its_first_piece_is_dropped(assembly: Reassembly, pool: BufferPool, size: int):
+def test_a_part_smaller_than_its_first_chunk_is_dropped(assembly: Reassembly, pool: BufferPool, size: int):
     assert assembly.on_chunk(1, piece(10, 0, size, 0, b"ab")) is None
     assert (assembly.stats().malformed, assembly.stats().open, pool.held_bytes) == (1, 0, 0)
 
@@ -123,7 +123,7 @@ def test_more_transfers_than_allowed_are_refused(assembly: Reassembly):
     assert assembly.stats().refused == 2
 
 
-def test_one_that_begins_more_than_it_was_granted_is_refused(assembly: Reassembly):
+def test_a_sender_that_begins_more_than_it_was_granted_is_refused(assembly: Reassembly):
     assert assembly.on_chunk(1, piece(900, 0, 900, 0, b"a")) is None  # one may go past it
     refusal = assembly.on_chunk(2, piece(10, 0, 10, 0, b"a"))
     assert isinstance(refusal, TransferRefusal)
@@ -163,7 +163,7 @@ def test_one_larger_than_the_window_is_granted_for_at_once(assembly: Reassembly)
     assert assembly.consumed(900) == 1300
 
 
-def test_what_was_refused_does_not_use_the_window_up(assembly: Reassembly):
+def test_a_refused_transfer_does_not_use_up_the_window(assembly: Reassembly):
     granted = assembly.granted
     for number in range(10):
         assembly.on_chunk(number, piece(2000, 0, 2000, 0, b"a"))
@@ -171,7 +171,7 @@ def test_what_was_refused_does_not_use_the_window_up(assembly: Reassembly):
         assert granted == (number + 1) * 2000 + 400
 
 
-def test_memory_is_used_again_once_nobody_looks_at_it():
+def test_memory_is_reused_once_nothing_refers_to_it():
     pool = BufferPool(Limits(pooled_bytes_max=4 << 20))
     first = pool.buffer(1_500_000)
     second = pool.buffer(1_500_000)

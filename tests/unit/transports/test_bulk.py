@@ -4,11 +4,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.transports.assembly import Assembled, BufferPool, Reassembly
-from fdn.transports.bulk import Bulk, TransferChunk, is_bulk
+from fdn.transports.chunked_transfers import TransferChunk, TransferScheduler, is_bulk
 from fdn.transports.limits import Limits
-from fdn.transports.order import PeerReceivers, order_keys
-from fdn.transports.parcel import Parcel, whole
+from fdn.transports.parcel import Parcel, resolve_attachments
+from fdn.transports.reassembly import Assembled, BufferPool, Reassembly
+from fdn.transports.send_order import PeerReceivers, order_keys
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
@@ -20,37 +20,39 @@ def message(number: int, size: int, kind: int = Kind.CALL, **meta: Any) -> Envel
     return Envelope(kind, "t", number, 0, named or None, Parcel.of_buffer(bytes([number]) * size))
 
 
-def queue(*messages: Envelope, granted: int = 0, limits: Limits = LIMITS) -> Bulk:
-    bulk = Bulk(limits)
+def queue(*messages: Envelope, granted: int = 0, limits: Limits = LIMITS) -> TransferScheduler:
+    bulk = TransferScheduler(limits)
     bulk.grant(granted)
     for each in messages:
         bulk.put(each, 0.0, None, False, order_keys(each, None, PeerReceivers()))
     return bulk
 
 
-def pieces(bulk: Bulk, now: float = 0.0, departed: int = 0) -> Iterator[TransferChunk]:
-    while (piece := bulk.next_piece(now, departed)) is not None:
+def pieces(bulk: TransferScheduler, now: float = 0.0, departed: int = 0) -> Iterator[TransferChunk]:
+    while (piece := bulk.next_chunk(now, departed)) is not None:
         yield piece
 
 
-def who(bulk: Bulk) -> list[int]:
+def who(bulk: TransferScheduler) -> list[int]:
     """The transfers in the order of their pieces, ends included."""
     return [decode_batch(piece.frame)[0][0].id for piece in pieces(bulk)]
 
 
-def received(bulk: Bulk) -> list[Envelope]:
+def received(bulk: TransferScheduler) -> list[Envelope]:
     """What a receiver makes of everything that is sent."""
     assembly = Reassembly(BufferPool(LIMITS), LIMITS)
     messages = []
     for piece in pieces(bulk):
-        [envelope], _ = whole(decode_batch(piece.frame)[0], [memoryview(part) for part in piece.attachments])
+        [envelope], _ = resolve_attachments(
+            decode_batch(piece.frame)[0], [memoryview(part) for part in piece.attachments]
+        )
         result = assembly.on_chunk(envelope.id, envelope.body)
         if isinstance(result, Assembled):
             messages.append(result.envelope)
     return messages
 
 
-def test_which_payloads_go_in_pieces():
+def test_which_payloads_go_in_chunks():
     assert not is_bulk(Parcel.of_buffer(bytes(10)), 10)
     assert is_bulk(Parcel.of_buffer(bytes(11)), 10)
     assert not is_bulk(Parcel(NIL, [bytes(9), bytes(9)]), 10)
@@ -58,7 +60,7 @@ def test_which_payloads_go_in_pieces():
     assert is_bulk(Parcel(msgspec.Raw(msgspec.msgpack.encode("x" * 20)), []), 10)
 
 
-def test_pieces_are_views_and_the_message_comes_last():
+def test_chunks_are_views_and_the_message_comes_last():
     buffer = bytearray(range(25))
     bulk = queue(Envelope(Kind.CALL, "t.f", 7, 0, {1: "trace"}, Parcel.of_buffer(memoryview(buffer))))
     sent = list(pieces(bulk))
@@ -69,7 +71,7 @@ def test_pieces_are_views_and_the_message_comes_last():
     assert (len(bulk), bulk.queued_bytes) == (0, 0)
 
 
-def test_what_is_sent_is_what_arrives():
+def test_the_sent_payload_arrives_unchanged():
     parts = Parcel(msgspec.Raw(msgspec.msgpack.encode([1])), [bytes(range(25)), b"", b"abc"])
     several = Envelope(Kind.CAST, "t", 1, 0, None, parts)
     body = Envelope(Kind.EVENT, "t", 2, 0, None, Parcel.of_body(msgspec.Raw(msgspec.msgpack.encode(["x" * 30]))))
@@ -120,10 +122,10 @@ def test_no_more_is_begun_than_the_receiver_grants():
     assert who(bulk) == [2, 2, 2]
 
 
-def test_small_messages_have_as_many_octets_between_two_pieces():
+def test_small_messages_get_an_equal_share_of_octets_between_two_chunks():
     bulk = queue(message(1, 30))
     assert bulk.is_due
-    bulk.next_piece(0.0, 0)
+    bulk.next_chunk(0.0, 0)
     assert not bulk.is_due
     bulk.on_small(9)
     assert not bulk.is_due
@@ -133,42 +135,42 @@ def test_small_messages_have_as_many_octets_between_two_pieces():
 
 def test_a_pace_is_kept():
     bulk = queue(message(1, 30), limits=Limits(chunk_bytes=10, bulk_bytes_per_s=10.0))
-    assert bulk.next_piece(5.0, 0) is not None
-    assert bulk.next_piece(5.9, 0) is None
+    assert bulk.next_chunk(5.0, 0) is not None
+    assert bulk.next_chunk(5.9, 0) is None
     assert not bulk.ready(5.9, 0)
     assert bulk.resumes_at == 6.0
-    assert bulk.next_piece(6.0, 0) is not None
+    assert bulk.next_chunk(6.0, 0) is not None
 
 
-def test_full_is_a_matter_of_octets_and_half_of_it_is_room():
+def test_fullness_is_measured_in_octets_and_capacity_returns_at_half():
     bulk = queue(message(1, 60), message(2, 60))
     assert bulk.full
     for _ in range(6):
-        bulk.next_piece(0.0, 0)
+        bulk.next_chunk(0.0, 0)
     assert bulk.full
     for _ in range(2):
-        bulk.next_piece(0.0, 0)
+        bulk.next_chunk(0.0, 0)
     assert not bulk.full
 
 
-def test_one_whose_deadline_passed_is_given_up_and_the_receiver_told_if_it_has_pieces():
-    bulk = Bulk(LIMITS)
+def test_an_expired_transfer_is_given_up_and_a_receiver_with_chunks_is_notified():
+    bulk = TransferScheduler(LIMITS)
     bulk.grant(0)
     for number in (1, 2, 3):
-        bulk.put(message(number, 20), 5.0, None, is_answer=True)
-    assert bulk.next_piece(4.0, 0) is not None
+        bulk.put(message(number, 20), 5.0, None, is_reply=True)
+    assert bulk.next_chunk(4.0, 0) is not None
     assert [each.envelope.id for each in bulk.expire(5.0)] == [1, 2, 3]
-    assert (bulk.queued_bytes, bulk.queued_answers_bytes, bulk.expired) == (0, 0, 3)
+    assert (bulk.queued_bytes, bulk.queued_reply_bytes, bulk.expired) == (0, 0, 3)
     told = [decode_batch(piece.frame)[0][0] for piece in pieces(bulk, 5.0)]
     assert [(each.kind, each.id, each.body) for each in told] == [(Kind.CHUNK, 1, NIL), (Kind.CHUNK, 2, NIL)]
 
 
-def test_what_is_left_of_the_deadline_is_told_at_the_end():
-    bulk = Bulk(LIMITS)
+def test_the_remaining_deadline_is_sent_at_the_end():
+    bulk = TransferScheduler(LIMITS)
     bulk.grant(0)
-    bulk.put(message(1, 10), 7.0, None, is_answer=False)
-    assert bulk.next_piece(1.0, 0) is not None
-    end = bulk.next_piece(5.0, 0)
+    bulk.put(message(1, 10), 7.0, None, is_reply=False)
+    assert bulk.next_chunk(1.0, 0) is not None
+    end = bulk.next_chunk(5.0, 0)
     assert end is not None
     inner = msgspec.msgpack.decode(msgspec.msgpack.decode(end.frame[1:])[0][5])
     assert inner[3] == 2000
@@ -182,14 +184,14 @@ def test_a_message_that_cannot_be_encoded_is_given_up():
     assert len(bulk) == 0
 
 
-def test_they_are_found_and_dropped_one_by_one_and_all_at_once():
+def test_transfers_are_found_and_dropped_one_by_one_and_all_at_once():
     bulk = queue(message(1, 20, Kind.CALL), message(1, 20, Kind.REPLY), message(3, 20, Kind.CAST))
-    bulk.next_piece(0.0, 0)
+    bulk.next_chunk(0.0, 0)
     found = bulk.find((Kind.REPLY, Kind.ITEM), 1)
     assert found is not None
     assert found.envelope.kind == Kind.REPLY
     assert bulk.by_id(found.id) is found
-    bulk.drop(found, tell=False)
+    bulk.drop(found, notify=False)
     assert [each.envelope.kind for each in bulk] == [Kind.CALL, Kind.CAST]
     assert bulk.clear() == 2
     assert (len(bulk), bulk.queued_bytes, bulk.full) == (0, 0, False)
@@ -213,8 +215,8 @@ def test_every_octet_goes_once(size: int):
 def test_staged_transfers_leave_in_groups(size, keyed, granted, groups):
     messages = [message(n, size, **({"partition_key": "k"} if n in keyed else {})) for n in range(1, 6)]
     bulk, assembly, found = queue(*messages, granted=granted), Reassembly(BufferPool(LIMITS), LIMITS), []
-    while (piece := bulk.next_piece(0.0, 0, lambda size: True)) and piece.envelopes > 1:
-        envelopes, _ = whole(decode_batch(piece.frame)[0], piece.attachments)
+    while (piece := bulk.next_chunk(0.0, 0, lambda size: True)) and piece.envelopes > 1:
+        envelopes, _ = resolve_attachments(decode_batch(piece.frame)[0], piece.attachments)
         ended = [result.envelope for each in envelopes if (result := assembly.on_chunk(each.id, each.body))]
         assert all(bytes(each.body.only) == bytes([each.id]) * size for each in ended)
         found.append([each.id for each in ended])
@@ -224,5 +226,5 @@ def test_staged_transfers_leave_in_groups(size, keyed, granted, groups):
 def test_a_small_message_suspends_grouping():
     bulk = queue(*(message(n, 100_000) for n in range(30)))
     bulk.on_small(1)
-    sent = iter(lambda: bulk.next_piece(0.0, 0, lambda size: True), None)
+    sent = iter(lambda: bulk.next_chunk(0.0, 0, lambda size: True), None)
     assert [len(piece.attachments) for piece in sent] == [1] * 24 + [6]

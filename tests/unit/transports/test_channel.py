@@ -1,7 +1,7 @@
 from fdn.transports.channel import Channel
 
 
-def test_names_and_offsets_are_those_of_the_specification():
+def test_names_and_offsets_match_the_specification():
     assert {channel.value: channel.port_offset for channel in Channel} == {
         "coordination": 0,
         "gossip": 1,

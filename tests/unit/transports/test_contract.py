@@ -5,11 +5,11 @@ import dataclasses
 
 import pytest
 
-from fdn.transports.assembly import Assembled, BufferPool, Reassembly
 from fdn.transports.channel import Channel
 from fdn.transports.errors import EndpointInUse, EndpointInvalid, OversizedEnvelope, TransportClosed
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel
+from fdn.transports.reassembly import Assembled, BufferPool, Reassembly
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, EventKind
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import NIL, Envelope, Kind
@@ -29,7 +29,7 @@ async def test_everything_arrives_in_order(rig: Rig):
     listening, dialled = rig.pair()
     for number in range(5000):
         if dialled.connection.full:
-            await dialled.connection.wait_room()
+            await dialled.connection.wait_capacity()
         dialled.connection.send(cast(number, b"x" * (number % 300)))
         if number % 700 == 0:
             await asyncio.sleep(0)
@@ -42,7 +42,7 @@ async def test_everything_arrives_in_order(rig: Rig):
 
 
 @scenario
-async def test_what_is_sent_before_connected_waits_and_leaves_together(rig: Rig):
+async def test_messages_sent_before_connecting_wait_and_leave_together(rig: Rig):
     listening, dialled = rig.pair()
     for number in range(10):
         dialled.connection.send(cast(number))
@@ -140,7 +140,7 @@ async def test_two_diallers_with_the_same_everything_get_their_own_replies(rig: 
 
 
 @scenario
-async def test_an_answer_to_nobody_is_refused_and_counted(rig: Rig):
+async def test_a_reply_to_an_unknown_peer_is_refused_and_counted(rig: Rig):
     listening = Listening(rig.transport(), rig.fresh)
     assert not listening.listener.send(b"\0\1\2\3\4", reply(1))
     assert listening.listener.stats().refused_sends == 1
@@ -181,7 +181,7 @@ async def test_a_sender_waits_for_a_peer_that_does_not_read_and_goes_on_when_it_
         for number in range(BULK_COUNT):
             if connection.full:
                 was_full.set()
-                await connection.wait_room()
+                await connection.wait_capacity()
                 assert not connection.full
             connection.send(cast(number, BULK))
             assert connection.stats().queued_messages <= 8 + 4
@@ -205,7 +205,7 @@ async def test_a_full_peer_harms_no_other(rig: Rig):
 
     async def flood() -> None:
         while True:
-            await to_sleeping.connection.wait_room()
+            await to_sleeping.connection.wait_capacity()
             to_sleeping.connection.send(cast(0, BULK))
             await asyncio.sleep(0)
 
@@ -219,19 +219,19 @@ async def test_a_full_peer_harms_no_other(rig: Rig):
 
 
 @scenario
-async def test_nobody_waits_for_a_connection_that_has_ended(rig: Rig):
+async def test_no_sender_waits_for_a_connection_that_has_ended(rig: Rig):
     listening, dialled = rig.pair(TIGHT)
     await dialled.connected()
     dialled.connection.grant(1, 1)
     while not dialled.connection.full:
         dialled.connection.send(cast(1))
-    waiting = asyncio.create_task(dialled.connection.wait_room())
+    waiting = asyncio.create_task(dialled.connection.wait_capacity())
     await asyncio.sleep(0)
     listening.listener.close()
     await waiting
     await dialled.events.kind(EventKind.CLOSED)
     dialled.connection.send(cast(2))  # goes nowhere, and does no harm
-    await dialled.connection.wait_room()
+    await dialled.connection.wait_capacity()
 
 
 # Credit.
@@ -314,7 +314,7 @@ async def test_exempt_envelopes_go_ahead(rig: Rig):
 
 
 @scenario
-async def test_what_expires_in_the_queue_is_not_sent_but_handed_back(rig: Rig):
+async def test_a_message_that_expires_in_the_queue_is_not_sent_but_handed_back(rig: Rig):
     listening, dialled = rig.pair()
     now = asyncio.get_running_loop().time()
     expired: list[Envelope] = []
@@ -356,7 +356,7 @@ async def test_a_dial_to_nobody_is_refused(rig: Rig):
     event = await dialled.events.kind(EventKind.REFUSED)
     assert event.endpoint == dialled.connection.endpoint
     assert dialled.events.kinds == [EventKind.REFUSED]
-    await dialled.connection.wait_room()
+    await dialled.connection.wait_capacity()
 
 
 @scenario
@@ -370,7 +370,7 @@ async def test_a_listener_that_closes_is_noticed(rig: Rig):
 
 
 @scenario
-async def test_what_a_listener_says_before_it_closes_is_heard_before_the_end(rig: Rig):
+async def test_a_listeners_last_messages_are_received_before_the_end(rig: Rig):
     listening, dialled = rig.pair()
     dialled.connection.send(cast(1))
     await listening.inbox.count(1)
@@ -454,7 +454,7 @@ async def test_malformed_frames_are_counted_and_dropped_and_the_rest_is_read(rig
 
 
 @scenario
-async def test_a_taken_endpoint_says_so(rig: Rig):
+async def test_a_taken_endpoint_is_reported(rig: Rig):
     listening = Listening(rig.transport(), rig.fresh)
     with pytest.raises(EndpointInUse) as caught:
         rig.transport().listen(Channel.GOSSIP, listening.endpoint, Inbox())
@@ -504,7 +504,7 @@ async def test_stats_are_snapshots(rig: Rig):
 
 
 @scenario
-async def test_what_is_sent_first_goes_before_what_waits_for_idleness(rig: Rig):
+async def test_a_message_sent_first_goes_before_messages_that_wait_for_idleness(rig: Rig):
     listening, dialled = rig.pair()
     await dialled.connected()
     connection = dialled.connection
@@ -519,7 +519,7 @@ async def test_what_is_sent_first_goes_before_what_waits_for_idleness(rig: Rig):
 
 
 @scenario
-async def test_idleness_is_told_once_and_to_the_last_that_asked(rig: Rig):
+async def test_idleness_is_reported_once_and_to_the_last_requester(rig: Rig):
     listening, dialled = rig.pair()
     calls: list[str] = []
     dialled.connection.when_idle(lambda: calls.append("replaced"))
@@ -578,11 +578,11 @@ async def test_a_connection_that_has_ended_is_never_idle(rig: Rig):
 
 
 @scenario
-async def test_large_parts_arrive_beside_the_message_and_pieces_as_one(rig: Rig):
+async def test_large_parts_arrive_beside_the_message_and_chunks_as_one(rig: Rig):
     limits = Limits(chunk_bytes=100_000)
     listening, dialled = rig.pair(limits)
     await dialled.connected()
-    dialled.connection.agree((ATTACHMENTS, CHUNKS))
+    dialled.connection.enable_features((ATTACHMENTS, CHUNKS))
     dialled.connection.grant_bulk(0)
     parts = [bytes([number]) * 80_000 for number in (1, 2)]
     dialled.connection.send(Envelope(Kind.CAST, "t.cast", 1, 0, None, Parcel(NIL, parts)))

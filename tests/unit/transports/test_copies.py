@@ -1,5 +1,5 @@
-from fdn.transports.borrowed import can_change
-from fdn.transports.copies import copy_of
+from fdn.transports.buffer_ownership import can_change
+from fdn.transports.copy_pool import copy_of
 
 SIZE = 300_001
 

@@ -6,7 +6,7 @@ from fdn.transports.credit import EXEMPT_KINDS, GrantWindow, SendWindow
 from fdn.transports.wire.envelope import Kind
 
 
-def test_the_exempt_kinds_are_those_of_the_specification():
+def test_the_exempt_kinds_match_the_specification():
     assert set(Kind) - EXEMPT_KINDS == {
         Kind.CALL,
         Kind.ITEM,
@@ -20,7 +20,7 @@ def test_the_exempt_kinds_are_those_of_the_specification():
     }
 
 
-def test_there_is_no_limit_before_the_first_grant():
+def test_no_limit_applies_before_the_first_grant():
     window = SendWindow()
     window.spend(1_000_000, 1 << 40)
     assert window.open

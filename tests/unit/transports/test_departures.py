@@ -58,7 +58,7 @@ async def test_one_message_for_each_that_comes_in_leaves_at_once_and_needs_no_pa
 
 
 @on_loop
-async def test_who_waits_for_an_idle_moment_is_told_though_messages_leave_by_themselves():
+async def test_an_idle_waiter_is_notified_though_messages_leave_by_themselves():
     wire = Wire()
     wire.open()
     told: list[int] = []
@@ -70,7 +70,7 @@ async def test_who_waits_for_an_idle_moment_is_told_though_messages_leave_by_the
 
 
 @on_loop
-async def test_answers_of_a_busy_pass_leave_in_shares_of_what_the_last_one_made():
+async def test_replies_of_a_busy_pass_leave_in_batches_sized_by_the_previous_pass():
     wire = Wire()
     wire.open()
     for number in range(400):
@@ -159,7 +159,7 @@ async def test_full_counts_messages_or_bytes_and_ends_at_half():
         assert not wire.full
     wire.send(cast(7))
     assert wire.full
-    waiters = [asyncio.create_task(wire.wait_room()) for _ in range(3)]
+    waiters = [asyncio.create_task(wire.wait_capacity()) for _ in range(3)]
     await turn()
     wire.open(room=1)
     assert wire.full  # 6 of 8 wait
@@ -178,7 +178,7 @@ async def test_a_body_larger_than_the_queue_still_passes():
     wire = Wire(Limits(outbox_bytes_max=1000))
     wire.open()
     wire.send(cast(1, bytes(100_000)))
-    await wire.wait_room()
+    await wire.wait_capacity()
     assert wire.ids == [[1]]
 
 
@@ -186,7 +186,7 @@ async def test_a_body_larger_than_the_queue_still_passes():
 async def test_a_waiter_that_is_cancelled_leaves_the_others_alone():
     wire = Wire(Limits(outbox_messages_max=1))
     wire.send(cast(1))
-    one, other = asyncio.create_task(wire.wait_room()), asyncio.create_task(wire.wait_room())
+    one, other = asyncio.create_task(wire.wait_capacity()), asyncio.create_task(wire.wait_capacity())
     await turn()
     one.cancel()
     await turn()
@@ -196,14 +196,14 @@ async def test_a_waiter_that_is_cancelled_leaves_the_others_alone():
 
 
 @on_loop
-async def test_who_has_waited_finds_the_room_still_there():
+async def test_a_sender_that_has_waited_finds_the_capacity_still_free():
     wire = Wire(Limits(outbox_messages_max=2, batch_messages_max=1), room=0)
     for number in range(2):
         wire.send(cast(number))
     seen: list[bool] = []
 
     async def sender() -> None:
-        await wire.wait_room()
+        await wire.wait_capacity()
         seen.append(wire.full)
         wire.send(cast(9))
 
@@ -285,7 +285,7 @@ async def test_linger_ends():
 
 
 @on_loop
-async def test_answers_that_a_peer_does_not_read_are_bounded() -> None:
+async def test_replies_that_a_peer_does_not_read_are_bounded() -> None:
     wire = Wire(Limits(exempt_bytes_max=1000), room=0)
     for number in range(100):
         wire.send_exempt(reply(number, bytes(100)))
@@ -298,7 +298,7 @@ async def test_answers_that_a_peer_does_not_read_are_bounded() -> None:
 
 
 @on_loop
-async def test_what_was_queued_when_it_ended_is_counted() -> None:
+async def test_messages_queued_when_the_connection_ended_are_counted() -> None:
     wire = Wire(room=0)
     wire.send(cast(1))
     wire.send_exempt(reply(2))

@@ -1,10 +1,10 @@
+from fdn.transports.compression import COMPRESSED_MARK
 from fdn.transports.detours import DETOUR_BYTES_MIN, DETOUR_MARKS, is_large
-from fdn.transports.packing import PACKED
 from fdn.transports.wire.batch import WIRE_VERSION
 
 
 def test_no_batch_begins_with_a_mark():
-    assert not DETOUR_MARKS & {WIRE_VERSION, PACKED}
+    assert not DETOUR_MARKS & {WIRE_VERSION, COMPRESSED_MARK}
 
 
 def test_attachments_count_towards_the_size():

@@ -44,7 +44,7 @@ def test_endpoints_are_read_and_printed(text: str, endpoint: Endpoint):
         ("ipc://" + "x" * 108, "107 bytes"),
     ],
 )
-def test_what_is_none_is_refused_with_the_reason(text: str, reason: str):
+def test_an_invalid_endpoint_is_refused_with_the_reason(text: str, reason: str):
     with pytest.raises(EndpointInvalid, match="endpoint") as caught:
         Endpoint.parse(text)
     assert reason in caught.value.reason
@@ -65,7 +65,7 @@ def test_the_base_port_rule(base: str, endpoints: list[str]):
     assert [str(Endpoint.parse(base).for_channel(channel)) for channel in Channel] == endpoints
 
 
-def test_the_base_port_leaves_room_for_four():
+def test_the_base_port_must_allow_four_ports():
     assert Endpoint.parse("tcp://h:65532").for_channel(Channel.EVENTS).port == 65535
     with pytest.raises(EndpointInvalid, match="65532 at most"):
         Endpoint.parse("tcp://h:65533").for_channel(Channel.EVENTS)
@@ -82,7 +82,7 @@ def test_not_loopback(host: str):
 
 
 @pytest.mark.parametrize("text", ["tcp://*:1", "tcp://0.0.0.0:1", "tcp://[::]:1", "tcp://127.0.0.1:0"])
-def test_what_can_only_be_bound(text: str):
+def test_a_bind_only_endpoint_cannot_be_dialled(text: str):
     with pytest.raises(EndpointInvalid, match="can be bound but not dialled"):
         Endpoint.parse(text).check_dialable()
 

@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from fdn.transports.intake import Intake
+from fdn.transports.batch_intake import Intake
 from fdn.transports.limits import Limits
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -27,7 +27,7 @@ def test_a_batch_is_counted_and_handed_up_with_its_attachments_and_key(inbox: In
     assert (intake.batches, intake.messages, intake.bytes, intake.malformed) == (1, 2, len(FRAME) + 3, 0)
 
 
-def test_what_is_no_batch_is_counted_and_dropped(inbox: Inbox):
+def test_a_malformed_batch_is_counted_and_dropped(inbox: Inbox):
     intake = Intake("here", inbox, Limits(attachments_max=2))
     intake.take(b"", b"\x02nonsense")
     intake.take(b"", FRAME, [memoryview(b"")] * 3)
@@ -67,7 +67,7 @@ def test_a_batch_of_nothing_but_runs_of_nothing_is_dropped(inbox: Inbox):
     assert (inbox.entries, intake.malformed) == ([], 3)
 
 
-def test_what_is_in_runs_is_counted_and_one_that_is_none_is_dropped_alone(inbox: Inbox):
+def test_messages_in_runs_are_counted_and_a_malformed_run_is_dropped_alone(inbox: Inbox):
     intake = Intake("here", inbox, Limits())
     runs = [Envelope(Kind.RUN, "a", body=body) for body in ([1, 2, 3], [], 7, [4])]
     intake.take(b"", encode_batch([cast(1), *runs]))

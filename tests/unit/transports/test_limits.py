@@ -5,7 +5,7 @@ import pytest
 from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
 
 
-def test_defaults_are_valid_and_leave_room_for_the_largest_body():
+def test_defaults_are_valid_and_fit_the_largest_body():
     limits = Limits()
     assert limits.body_bytes_max == 16 * 1024 * 1024
     assert limits.frame_bytes_max == limits.body_bytes_max + FRAME_SLACK_BYTES

@@ -88,7 +88,7 @@ async def test_a_cut_that_outlasts_the_heartbeats_ends_the_connection(rig: Rig):
 
 
 @scenario
-async def test_a_dial_into_a_cut_is_not_answered(rig: Rig):
+async def test_a_dial_into_a_cut_gets_no_reply(rig: Rig):
     here, there = rig.transport(BRISK), rig.transport(BRISK)
     Listening(here, A)
     listening = Listening(there, B)
@@ -143,7 +143,7 @@ async def test_transports_on_different_loops_and_threads_talk(rig: Rig):
 
 
 @scenario
-async def test_a_long_way_takes_time_and_keeps_the_order(rig: Rig):
+async def test_a_link_with_latency_takes_time_and_keeps_the_order(rig: Rig):
     _, there, dialled = two(rig, PATIENT)
     await dialled.connected()
     loop = asyncio.get_running_loop()

@@ -1,8 +1,8 @@
 from fdn.transports.open_run import CLOSED_RUN, OpenRun
 
 
-def test_it_takes_what_there_is_room_for() -> None:
-    run = OpenRun("log.write", room=100, messages_max=9)
+def test_a_run_accepts_bodies_up_to_its_capacity() -> None:
+    run = OpenRun("log.write", bytes_max=100, messages_max=9)
     assert run.add(bytes(60))
     assert not run.add(bytes(60))
     assert run.add(None)
@@ -10,8 +10,8 @@ def test_it_takes_what_there_is_room_for() -> None:
     assert run.size == 70  # with a header for each
 
 
-def test_it_takes_no_more_messages_than_it_may() -> None:
-    run = OpenRun("log.write", room=1000, messages_max=9)
+def test_a_run_accepts_no_more_than_its_message_limit() -> None:
+    run = OpenRun("log.write", bytes_max=1000, messages_max=9)
     assert run.add(b"a")
     run.messages_max = 2
     assert run.add(b"b")
@@ -19,7 +19,7 @@ def test_it_takes_no_more_messages_than_it_may() -> None:
 
 
 def test_a_closed_one_takes_nothing() -> None:
-    run = OpenRun("log.write", room=100, messages_max=9)
+    run = OpenRun("log.write", bytes_max=100, messages_max=9)
     run.add(b"a")
     assert run.close() == 6
     assert not run.add(None)

@@ -11,10 +11,10 @@ from unittest import mock
 import msgspec
 import pytest
 
+from fdn.transports.batch_intake import Intake
+from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.errors import OversizedEnvelope
-from fdn.transports.intake import Intake
 from fdn.transports.limits import Limits
-from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer, Parcel
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, ConnectionStats
 from fdn.transports.wire.batch import decode_batch
@@ -22,7 +22,7 @@ from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 from tests.unit.transports.harness import cast, reply
 
 
-class Wire(Outbox):
+class Wire(SendQueue):
     """Takes `room` frames, then no more until `open`."""
 
     def __init__(self, limits: Limits | None = None, room: int = 1000) -> None:
@@ -66,13 +66,13 @@ class Wire(Outbox):
         self.room -= 1
         return self.room > 0
 
-    def _turn(self) -> int:
+    def _read_count(self) -> int:
         return self.turns
 
-    def _hush(self) -> None:
+    def _mute_callbacks(self) -> None:
         pass
 
-    def _shut(self) -> None:
+    def _shut_down(self) -> None:
         self.shut = True
         self._end()
 
@@ -96,7 +96,7 @@ async def test_a_large_buffer_leaves_beside_the_batch_once_the_peer_takes_it_so(
     wire.open()
     wire.send(cast(1, bytes(300_000)))
     assert (len(wire.frames[-1]) > 300_000, wire.attachments[-1]) == (True, ())
-    wire.agree(("attachments", "something newer"))
+    wire.enable_features(("attachments", "something newer"))
     for send in (wire.send, wire.send_exempt):
         send(cast(2, bytes(300_000)))
         await turn(3)
@@ -108,7 +108,7 @@ async def test_a_large_buffer_leaves_beside_the_batch_once_the_peer_takes_it_so(
 @on_loop
 async def test_payloads_of_some_100_kib_share_a_batch_with_what_was_sent_before_and_after():
     wire = Wire(room=0)
-    wire.agree(("attachments",))
+    wire.enable_features(("attachments",))
     sizes = [10, 100_000, 65_536, 10, 200_000, 10, 200_000, 10]
     for number, size in enumerate(sizes):
         body = bytes(size)
@@ -125,7 +125,7 @@ async def test_payloads_of_some_100_kib_share_a_batch_with_what_was_sent_before_
 @on_loop
 async def test_one_with_attachments_travels_alone_and_in_its_place():
     wire = Wire(room=0)
-    wire.agree(("attachments",))
+    wire.enable_features(("attachments",))
     for number in range(5):
         wire.send(cast(number, bytes(300_000) if number in (1, 3) else b""))
     wire.open()
@@ -135,7 +135,7 @@ async def test_one_with_attachments_travels_alone_and_in_its_place():
 
 
 @on_loop
-async def test_a_parcel_is_put_into_one_piece_for_a_peer_that_knows_none():
+async def test_a_parcel_is_flattened_for_a_peer_without_parcel_support():
     wire = Wire()
     wire.open()
     wire.send(Envelope(Kind.CAST, "t", 1, 0, None, Parcel.of_buffer(bytes(100_000))))
@@ -147,7 +147,7 @@ async def test_a_parcel_is_put_into_one_piece_for_a_peer_that_knows_none():
 @on_loop
 async def test_no_part_may_be_larger_than_a_frame():
     wire = Wire(Limits(frame_bytes_max=300_000))
-    wire.agree(("attachments",))
+    wire.enable_features(("attachments",))
     wire.send(Envelope(Kind.CAST, "t", 1, 0, None, Parcel(NIL, [bytes(150_000)] * 4)))
     with pytest.raises(OversizedEnvelope):
         wire.send(Envelope(Kind.CAST, "t", 1, 0, None, Parcel.of_buffer(bytes(200_000))))
@@ -231,7 +231,7 @@ async def test_waiters_go_on_in_the_order_of_waiting():
     order: list[int] = []
 
     async def wait(number: int) -> None:
-        await wire.wait_room()
+        await wire.wait_capacity()
         order.append(number)
 
     tasks = [asyncio.create_task(wait(number)) for number in range(50)]
@@ -243,13 +243,13 @@ async def test_waiters_go_on_in_the_order_of_waiting():
 
 def chunked(room: int = 1000, **limits: Any) -> Wire:
     wire = Wire(Limits(chunk_bytes=100_000, frame_bytes_max=600_000, **limits), room)
-    wire.agree(("attachments", "chunks"))
+    wire.enable_features(("attachments", "chunks"))
     wire.grant_bulk(0)
     return wire
 
 
 @on_loop
-async def test_small_messages_pass_between_the_pieces_of_a_large_one():
+async def test_small_messages_pass_between_the_chunks_of_a_large_one():
     wire = chunked(room=0)
     wire.send(cast(1, bytes(500_000)))
     for number in (2, 3):
@@ -264,7 +264,7 @@ async def test_small_messages_pass_between_the_pieces_of_a_large_one():
 
 
 @on_loop
-async def test_what_has_the_same_key_stays_behind_a_large_message_and_before_it():
+async def test_messages_with_the_same_key_keep_their_order_around_a_large_message():
     wire = chunked(room=0)
     key = {int(MetaKey.PARTITION_KEY): "k"}
 
@@ -370,7 +370,7 @@ async def test_latest_replaces_large_messages_and_their_followers_that_have_not_
 
 
 @on_loop
-async def test_a_cancelled_call_sends_no_further_piece():
+async def test_a_cancelled_call_sends_no_further_chunk():
     wire = chunked(room=2)
     wire.open(2)
     wire.send(Envelope(Kind.CALL, "t", 7, 0, None, bytes(500_000)))
@@ -384,7 +384,7 @@ async def test_a_cancelled_call_sends_no_further_piece():
 
 
 @on_loop
-async def test_pieces_leave_a_quarter_of_the_credit_to_small_messages():
+async def test_chunks_leave_a_quarter_of_the_credit_to_small_messages():
     wire = chunked()
     wire.open()
     wire.grant(1000, 400_000)
@@ -400,13 +400,13 @@ async def test_pieces_leave_a_quarter_of_the_credit_to_small_messages():
 
 
 @on_loop
-async def test_senders_of_large_messages_wait_for_room_and_others_do_not():
+async def test_senders_of_large_messages_wait_for_capacity_and_others_do_not():
     wire = chunked(room=0, outbox_bulk_bytes_max=400_000)
     wire.send(cast(1, bytes(300_000)))
     wire.send(cast(2, bytes(300_000)))
-    assert (wire.full, wire.bulk_full, wire.has_room(10), wire.has_room(200_000)) == (False, True, True, False)
-    await wire.wait_room(10)
-    waiting = asyncio.ensure_future(wire.wait_room(200_000))
+    assert (wire.full, wire.bulk_full, wire.has_capacity(10), wire.has_capacity(200_000)) == (False, True, True, False)
+    await wire.wait_capacity(10)
+    waiting = asyncio.ensure_future(wire.wait_capacity(200_000))
     await turn(2)
     assert not waiting.done()
     wire.open()
@@ -446,7 +446,7 @@ async def test_a_large_message_that_is_late_is_given_up_and_handed_back():
 
 
 @on_loop
-async def test_a_pace_holds_pieces_back_and_nothing_else():
+async def test_pacing_holds_back_only_chunks():
     wire = chunked(bulk_bytes_per_s=100_000.0)
     wire.open()
     wire.send(cast(1, bytes(300_000)))
@@ -464,12 +464,12 @@ async def test_a_pace_holds_pieces_back_and_nothing_else():
 
 
 @on_loop
-async def test_large_answers_are_bounded_and_a_lost_connection_drops_them():
+async def test_large_replies_are_bounded_and_a_lost_connection_drops_them():
     wire = chunked(room=0, exempt_bulk_bytes_max=500_000)
     for number in (1, 2, 3):
         wire.send_exempt(reply(number, bytes(300_000)))
     assert wire.counters().transfers == 1
-    wire._shut()
+    wire._shut_down()
     assert wire.counters().dropped == 3
     assert wire.counters().transfers_bytes == 0
 
@@ -489,7 +489,7 @@ class RunsWire(Wire):
 
     def __init__(self, limits: Limits | None = None) -> None:
         super().__init__(limits)
-        self.agree((RUNS,))
+        self.enable_features((RUNS,))
         self.open()
 
     @property
@@ -574,9 +574,9 @@ async def test_a_run_ends_with_its_batch_and_large_bodies_are_in_none():
 @on_loop
 async def test_a_body_above_the_frame_limit_with_a_small_attachment_reaches_a_node_of_this_host():
     wire = Wire()
-    wire.agree((ATTACHMENTS, CHUNKS))
+    wire.enable_features((ATTACHMENTS, CHUNKS))
     wire.grant_bulk(0)
-    wire.lend_by(mock.Mock())
+    wire.set_lender(mock.Mock())
     wire.open()
     wire.send(Envelope(Kind.CAST, "t", 7, 0, None, Parcel(packed("x" * 17_000_000), [bytes(70_000)])))
     assert wire.delivered == [7]

@@ -4,7 +4,17 @@ import msgspec
 import pytest
 
 from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
-from fdn.transports.parcel import EXT_ARRAY, EXT_BODY, EXT_BUFFER, Parcel, claim, encode_alone, index_of, lay_out, whole
+from fdn.transports.parcel import (
+    EXT_ARRAY,
+    EXT_BODY,
+    EXT_BUFFER,
+    Parcel,
+    attachment_taker,
+    encode_alone,
+    index_of,
+    lay_out,
+    resolve_attachments,
+)
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -20,12 +30,12 @@ def received(body: object, indexes: Any, kind: int = Kind.CAST) -> Envelope:
 
 
 def sound(envelope: Envelope, *attachments: bytes) -> list[Envelope]:
-    envelopes, unsound = whole([envelope], [memoryview(each) for each in attachments])
+    envelopes, unsound = resolve_attachments([envelope], [memoryview(each) for each in attachments])
     assert len(envelopes) + unsound == 1
     return envelopes
 
 
-def test_its_size_is_that_of_all_octets():
+def test_a_parcels_size_counts_all_its_octets():
     assert len(Parcel(raw([1, 2]), [b"abc", memoryview(b"de")])) == 3 + 3 + 2
     assert len(Parcel.of_buffer(b"abc")) == 4 + 3
 
@@ -44,7 +54,7 @@ def test_an_envelope_is_laid_out_and_made_whole_again():
 
 def test_several_envelopes_of_one_batch_have_their_own():
     first, second = received(Ext(EXT_BUFFER, b"\0\0"), [1]), received(Ext(EXT_BUFFER, b"\0\0"), [0])
-    envelopes, unsound = whole([first, second], [memoryview(b"a"), memoryview(b"b")])
+    envelopes, unsound = resolve_attachments([first, second], [memoryview(b"a"), memoryview(b"b")])
     assert unsound == 0
     assert [msgspec.msgpack.decode(each.body.inline()) for each in envelopes] == [b"b", b"a"]
 
@@ -54,7 +64,7 @@ def test_an_envelope_that_names_what_did_not_come_is_dropped(indexes: object):
     assert sound(received(Ext(EXT_BUFFER, b"\0\0"), indexes), b"a", b"b") == []
 
 
-def test_what_is_no_payload_is_left_alone():
+def test_a_body_that_is_not_a_payload_is_left_alone():
     hello = received({}, [0], Kind.HELLO)
     assert sound(hello, b"a") == [hello]
     assert type(hello.body) is msgspec.Raw
@@ -76,7 +86,7 @@ def test_a_small_body_that_is_none_could_spoil_a_batch_and_is_dropped(body: byte
     assert sound(received(Ext(EXT_BODY, b"\0\1"), [0]), b"\x01") == []
 
 
-def test_in_one_piece_arrays_keep_their_form():
+def test_arrays_keep_their_form_in_a_flattened_parcel():
     inside = msgspec.msgpack.encode(["<i2", [2], "C", 0])
     parcel = Parcel(raw([Ext(EXT_ARRAY, inside), Ext(77, b"x")]), [b"abcd"])
     array, other = msgspec.msgpack.decode(parcel.inline())
@@ -86,7 +96,7 @@ def test_in_one_piece_arrays_keep_their_form():
 
 
 def test_nothing_is_taken_twice_so_that_nothing_grows():
-    take = claim([b"a"])
+    take = attachment_taker([b"a"])
     assert take(0) == b"a"
     for index in (0, 1, -1):
         with pytest.raises(ValueError, match="is not there"):
@@ -109,7 +119,7 @@ def test_an_index_is_two_octets():
             index_of(data)
 
 
-def test_what_does_not_fit_into_a_frame_is_refused():
+def test_a_parcel_too_large_for_a_frame_is_refused():
     envelope = Envelope(Kind.CAST, "t", 0, 0, None, Parcel.of_buffer(bytes(100)))
     assert lay_out(envelope)[0].meta == {6: [0]}
     with pytest.raises(OversizedEnvelope):

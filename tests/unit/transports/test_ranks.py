@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.transports.ranks import ROTATION, RankedQueue
+from fdn.transports.priority_queue import ROTATION, RankedQueue
 from fdn.transports.wire.envelope import Envelope
 from tests.unit.transports.harness import cast
 
@@ -29,7 +29,7 @@ def test_higher_priorities_leave_first_and_each_in_its_order():
     assert len(ranked) == 0
 
 
-def test_ordinary_ones_are_behind_urgent_ones_and_before_those_below():
+def test_ordinary_messages_go_after_urgent_ones_and_before_low_priority_ones():
     ranked = queue(1)
     for number, priority in enumerate((1, -1), 1):
         ranked.put(cast(number), 100, priority)
@@ -42,7 +42,7 @@ def test_nothing_waits_nothing_is_chosen():
 
 
 @pytest.mark.parametrize("low", [-1, -4, 0])
-def test_what_is_low_does_not_starve(low: int):
+def test_low_priority_messages_do_not_starve(low: int):
     ranked = queue(1)
     ranked.put(cast(7777), 100, low)
     turns = 0
@@ -106,7 +106,7 @@ def test_a_newer_one_takes_the_place_of_the_older_of_its_name():
     assert ranked.put(cast(5), 100, 0, "speed") == (1, 100)  # the former has left
 
 
-def test_deadlines_are_those_of_the_newer():
+def test_a_replacing_message_brings_its_own_deadline():
     ranked = queue()
     told: list[Envelope] = []
     ranked.put(cast(1), 100, 0, "speed", 5.0, told.append)

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench import erlang as erlang_nodes
-from fdn.bench.figures import latency
 from fdn.bench.large import node_pair
-from fdn.bench.plan import ANSWER_S, Pair, Plan, endpoints, pairs
+from fdn.bench.plan import REPLY_TIMEOUT_S, Pair, Plan, endpoints, pairs
+from fdn.bench.round_statistics import latency
 from fdn.bench.worker import BenchProcess
 from tools.benches.peers import servers
 
@@ -87,7 +87,7 @@ def _fdn(nodes: Pair, large: Pair, in_flight: int) -> dict[str, Contestant]:
         def ask(order: str, **more: Any) -> Work:
             def do(size: int, count: int) -> dict[str, Any]:
                 amount = {"size": size, "count": count, "seconds": _FOR_EVER_S}
-                return nodes.sender.ask(order, ANSWER_S, handler=handler, **amount, **more)
+                return nodes.sender.request(order, REPLY_TIMEOUT_S, handler=handler, **amount, **more)
 
             return do
 
@@ -95,7 +95,7 @@ def _fdn(nodes: Pair, large: Pair, in_flight: int) -> dict[str, Contestant]:
 
     def bulk(order: str) -> Work:
         def do(size: int, count: int) -> dict[str, Any]:
-            return large.sender.ask(order, ANSWER_S, size=size, count=count, seconds=_FOR_EVER_S)
+            return large.sender.request(order, REPLY_TIMEOUT_S, size=size, count=count, seconds=_FOR_EVER_S)
 
         return do
 
@@ -122,7 +122,7 @@ def _spinning() -> Iterator[Pair]:
 def _spin(nodes: Pair) -> Contestant:
     def one_by_one(size: int, count: int) -> dict[str, Any]:
         amount = {"size": size, "count": count, "seconds": _FOR_EVER_S}
-        return nodes.sender.ask("latency", ANSWER_S, handler="def", **amount)
+        return nodes.sender.request("latency", REPLY_TIMEOUT_S, handler="def", **amount)
 
     awaits = 'each `await node.call(...)` singly, both ends with data.latency = "spin"'
     return Contestant("fdn", awaits, "bytes, in a `def` handler", latency=one_by_one)
@@ -130,16 +130,16 @@ def _spin(nodes: Pair) -> Contestant:
 
 def _pyzmq(raw: Pair, in_flight: int) -> Contestant:
     def cast(size: int, count: int, receive: str = "count", send: str = "cast") -> dict[str, Any]:
-        raw.receiver.tell(receive)
-        sent = raw.sender.ask(send, ANSWER_S, size=size, count=count, seconds=_FOR_EVER_S)
-        counted = raw.receiver.answer(ANSWER_S)
+        raw.receiver.send(receive)
+        sent = raw.sender.request(send, REPLY_TIMEOUT_S, size=size, count=count, seconds=_FOR_EVER_S)
+        counted = raw.receiver.read_reply(REPLY_TIMEOUT_S)
         return {**counted, "sent": sent["sent"], "elapsed_s": counted["ended_at"] - sent["started_at"]}
 
     def echoed(order: str, **more: Any) -> Work:
         def do(size: int, count: int) -> dict[str, Any]:
-            raw.receiver.tell("echo")
-            result = raw.sender.ask(order, ANSWER_S, size=size, count=count, seconds=_FOR_EVER_S, **more)
-            raw.receiver.answer(ANSWER_S)
+            raw.receiver.send("echo")
+            result = raw.sender.request(order, REPLY_TIMEOUT_S, size=size, count=count, seconds=_FOR_EVER_S, **more)
+            raw.receiver.read_reply(REPLY_TIMEOUT_S)
             return result
 
         return do
@@ -165,7 +165,9 @@ def _pyzmq_asyncio() -> Iterator[Contestant]:
             "pyzmq",
             "`await send(...)` and `await recv()` of `zmq.asyncio`",
             "bytes from `await recv()`",
-            latency=lambda size, count: sender.ask("latency", ANSWER_S, size=size, count=count, seconds=_FOR_EVER_S),
+            latency=lambda size, count: sender.request(
+                "latency", REPLY_TIMEOUT_S, size=size, count=count, seconds=_FOR_EVER_S
+            ),
         )
 
 
@@ -183,16 +185,18 @@ def _pair(who: Contestant, pair: Pair, in_flight: int) -> Contestant:
 
     def cast(size: int, count: int) -> dict[str, Any]:
         nonlocal so_far
-        sent = pair.sender.ask("cast", ANSWER_S, size=size, count=count)
-        counted = pair.receiver.ask("tally", ANSWER_S, expected=so_far + count)
+        sent = pair.sender.request("cast", REPLY_TIMEOUT_S, size=size, count=count)
+        counted = pair.receiver.request("tally", REPLY_TIMEOUT_S, expected=so_far + count)
         received, so_far = counted["received"] - so_far, counted["received"]
         return {"sent": sent["sent"], "received": received, "elapsed_s": counted["ended_at"] - sent["started_at"]}
 
     def one_by_one(size: int, count: int) -> dict[str, Any]:
-        return latency(pair.sender.ask("latency", ANSWER_S, size=size, count=count)["durations_s"])
+        return latency(pair.sender.request("latency", REPLY_TIMEOUT_S, size=size, count=count)["durations_s"])
 
     def calls(size: int, count: int) -> dict[str, Any]:
-        return pair.sender.ask("calls", ANSWER_S, size=size, count=max(count, in_flight), in_flight=in_flight)
+        return pair.sender.request(
+            "calls", REPLY_TIMEOUT_S, size=size, count=max(count, in_flight), in_flight=in_flight
+        )
 
     return dataclasses.replace(
         who,

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from fdn import __version__
 from fdn.bench import events as ours
-from fdn.bench.events import EventContestant, EventPlan, Figure, one_round, rows
-from fdn.bench.plan import ROUNDS, in_turn
+from fdn.bench.events import EventContestant, EventPlan, EventRound, one_round, rows
+from fdn.bench.plan import ROUNDS, rotated
 from tools.benches.peers import environment, nats_peer, servers
 from tools.progress import StepFailedError
 from tools.runs import SOME, Targets, exit_status
@@ -67,12 +67,12 @@ def run(root: Path, out: Path, subscribers: tuple[int, ...], duration_s: float) 
 
 
 def measure(
-    contestants: Mapping[str, EventContestant], plan: EventPlan, one_round: Callable[..., Figure] = one_round
-) -> dict[str, dict[tuple[int, str], list[Figure]]]:
+    contestants: Mapping[str, EventContestant], plan: EventPlan, one_round: Callable[..., EventRound] = one_round
+) -> dict[str, dict[tuple[int, str], list[EventRound]]]:
     """Run all rounds. The libraries alternate in each case, so that other load affects them equally."""
     seconds = plan.duration_s / ROUNDS
     work = [(n, form, name) for n in plan.subscribers for form in plan.forms for name in contestants]
-    figures: dict[str, dict[tuple[int, str], list[Figure]]] = {
+    figures: dict[str, dict[tuple[int, str], list[EventRound]]] = {
         name: {(n, form): [] for n in plan.subscribers for form in plan.forms} for name in contestants
     }
     counts: dict[tuple[int, str, str], int] = {}
@@ -85,13 +85,13 @@ def measure(
         counts[n, form, name] = count
     for number in range(1, ROUNDS + 1):
         _say(f"round {number} of {ROUNDS}")
-        for n, form, name in in_turn(work, number):
+        for n, form, name in rotated(work, number):
             amount = {"size": plan.size, **_amount(name, counts[n, form, name])}
             figures[name][n, form].append(one_round(contestants[name], n, form, amount))
     return figures
 
 
-def calibrated(figure: Figure, n: int, seconds: float) -> int:
+def calibrated(figure: EventRound, n: int, seconds: float) -> int:
     """Return how many events to publish, so that delivering them to `n` subscribers takes about the given time."""
     return max(1, min(_COUNT_MAX, round(figure.events_per_s * seconds / n)))
 

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.bench.plan import ANSWER_S, in_turn
+from fdn.bench.plan import REPLY_TIMEOUT_S, rotated
 
 __all__ = ("cluster", "imports")
 
@@ -26,9 +26,9 @@ def imports(rounds: int) -> dict[str, float]:
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     times: dict[str, list[float]] = {name: [] for name in _PROGRAMS}
     for number in range(rounds + 1):
-        for name in in_turn(_PROGRAMS, number):
+        for name in rotated(_PROGRAMS, number):
             command, began = [sys.executable, *_PROGRAMS[name]], time.perf_counter()
-            subprocess.run(command, stdout=subprocess.PIPE, env=environment, check=True, timeout=ANSWER_S)
+            subprocess.run(command, stdout=subprocess.PIPE, env=environment, check=True, timeout=REPLY_TIMEOUT_S)
             times[name].append(time.perf_counter() - began)
     return {name: round(1000 * statistics.median(taken[1:]), 1) for name, taken in times.items()}
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench import erlang
-from fdn.bench.plan import ANSWER_S, in_turn
+from fdn.bench.plan import REPLY_TIMEOUT_S, rotated
 from fdn.bench.worker import BenchProcess
 from fdn.hosting.processes.ports import free_port
 from tools.benches.peers import environment, machine
@@ -92,7 +92,7 @@ def measure(plan: GridPlan, skipped: Mapping[str, str]) -> dict[str, Any]:
             proxy = stack.enter_context(
                 BenchProcess("proxy", (sys.executable, "-m", "tools.benches.peers.delay_proxy"))
             )
-            proxy.ask("delay", ANSWER_S, seconds=round_trip_s / 2)
+            proxy.request("delay", REPLY_TIMEOUT_S, seconds=round_trip_s / 2)
             who: dict[str, Puts] = {
                 "fdn": stack.enter_context(_fdn(proxy, 1)),
                 f"fdn, {_LANES} lanes": stack.enter_context(_fdn(proxy, _LANES)),
@@ -118,7 +118,7 @@ def _cell(who: Mapping[str, Puts], plan: GridPlan, size: int, senders: int) -> d
     for puts in who.values():
         puts(size, senders, min(_WARM_UP_S, plan.seconds))
     for number in range(plan.rounds):
-        for name in in_turn(who, number):
+        for name in rotated(who, number):
             one = who[name](size, senders, plan.seconds)
             rates[name].append(one["received"] / one["elapsed_s"])
     return rates
@@ -159,7 +159,7 @@ def _fdn(proxy: BenchProcess, lanes: int) -> Iterator[Puts]:
     def place() -> dict[str, Any]:
         base = free_port(len(_CHANNELS))
         targets = {channel: base + number for number, channel in enumerate(_CHANNELS)}
-        there = proxy.ask("listen", ANSWER_S, targets=targets)
+        there = proxy.request("listen", REPLY_TIMEOUT_S, targets=targets)
         advertise = ",".join(f"{channel}=tcp://{_HOST}:{port}" for channel, port in there.items())
         return {"endpoint": f"tcp://{_HOST}:{base}", "advertise": advertise, "lanes": lanes}
 
@@ -173,7 +173,7 @@ def _fdn(proxy: BenchProcess, lanes: int) -> Iterator[Puts]:
         def puts(size: int, senders: int, seconds: float) -> dict[str, Any]:
             # With lanes, each sender has a key of its own, as the paper's had an affinity.
             amount = {"size": size, "seconds": seconds, "count": None, "in_flight": senders, "keyed": lanes > 1}
-            return sender.ask("call", ANSWER_S, **amount)
+            return sender.request("call", REPLY_TIMEOUT_S, **amount)
 
         yield puts
 
@@ -182,15 +182,15 @@ def _fdn(proxy: BenchProcess, lanes: int) -> Iterator[Puts]:
 def _b0(proxy: BenchProcess) -> Iterator[Puts]:
     with BenchProcess("b0-receiver", endpoint=f"tcp://{_HOST}:*") as receiver:
         port = int(receiver.ready["endpoint"].rpartition(":")[2])
-        there = proxy.ask("listen", ANSWER_S, targets={"b0": port})["b0"]
+        there = proxy.request("listen", REPLY_TIMEOUT_S, targets={"b0": port})["b0"]
         with BenchProcess("b0-sender", endpoint=f"tcp://{_HOST}:{there}") as sender:
 
             def puts(size: int, senders: int, seconds: float) -> dict[str, Any]:
-                receiver.tell("serve")
+                receiver.send("serve")
                 # Each of its senders has one object under way, and sends the next when that was acknowledged.
                 load = {"rate": max(_TICKS, 1 / seconds), "seconds": seconds, "senders": senders, "size": size}
-                result = sender.ask("saturated", ANSWER_S, **load)
-                receiver.answer(ANSWER_S)
+                result = sender.request("saturated", REPLY_TIMEOUT_S, **load)
+                receiver.read_reply(REPLY_TIMEOUT_S)
                 return {
                     "received": result["received"],
                     "elapsed_s": result["received"] * size / result["bulk_mb_s"] / 1e6,
@@ -202,13 +202,13 @@ def _b0(proxy: BenchProcess) -> Iterator[Puts]:
 @contextlib.contextmanager
 def _erlang(proxy: BenchProcess) -> Iterator[Puts]:
     def through(name: str, port: int) -> int:
-        there: int = proxy.ask("listen", ANSWER_S, targets={name: port})[name]
+        there: int = proxy.request("listen", REPLY_TIMEOUT_S, targets={name: port})[name]
         return there
 
     with erlang.pair(through) as (_, sender):
 
         def puts(size: int, senders: int, seconds: float) -> dict[str, Any]:
-            return sender.ask("puts", ANSWER_S, size=size, seconds=seconds, in_flight=senders)
+            return sender.request("puts", REPLY_TIMEOUT_S, size=size, seconds=seconds, in_flight=senders)
 
         yield puts
 

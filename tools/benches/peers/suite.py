@@ -22,7 +22,7 @@ from fdn.bench.load import LoadPlan, measure_load
 from fdn.bench.lock import LockPlan, measure_lock
 from fdn.bench.mixed import MixedPlan, measure_mixed
 from fdn.bench.overload import OverloadPlan, measure_overload
-from fdn.bench.plan import ROUNDS, in_turn
+from fdn.bench.plan import ROUNDS, rotated
 from fdn.bench.shared import SharedPlan, measure_shared
 from tools.benches.peers import budgets, environment, footprint, machine, servers
 from tools.benches.peers.contestants import PEERS, Contestant, everyone
@@ -192,7 +192,7 @@ def measure_side_by_side(contestants: Mapping[str, Contestant], plan: SuitePlan)
     for number in range(1, plan.rounds + 1):
         for kind in _KINDS:
             plan.say(f"side by side: {kind}, round {number} of {plan.rounds}")
-            for one in in_turn([one for one in work if one[0] == kind], number):
+            for one in rotated([one for one in work if one[0] == kind], number):
                 rounds[one].append(_one_round(contestants[one[2]], *one[:2], counts[one]))
     return [_row(kind, size, name, of) for (kind, size, name), of in rounds.items()]
 

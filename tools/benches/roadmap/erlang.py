@@ -52,7 +52,7 @@ end)()."""
 
 def measure() -> dict[str, Any]:
     """Return the figures of each cluster, and Erlang's figures divided by fdn's."""
-    if reason := erlang.missing() or hosts.missing():
+    if reason := erlang.skip_reason() or hosts.missing():
         say(reason)
         return {}
     rows: dict[str, Any] = {}

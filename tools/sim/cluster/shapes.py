@@ -10,11 +10,11 @@ from typing import Any, Final, Literal
 from unittest import mock
 
 import fdn
-from fdn.services.partitions.hosting import TenantHost
-from fdn.services.partitions.messages import TenantAsk
+from fdn.services.partitions.messages import TenantRequest
+from fdn.services.partitions.tenant_host import TenantHost
 from fdn.settings import ConsensusSettings
 from fdn.testing.cluster import Cluster, Which
-from fdn.testing.nemesis import Blow, Nemesis, PlannedFault, Skipped
+from fdn.testing.nemesis import ActiveFault, Nemesis, PlannedFault, Skipped
 from tools.sim.cluster.world import Process, Workload, World
 
 __all__ = ("MESSAGE_KINDS", "SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_shape")
@@ -114,7 +114,7 @@ class SimCluster(Cluster):
 
     async def start(self, which: Which = "", *apps: fdn.App, **settings: Any) -> fdn.Node:
         name = str(which)
-        if (former := self._former(name)) in self._killed:
+        if (former := self._find_or_none(name)) in self._killed:
             await asyncio.shield(self._killed[former])  # the new process exists only from then on
         process, app = self._new_process(name, "worker" if name.startswith("w") else "state"), fdn.App("sim")
         for workload in self.workloads:
@@ -184,8 +184,8 @@ class SimCluster(Cluster):
             self.disconnect(process.id, node.name)
         self._farewells.append(asyncio.create_task(client.close()))
 
-    def _make(self, name: str, place: int | None = None) -> fdn.Node:
-        node = self.processes[name].api = super()._make(name, place)
+    def _make(self, name: str, index: int | None = None) -> fdn.Node:
+        node = self.processes[name].api = super()._make(name, index)
         self._note_mutes()
         return node
 
@@ -226,7 +226,7 @@ class ShapeNemesis(Nemesis):
 
     def __init__(self, cluster: SimCluster, faults: Sequence[PlannedFault]) -> None:
         super().__init__(cluster, faults)
-        self._is_founded = False
+        self._is_bootstrapped = False
         self._added = cluster.shape.state_nodes
         self._witnesses: dict[str, list[Process]] = {}  # of each retired node, the processes that saw it leave
 
@@ -236,50 +236,52 @@ class ShapeNemesis(Nemesis):
 
     def restart_settings(self, name: str) -> dict[str, object]:
         """Keep `join`, which selects the bootstrapper, until a node has seen the cluster's consensus."""
-        return super().restart_settings(name) if self._is_founded else {}
+        return super().restart_settings(name) if self._is_bootstrapped else {}
 
     async def first_start(self, name: str, settings: Mapping[str, object]) -> None:
         """Start a new node. No other fault takes its process until it runs."""
-        self._taken[name] += 1
+        self._reserved[name] += 1
         await self.revive(name, **settings)
-        self._taken[name] -= 1
+        self._reserved[name] -= 1
 
     async def replace_damaged(self) -> None:
         """Record the replacement as a fault too, because it may come long after the damage."""
-        process = self.cluster.processes.get(self._flipped)
+        process = self.cluster.processes.get(self._corrupted_node)
         await super().replace_damaged()
         if process is not None and process.stops_at is not None:
             damage = next(it for it in reversed(self.injected) if it.kind == "flipped_bits")
             self.injected.append(dataclasses.replace(damage, began_at=process.stops_at, ended_at=self._loop.time()))
 
-    async def grow(self, blow: Blow) -> None:
+    async def grow(self, blow: ActiveFault) -> None:
         """Add a state node."""
-        if len(self._stores()) >= min(_NODES_MAX, self.cluster.shape.state_nodes + _GROWTH_MAX):
+        if len(self._stateful_nodes()) >= min(_NODES_MAX, self.cluster.shape.state_nodes + _GROWTH_MAX):
             raise Skipped
         self._added += 1
         name = f"n{self._added}"
-        self._note(blow, name)
+        self._record(blow, name)
         await self.first_start(name, self.cluster.settings_of(name) | self.restart_settings(name))
 
-    async def retire(self, blow: Blow) -> None:
+    async def retire(self, blow: ActiveFault) -> None:
         """Retire a state node, and discard its disk if that succeeds. Other faults go on meanwhile."""
         if self._is_recent("wrong_clock", 0):
             raise Skipped
-        if len(self._stores()) <= 1 or self._flipped or not await self._has_consensus(self._nodes()[0]):
+        if len(self._stateful_nodes()) <= 1 or self._corrupted_node or not await self._has_consensus(self._nodes()[0]):
             raise Skipped
         # A wiped node's copies are missing until a third node replaces them, and the list of problems rightly says so.
         leaving = {it.names[0] for it in self.injected if it.kind == "retire" and it.ended_at is None}
-        if self.cluster._wipes and len(set(self._stores()) - leaving) <= 3:
+        if self.cluster._wipes and len(set(self._stateful_nodes()) - leaving) <= 3:
             raise Skipped
-        name = self._take(blow, self._stores())
-        self._note(blow, name)
+        name = self._reserve_node(blow, self._stateful_nodes())
+        self._record(blow, name)
         is_retired = False
         with contextlib.suppress(fdn.Conflict, fdn.DeadlineExceeded):
             await self.cluster._machine(name).call(asyncio.create_task, self.cluster[name].retire(timeout=_RETIRE_S))
             is_retired = True
         await self.cluster.stop(name)
         # The clients know only their seeds, so a cluster keeps one of its first nodes.
-        if is_retired and any(it != name and int(it[1:]) <= self.cluster.shape.state_nodes for it in self._stores()):
+        if is_retired and any(
+            it != name and int(it[1:]) <= self.cluster.shape.state_nodes for it in self._stateful_nodes()
+        ):
             self.cluster.world.reach("cluster: a node was retired")
             self.cluster.nodes.remove(self.cluster[name])
             await asyncio.sleep(_GOODBYE_S)
@@ -287,30 +289,30 @@ class ShapeNemesis(Nemesis):
         else:
             await self.revive(name)
 
-    async def wrong_clock(self, blow: Blow) -> None:
+    async def wrong_clock(self, fault: ActiveFault) -> None:
         """Skip the fault while the shape changes: a bootstrapper or a last voter may have the only clock."""
-        stores = set(self._stores())
+        stores = set(self._stateful_nodes())
         met = [stores & {it.name for it in node.members()} for node in self.cluster._running() if node.name in stores]
         if len(stores) >= 3 > max(map(len, met), default=0):
             raise Skipped
-        if self._is_recent("retire", 0) or (self._is_recent("grow", _PROMOTION_S) and len(self._stores()) <= 3):
+        if self._is_recent("retire", 0) or (self._is_recent("grow", _PROMOTION_S) and len(self._stateful_nodes()) <= 3):
             raise Skipped
-        await super().wrong_clock(blow)
+        await super().wrong_clock(fault)
 
     def _is_recent(self, kind: str, seconds: float) -> bool:
         since = self._loop.time() - seconds
         return any(it.kind == kind and (it.ended_at is None or it.ended_at > since) for it in self.injected)
 
-    async def client_crash(self, blow: Blow) -> None:
+    async def client_crash(self, blow: ActiveFault) -> None:
         """End a client abruptly, and start another."""
         clients = [it for it in self.cluster.processes.values() if it.kind == "client" and it.is_alive]
         name = self._choose(blow, [it.name for it in clients])
-        self._note(blow, self.cluster.processes[name].id)
+        self._record(blow, self.cluster.processes[name].id)
         self.cluster.crash_client(name)
         await blow.wait(blow.plan.for_s / 3)
         self.cluster.start_client(name)
 
-    async def late_answers(self, blow: Blow) -> None:
+    async def late_answers(self, blow: ActiveFault) -> None:
         """Delay the replies to a process, cut its outgoing links, and then deliver the stale replies."""
         cluster = self.cluster
         if not cluster.world.holders:
@@ -322,7 +324,7 @@ class ShapeNemesis(Nemesis):
         one = self._choose(blow, [it for it in self._nodes() if it in ttls_s] or [*ttls_s] or self._hosts())
         ttl_s = ttls_s.get(one, _USUAL_TTL_S)
         others = [it for it in self._hosts() if it != one]
-        self._note(blow, one, peers=others)
+        self._record(blow, one, peers=others)
         self._on_links(blow, lambda mine, other: cluster.cut(other, mine, one_way=True), [one], others)
         await blow.wait(_DEAF_SHARE * ttl_s)
         for other in others:
@@ -333,21 +335,21 @@ class ShapeNemesis(Nemesis):
             cluster.cut(one, other, one_way=True)
         await blow.wait(ttl_s)
 
-    async def late_requests(self, blow: Blow) -> None:
+    async def late_requests(self, blow: ActiveFault) -> None:
         """Deliver each request to its partition's leader again, after later requests, as a delayed retry would."""
-        on_ask = TenantHost.on_ask
+        on_ask = TenantHost.on_request
 
-        def ask_again(host: TenantHost, sender: str, ask: TenantAsk) -> None:
+        def ask_again(host: TenantHost, sender: str, ask: TenantRequest) -> None:
             if ask.partition in host.hosted:
                 on_ask(host, sender, ask)
 
-        def ask_twice(host: TenantHost, sender: str, ask: TenantAsk) -> None:
+        def ask_twice(host: TenantHost, sender: str, ask: TenantRequest) -> None:
             self._loop.call_later(blow.rng.uniform(0, _LATE_S_MAX), ask_again, host, sender, ask)
             on_ask(host, sender, ask)
 
         await self._change_leaders(blow, on_ask=ask_twice)
 
-    async def lost_answers(self, blow: Blow) -> None:
+    async def lost_answers(self, blow: ActiveFault) -> None:
         """Let some requests that a partition's leader has carried out end in a timeout, while all nodes stay alive."""
         reply = TenantHost._reply
 
@@ -358,17 +360,17 @@ class ShapeNemesis(Nemesis):
 
         await self._change_leaders(blow, _reply=lose_some)
 
-    async def _change_leaders(self, blow: Blow, **methods: Any) -> None:
+    async def _change_leaders(self, blow: ActiveFault, **methods: Any) -> None:
         """Replace methods of the partitions' leaders. A link keeps its order, so it cannot cause these faults."""
         if self._is_recent(blow.plan.kind, 0):
             raise Skipped
-        self._note(blow, *self._stores())
+        self._record(blow, *self._stateful_nodes())
         with mock.patch.multiple(TenantHost, **methods):
             await blow.wait()
 
     async def _has_consensus(self, name: str) -> bool:
         has_consensus = await super()._has_consensus(name)
-        self._is_founded |= has_consensus
+        self._is_bootstrapped |= has_consensus
         return has_consensus
 
 

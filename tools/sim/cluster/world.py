@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, Generic, Literal, TypeVar
 
 import fdn
 from fdn.testing.clock import STARTS_AT
-from fdn.testing.nemesis import Injected
+from fdn.testing.nemesis import InjectedFault
 from tools.sim.history import History, Outcome
 
 __all__ = (
@@ -27,7 +27,7 @@ __all__ = (
     "SEVERING",
     "STOPS",
     "Answer",
-    "Injected",
+    "InjectedFault",
     "Process",
     "Workload",
     "World",
@@ -143,7 +143,7 @@ class World:
         self.workers = workers
         self.wall: Callable[[], float] = lambda: wall(loop)
         self.processes: list[Process] = []
-        self.faults: list[Injected] = []
+        self.faults: list[InjectedFault] = []
         self.is_faultless = False
         self.is_plain = False
         self.muted_at: dict[str, float] = {}
@@ -253,7 +253,7 @@ class World:
         """reference/api.md, `Node.drain`: a stop cancels a call that has come after the drain, or outlasts it."""
         cuts = [(it.began_at, it.ended_at or self.now) for it in self.faults if it.kind in (*SEVERING, "reset")]
 
-        def may_precede(stop: Injected) -> bool:  # a cut may hold an earlier call up
+        def may_precede(stop: InjectedFault) -> bool:  # a cut may hold an earlier call up
             return stop.began_at <= began_at or any(at <= stop.began_at and began_at <= end for at, end in cuts)
 
         stops = [it for it in self.faults if it.kind in RESTARTS and may_precede(it)]

@@ -31,11 +31,11 @@ _SETTINGS: Final[dict[str, Any]] = {
     "replicas": ReplicaSettings(compare_interval_s=60),
     "parts": {"debug": {"blackbox_interval_s": 0}},
 }
-_LOOK_S: Final = 0.5  # between two polls of the nodes' values
-_ASK_S: Final = 5.0  # between two requests for the history
+_POLL_S: Final = 0.5  # between two polls of the nodes' values
+_HISTORY_POLL_S: Final = 5.0  # between two requests for the history
 _CALM_S: Final = 15.0  # after the last change, for a late action to begin
 _REPEAT_S: Final = 45.0  # after a repeated release; longer than `healing.pause_s`
-_PATIENCE_S: Final = 90.0  # for the healer to correct itself; longer than `healing.check_s`
+_GRACE_PERIOD_S: Final = 90.0  # for the healer to correct itself; longer than `healing.check_s`
 _OPEN_S_MAX: Final = 240.0
 _WRONG_CENTS: Final = 10
 
@@ -134,8 +134,8 @@ class _Run:
         """Make the releases, and return when the healer has come to rest."""
         record, asks_at_s = self.record, 0.0
         while True:
-            await asyncio.sleep(min([_LOOK_S, *(at_s - self._now() for at_s, _ in self._due)]))
-            self._look()
+            await asyncio.sleep(min([_POLL_S, *(at_s - self._now() for at_s, _ in self._due)]))
+            self._poll_values()
             for due in [it for it in self._due if it[0] <= self._now() + 1e-6]:
                 self._due.remove(due)
                 await self._release(due[1])
@@ -146,11 +146,11 @@ class _Run:
             calm_at_s = max([changed_s + _CALM_S, *(it + _REPEAT_S for it in record.repeats.values())])
             if self._due or record.now_s < max(calm_at_s, asks_at_s) or not oracle.is_healing_decided(record):
                 continue
-            asks_at_s = record.now_s + _ASK_S
-            await self._ask()
+            asks_at_s = record.now_s + _HISTORY_POLL_S
+            await self._fetch_history()
             is_open = any(it.outcome in ("running", "undoing") for it in record.actions)
             is_wrong = oracle.lasting_wrong_actions(record) or oracle.wrongly_praised(record)
-            if record.now_s >= calm_at_s + (_OPEN_S_MAX if is_open else _PATIENCE_S if is_wrong else 0):
+            if record.now_s >= calm_at_s + (_OPEN_S_MAX if is_open else _GRACE_PERIOD_S if is_wrong else 0):
                 break
         self._notes.append((record.now_s, "the end"))
         for step in await self._cluster[self._story.operator].healing.plan():
@@ -221,7 +221,7 @@ class _Run:
         else:
             record.made.append(release)
 
-    def _look(self) -> None:
+    def _poll_values(self) -> None:
         """Note the nodes that lack the operator's last value of a path."""
         record = self.record
         record.now_s = self._now()
@@ -239,8 +239,8 @@ class _Run:
             if is_first and release.repeats_after_s is not None:
                 self._due.append((record.now_s + release.repeats_after_s, release))
 
-    async def _ask(self) -> None:
+    async def _fetch_history(self) -> None:
         node = self._cluster[self._story.operator]
         self.record.actions = [it for it in reversed((await node.healing.history(limit=200)).actions) if it.enabled]
         self.record.history = await node.config(Site).history(200)
-        self._look()
+        self._poll_values()

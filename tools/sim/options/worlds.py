@@ -13,18 +13,18 @@ from unittest import mock
 import msgspec
 
 import fdn
-from fdn.port import Port, Request, plain
-from fdn.runtime.control.responding import dispatch
-from fdn.services.log.orders import OrderAnswers
-from fdn.services.partitions.tenant import ORDERS, OutboxEntry
+from fdn.runtime.control.request_dispatch import dispatch
+from fdn.services.log.reply_cache import LogReplyCache
+from fdn.services.partitions.tenant import REPLY_CACHE_PREFIX, OutboxEntry
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions import reindexing
-from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.requests import ListTasks
 from fdn.services.tasks.settings import TaskSettings
-from fdn.services.tasks.worker.held_runs import RunnerHost
-from fdn.services.tasks.worker.runner import TaskRunner
+from fdn.services.tasks.task_leader import TaskLeader
+from fdn.services.tasks.worker.run_state import RunnerHost
+from fdn.services.tasks.worker.task_runner import TaskRunner
+from fdn.system_requests.typed import Port, Request, plain
 from fdn.testing import Cluster
 
 __all__ = ("World", "direct_world", "grant_numbers", "node_world")
@@ -130,7 +130,7 @@ class _DirectWorld(Port):
         self._loop = asyncio.get_running_loop()
         self._rows: dict[str, bytes] = {}
         self._keys: list[str] = []
-        self.orders = OrderAnswers(ORDERS, (), 0)
+        self.reply_cache = LogReplyCache(REPLY_CACHE_PREFIX, (), 0)
         self._generation = 0
         self._runners: list[TaskRunner] = []
         self._leader = self._lead()
@@ -174,19 +174,19 @@ class _DirectWorld(Port):
 
     async def ask_leader(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
         while True:
-            reply = self._leader.answer("w", msgspec.msgpack.encode(message))
+            reply = self._leader.handle_request("w", msgspec.msgpack.encode(message))
             await asyncio.wait([reply])
             if not reply.cancelled():
                 return reply.result()
 
     # -- as a port
 
-    async def ask(self, request: Request[Any], timeout: Any = None) -> Any:
+    async def send_request(self, request: Request[Any], timeout: Any = None) -> Any:
         answer = await dispatch(type(request).from_client(request.to_payload()), self._part)
-        return request.read_answer(plain(answer))
+        return request.read_reply(plain(answer))
 
-    async def ask_once(self, request: Request[Any], timeout_s: float | None) -> Any:
-        return await self.ask(request)
+    async def send_once(self, request: Request[Any], timeout_s: float | None) -> Any:
+        return await self.send_request(request)
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         raise NotImplementedError
@@ -224,7 +224,7 @@ class _DirectWorld(Port):
         return commit
 
     def _deliver(self, entry: OutboxEntry) -> None:
-        self._leader.answer("w", entry.request)
+        self._leader.handle_request("w", entry.request)
 
 
 class _DirectPart(TasksPart):
@@ -234,7 +234,7 @@ class _DirectPart(TasksPart):
         self._world = world
         self.kernel: Any = world
         self._settings = TaskSettings()
-        self._partitions: Any = types.SimpleNamespace(ask=self._ask)
+        self._partitions: Any = types.SimpleNamespace(request_tenant=self._ask)
 
     async def _ask(self, number: int, tenant: str, request: bytes, **_: object) -> bytes:
         return await self._world.ask_leader(msgspec.msgpack.decode(request, type=messages.ToTaskLeader))

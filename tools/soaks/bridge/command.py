@@ -25,7 +25,7 @@ from typing import Any, Final
 from fdn.errors import Error
 from fdn.hosting.processes.launcher import launch
 from fdn.hosting.processes.ports import free_port
-from fdn.soak.keyed import KeyedCluster
+from fdn.soak.keyed_cluster import KeyedCluster
 from fdn.sync import Client
 from fdn.testing.node_process import first_line
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, report, say

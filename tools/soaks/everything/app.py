@@ -7,7 +7,7 @@ from typing import Final
 
 import fdn
 from fdn.soak.app import SoakHandlers
-from fdn.soak.ledger import PromiseLedger
+from fdn.soak.promise_ledger import PromiseLedger
 from fdn.soak.traffic import RATES
 from tools.soaks.everything import census
 

@@ -21,10 +21,10 @@ import psutil
 
 import fdn
 import fdn.sync
-from fdn.cli.connection import ask
-from fdn.hosting.own_process import settle_process
+from fdn.cli.connection import send_request
+from fdn.hosting.process_tuning import settle_process
 from fdn.services.partitions.requests import ListPartitions
-from fdn.soak.keyed import OPERATOR_KEY, KeyedCluster
+from fdn.soak.keyed_cluster import OPERATOR_KEY, KeyedCluster
 from fdn.soak.traffic import TIMEOUT_S
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.soaks.everything import census
@@ -252,7 +252,7 @@ def _await_calm(rates: RateRecord) -> None:
 
 
 def _lacks_copies(client: fdn.sync.Client) -> bool:
-    logs: list[Any] = [*ask(client, ListPartitions()), *client.streams.list()]
+    logs: list[Any] = [*send_request(client, ListPartitions()), *client.streams.list()]
     return any(it.problem or len(it.holders) < 3 or max(it.behind.values(), default=0) > 100 for it in logs)
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 import psutil
 
 from fdn.services.healing.requests import HealingHistory
-from fdn.soak.figures import percentile
+from fdn.soak.availability import percentile
 from tools.soaks.everything.app import LEDGER
 from tools.soaks.everything.census import Census, resident_bytes
 from tools.soaks.everything.growth import Weighing, append_weighing, judge_growth, read_weighings
@@ -112,7 +112,7 @@ def summarize(traffic: ClientTraffic, record: LapRecord, warm_up_h: float) -> di
         "hours": record.laps[-1]["hour"],
         "operations_per_s": round(tried / 3600 / record.laps[-1]["hour"], 2),
         "operations": dict(traffic.figures.tried),
-        **LEDGER.judge(),
+        **LEDGER.check(),
         "availability": round(1 - traffic.figures.failed.total() / tried, 5),
         "within_1_s": round(1 - traffic.figures.slow / tried, 5),
         "failed": {f"{kind}: {error}": count for (kind, error), count in traffic.figures.failed.items()},

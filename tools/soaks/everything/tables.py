@@ -21,7 +21,7 @@ class TableLimit(NamedTuple):
 TABLES: Final = {
     # consensus.log_entries is 250. The log overshoots while a snapshot is written, or cannot be written.
     "Log._entries": TableLimit(10_000, 112 * _MIB),
-    "Log._ends": TableLimit(10_001, _MIB),
+    "Log._cumulative_bytes": TableLimit(10_001, _MIB),
     "Machine.history": TableLimit(1, 25 * 2 * 210_000),
     "ClaimAges._marks": TableLimit(2048, 512 * _KIB),
     # Traces and metrics
@@ -30,20 +30,20 @@ TABLES: Final = {
     "TracesPart._store": TableLimit(1, _MIB),
     "Samples.times": TableLimit(400, 4 * _KIB),
     "Samples.values": TableLimit(400, 4 * _KIB),
-    "BlackBoxPart._held": TableLimit(32, 32 * 17 * _KIB),
+    "BlackBoxPart._boxes": TableLimit(32, 32 * 17 * _KIB),
     # Caches by subject
-    "StreamCatalog._by_subject": TableLimit(4096, _MIB),
+    "LogCatalog._by_subject": TableLimit(4096, _MIB),
     "LocalSubscriptions.by_subject": TableLimit(4096, 2 * _MIB),
     "Interests.routes": TableLimit(4096, 4 * _MIB),
     "Interests.stored_routes": TableLimit(4096, 4 * _MIB),
-    "Verbs._is_stored": TableLimit(1, 512 * _KIB),
+    "ClientOperations._is_stored": TableLimit(1, 512 * _KIB),
     # Windows of time, whose content follows the rate and the leadership
     "Sequencer._ids": TableLimit(30_000, 8 * _MIB),
     "Sequencer._id_keys": TableLimit(30_000, 8 * _MIB),
     "Sequencer.state": TableLimit(35_000, 8 * _MIB),
-    "_Shelf.replies": TableLimit(10_000, 4 * _MIB),
-    "StreamCopy._tail": TableLimit(64, _MIB),
-    "LedPartition._rows": TableLimit(1, 16 * _MIB),
+    "_ReplyCache.replies": TableLimit(10_000, 4 * _MIB),
+    "LogReplica._tail": TableLimit(64, _MIB),
+    "PartitionLeader._rows": TableLimit(1, 16 * _MIB),
     # The virtual run's copy of each node's files
     "SimulatedDisk.synced": TableLimit(1000, 64 * _MIB),
 }

@@ -59,7 +59,7 @@ class ClientTraffic(SoakTraffic):
 
     async def _actor(self, number: int) -> None:
         key = await self._free_actors.get()
-        value = await self._first("actor", lambda: self._client.actor(Tally, key, id=str(number)).add())
+        value = await self._measured("actor", lambda: self._client.actor(Tally, key, id=str(number)).add())
         expected, self._counts[key] = self._counts[key] + 1, value
         LEDGER.promise(f"actor/{number}", expected)
         if value >= expected:
@@ -72,9 +72,9 @@ class ClientTraffic(SoakTraffic):
                 raise fdn.Unreachable("the release has not arrived")
 
         async with self._releasing:
-            await self._first("config", lambda: self._client.config(Endurance).set(step=number, why="soak"))
+            await self._measured("config", lambda: self._client.config(Endurance).set(step=number, why="soak"))
         LEDGER.promise(f"config/{number}", "served")
-        await self._insist(is_served)
+        await self._retry(is_served)
         LEDGER.effect(f"config/{number}", "served")
 
     # -- churn: every operation has a new client, a new name or a new large value
@@ -87,9 +87,9 @@ class ClientTraffic(SoakTraffic):
             async with self._new_client() as client:
                 await client.kv.put(key, value)
 
-        await self._first("visit", visit)
+        await self._measured("visit", visit)
         await self._check(f"visit/{number}", key, value)
-        await self._insist(lambda: self._client.kv.delete(key))
+        await self._retry(lambda: self._client.kv.delete(key))
 
     async def _new_subject(self, number: int) -> None:
         """Publish to a subscriber of a new subject. Such an event may be lost in a fault, so no promise names it."""
@@ -103,24 +103,24 @@ class ClientTraffic(SoakTraffic):
                 await self._client.publish(subject, number)
                 await self._client.publish(f"{PREFIX}.s{number}", number, id=subject)
 
-        await self._first("new_subject", publish)
+        await self._measured("new_subject", publish)
 
     async def _new_lock(self, number: int) -> None:
         async def hold() -> None:
             async with self._client.lock(f"{PREFIX}/new/{number}", ttl=_LEASE_S):
                 pass
 
-        await self._first("new_lock", hold)
+        await self._measured("new_lock", hold)
 
     async def _large_value(self, number: int) -> None:
         value = str(number).encode().ljust(_LARGE_BYTES)
         key = f"{PREFIX}/large"
         async with self._rewriting:
-            await self._first("large_value", lambda: self._client.kv.put(key, value))
+            await self._measured("large_value", lambda: self._client.kv.put(key, value))
             await self._check(f"large_value/{number}", key, value)
 
     async def _check(self, name: str, key: str, value: bytes) -> None:
-        row = await self._insist(lambda: self._client.kv.get(key))
+        row = await self._retry(lambda: self._client.kv.get(key))
         LEDGER.promise(name, "stored")
         if row is not None and row.value == value:
             LEDGER.effect(name, "stored")

@@ -16,9 +16,9 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 import psutil
 
 import fdn
-from fdn.config_file import load
-from fdn.hosting.own_process import settle_process
+from fdn.hosting.process_tuning import settle_process
 from fdn.scopes.context import clock_var
+from fdn.settings.config_file import load
 from fdn.soak.traffic import TIMEOUT_S
 from fdn.testing import Cluster
 from fdn.testing.clock import VirtualLoop
@@ -152,4 +152,4 @@ async def _host_worker(cluster: Cluster, name: str, *, is_killed: bool) -> None:
     else:
         await cluster.stop(worker)
     cluster.nodes.remove(worker)
-    del cluster._plugs[worker], cluster._homes[worker], cluster._machines[name]
+    del cluster._transports[worker], cluster._machine_by_node[worker], cluster._machines[name]

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.cluster_queries import echo, format_clock
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock, echo
-from fdn.cli.moment_options import moment_option, wall_time
 from fdn.cli.options import Invocation, cluster_options, long_duration
 from fdn.cli.output import Column, note, printable
+from fdn.cli.time_options import time_option, wall_time
 from fdn.services.alerts.requests import (
     AckAlerts,
     AlertHistory,
     ListAlerts,
-    OperatorQuery,
+    NotifierRequest,
     SilenceAlerts,
     TryOutputs,
 )
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = ("checked_outputs", "command")
 
-_TEST_S: Final = 65.0
+_TEST_TIMEOUT_S: Final = 65.0
 _comment: Final = click.option("-m", "--comment", default="", help="A note for the history.")
 
 
@@ -48,26 +48,26 @@ def ls(invocation: Invocation, /) -> None:
 
     Each alert has its reason and a command to run next. An alert that another one explains is a line below it.
     """
-    answer = _ask(invocation, ListAlerts())
-    notes = [f"no answer from {name} ({why})" for name, why in answer["missing"].items() if why != "dead"]
-    notes += [f"the output {name} fails: {error}" for name, error in answer["outputs"].items() if error]
-    notes += [f"the alert {name} cannot fire: {problem}" for name, problem in answer["problems"].items()]
-    if not answer["evaluated_at"]:
+    reply = _query_notifier(invocation, ListAlerts())
+    notes = [f"no answer from {name} ({why})" for name, why in reply["missing"].items() if why != "dead"]
+    notes += [f"the output {name} fails: {error}" for name, error in reply["outputs"].items() if error]
+    notes += [f"the alert {name} cannot fire: {problem}" for name, problem in reply["problems"].items()]
+    if not reply["evaluated_at"]:
         notes.append("the node that answered has not evaluated yet; the list may be out of date")
     for text in notes:
         note(printable(f"note: {text}"))
     if invocation.is_json:
-        invocation.emit(answer["alerts"])
+        invocation.emit(reply["alerts"])
         return
-    for alert in answer["alerts"]:
+    for alert in reply["alerts"]:
         if alert["under"]:
             echo(f"  also: {alert['text']} ({alert['id']})")
             continue
-        echo(f"{alert['state']}  {alert['severity']}  {alert['id']}  {_standing(alert)}", f"  {alert['text']}")
+        echo(f"{alert['state']}  {alert['severity']}  {alert['id']}  {_status_line(alert)}", f"  {alert['text']}")
         if alert["reason"]:
             echo(f"  why:  {alert['reason']}")
         echo(f"  look: {alert['look']}")
-    if not answer["alerts"]:
+    if not reply["alerts"]:
         echo("no alerts")
 
 
@@ -83,8 +83,8 @@ def ack(invocation: Invocation, /, match: str, comment: str, close: bool) -> Non
 
     MATCH is an alert's id, name, node or service, and may contain *.
     """
-    answer = _ask(invocation, AckAlerts(unquote(match), _user(), comment, close=close))
-    invocation.emit(answer["alerts"], *map(Column, ("id", "state", "acked_by", "text")))
+    reply = _query_notifier(invocation, AckAlerts(unquote(match), _user(), comment, close=close))
+    invocation.emit(reply["alerts"], *map(Column, ("id", "state", "acked_by", "text")))
 
 
 @examples("fdn alerts silence n3 --for 2h -m 'new disk'", "fdn alerts silence n3 --end", "fdn alerts silence")
@@ -104,13 +104,13 @@ def silence(invocation: Invocation, /, match: str | None, for_s: float | None, e
         raise click.UsageError("give either --for or --end")
     if match is not None:
         seconds = 0 if end else 3600 if for_s is None else for_s
-        answer = _ask(invocation, SilenceAlerts(unquote(match), _user(), comment, for_s=seconds))
-        note(f"note: open alerts that match: {len(answer['alerts'])}")
+        reply = _query_notifier(invocation, SilenceAlerts(unquote(match), _user(), comment, for_s=seconds))
+        note(f"note: open alerts that match: {len(reply['alerts'])}")
     elif end or for_s is not None or comment:
         raise click.UsageError("give MATCH; '*' selects all alerts")
     else:
-        answer = _ask(invocation, ListAlerts())
-    invocation.emit(answer["silences"], Column("match"), Column("until", show=_time), Column("by"), Column("comment"))
+        reply = _query_notifier(invocation, ListAlerts())
+    invocation.emit(reply["silences"], Column("match"), Column("until", show=_time), Column("by"), Column("comment"))
 
 
 @examples("fdn alerts test")
@@ -123,13 +123,13 @@ def try_outputs(invocation: Invocation, /) -> int:
     The notifier sends to its log, webhook and Alertmanager. No request makes a node start a process, so this command
     runs the `alerts.command` of the local settings itself. Exit status 1 when an output fails.
     """
-    from fdn.services.alerts.outputs import trial_event
+    from fdn.services.alerts.outputs import make_test_event
 
     run = checked_outputs(invocation.load().settings).senders.get("command")
-    outputs = _ask(invocation, TryOutputs())["outputs"]
+    outputs = _query_notifier(invocation, TryOutputs())["outputs"]
     if run is not None:
         try:
-            run(trial_event(time.time()))
+            run(make_test_event(time.time()))
             outputs["command"] = ""
         except OSError as error:
             outputs["command"] = str(error)
@@ -146,7 +146,7 @@ def try_outputs(invocation: Invocation, /) -> int:
 @command.command("history")
 @cluster_options
 @click.argument("match", default="*")
-@moment_option("--since")
+@time_option("--since")
 @click.option("-n", "--limit", type=click.IntRange(1, 2000), default=100, help="Entries to list (default 100).")
 @click.pass_obj
 def history(invocation: Invocation, /, match: str, since: str | None, limit: int) -> None:
@@ -156,7 +156,7 @@ def history(invocation: Invocation, /, match: str, since: str | None, limit: int
     """
     with connected(invocation) as client:
         oldest = wall_time(client, "--since", since) or 0.0
-    events = _ask(invocation, AlertHistory(unquote(match), oldest, limit))["history"]
+    events = _query_notifier(invocation, AlertHistory(unquote(match), oldest, limit))["history"]
     if len(events) == limit:
         note(f"note: the last {limit} entries are shown; --limit shows more")
     for event in () if invocation.is_json else events:
@@ -178,23 +178,23 @@ def checked_outputs(settings: "Settings") -> "AlertOutputs":
     return AlertOutputs(settings.section("alerts"), settings.cluster, time.time)
 
 
-def _ask(invocation: Invocation, query: OperatorQuery) -> dict[str, Any]:
+def _query_notifier(invocation: Invocation, query: NotifierRequest) -> dict[str, Any]:
     """Send a request to the notifier, and print a note if alerting or storage is degraded."""
     with connected(invocation) as client:
-        timeout_s = invocation.timeout_s + (_TEST_S if isinstance(query, TryOutputs) else 0)
-        answer = ask(client, query, timeout=timeout_s)
-    if not answer["notifier"]:
+        timeout_s = invocation.timeout_s + (_TEST_TIMEOUT_S if isinstance(query, TryOutputs) else 0)
+        reply = send_request(client, query, timeout=timeout_s)
+    if not reply["notifier"]:
         note(
             'note: no notifier runs, so alerts are evaluated only on request; set alerts.notify = "always" or an output'
         )
-    elif answer.get("perhaps_twice"):
-        note(printable(f"note: {answer['notifier']} has no majority, and sends alerts perhaps twice"))
-    if answer.get("stored") is False:
+    elif reply.get("perhaps_twice"):
+        note(printable(f"note: {reply['notifier']} has no majority, and sends alerts perhaps twice"))
+    if reply.get("stored") is False:
         note("note: this change is only in the memory of the node that evaluates")
-    return answer
+    return reply
 
 
-def _standing(alert: Mapping[str, Any]) -> str:
+def _status_line(alert: Mapping[str, Any]) -> str:
     """Return an alert's status as one line: its start, notification, acknowledgement, silence and recovery."""
     facts = (
         f"since {_time(alert['since'])}",
@@ -208,7 +208,7 @@ def _standing(alert: Mapping[str, Any]) -> str:
 
 
 def _time(at: float) -> str:
-    return clock(at).rpartition(".")[0]
+    return format_clock(at).rpartition(".")[0]
 
 
 def _user() -> str:

@@ -7,19 +7,19 @@ import click
 import msgspec
 
 from fdn.cli.cluster_problems import cluster_problems
+from fdn.cli.cluster_queries import echo, format_clock
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note, printable
-from fdn.cli.watching import watch_option, watch_rows
-from fdn.problems import ProblemList
+from fdn.cli.watch_loop import watch_option, watch_rows
+from fdn.warnings.problems import ProblemList
 
 __all__ = ("command",)
 
 _COLUMNS: Final = (Column("level"), Column("id"), Column("sentence", "PROBLEM"))
-_FIGURES: Final = ("sentence", "reason", "numbers", "since", "sources", "causes", "hold_s")
+_VOLATILE_FIELDS: Final = ("sentence", "reason", "numbers", "since", "sources", "causes", "hold_s")
 
 
 @examples("fdn problems", "fdn problems --json", "fdn problems --watch --json   # one line for each change")
@@ -40,7 +40,7 @@ def command(invocation: Invocation, /, watch: bool) -> int:
             lambda: connected(invocation),
             lambda client: _rows(cluster_problems(client)),
             key=("id",),
-            passing=_FIGURES,
+            volatile=_VOLATILE_FIELDS,
         )
     with connected(invocation) as client:
         found = cluster_problems(client)
@@ -67,7 +67,7 @@ def _print(found: ProblemList) -> None:
             echo(f"  also: {each.sentence} ({each.id})")
             continue
         marks = each.alert and f"alert {each.alert}", each.acked_by and f"acknowledged by {each.acked_by}"
-        facts = f"since {clock(each.since).rpartition('.')[0]}", *marks, "silenced" * each.silenced
+        facts = f"since {format_clock(each.since).rpartition('.')[0]}", *marks, "silenced" * each.silenced
         echo(f"{each.level}  {each.id}  {', '.join(filter(None, facts))}", f"  {each.sentence}")
         echo(*(f"  {label} {text}" for label, text in (("why: ", each.reason), ("look:", each.look)) if text))
     if not found.problems:

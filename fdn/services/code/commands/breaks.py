@@ -2,13 +2,13 @@
 
 import click
 
+from fdn.cli.cluster_queries import echo
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, cluster_options
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
-from fdn.services.code.commands.asking import some_names
+from fdn.services.code.commands.code_queries import some_names
 
 __all__ = ("breaks",)
 
@@ -44,11 +44,11 @@ def breaks(
     workflows without their steps. It runs no other handler. Exit status 9 when something would break, or could not be
     read.
     """
-    from fdn.services.code.breaks.build import opened_build
-    from fdn.services.code.commands.comparison import compare, judged
+    from fdn.services.code.breaks.new_build import opened_build
+    from fdn.services.code.commands.build_comparison import classify_findings, compare
 
     with opened_build(build, apps) as opened, connected(invocation) as client:
-        report = judged(compare(client, opened, stored_max), allow, strict=strict)
+        report = classify_findings(compare(client, opened, stored_max), allow, strict=strict)
     if invocation.is_json:
         invocation.emit(report)
     else:
@@ -64,8 +64,8 @@ def _print(report: BuildReport) -> None:
     ):
         for finding in findings:
             echo(f"{verdict} {finding.kind} {finding.name}", *(f"  {line}" for line in _details(finding)))
-    lacks = (*report.incomplete, *report.unchecked)
-    echo(*(f"NOT CHECKED: {line}" for line in lacks), *(f"note: {line}" for line in report.notes))
+    gaps = (*report.incomplete, *report.unchecked)
+    echo(*(f"NOT CHECKED: {line}" for line in gaps), *(f"note: {line}" for line in report.notes))
     outcome = f"breaks: {len(report.breaks)}" if report.breaks else "incomplete" if report.incomplete else "compatible"
     outcome += " as far as checked" * (outcome == "compatible" and bool(report.unchecked))
     echo(f"{outcome} (checked {', '.join(f'{what}: {count}' for what, count in report.checked.items())})")

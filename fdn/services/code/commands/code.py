@@ -5,14 +5,14 @@ from typing import Final, TypeVar
 import click
 import msgspec
 
+from fdn.cli.cluster_queries import echo
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
-from fdn.services.code.commands.asking import ask_code, note_lacks, some_names
 from fdn.services.code.commands.breaks import breaks
+from fdn.services.code.commands.code_queries import note_gaps, query_code, some_names
 from fdn.services.code.requests import (
     CodeAnswer,
     CodeQuery,
@@ -49,14 +49,14 @@ def command() -> None:
     """Show which code runs where, its callers, and what a new build would break."""
 
 
-def _rows(invocation: Invocation, query: CodeQuery[CodeAnswer[_Row]]) -> list[_Row]:
+def _query_rows(invocation: Invocation, query: CodeQuery[CodeAnswer[_Row]]) -> list[_Row]:
     with connected(invocation) as client:
-        answer = ask_code(client, query)
-    note_lacks(answer)
-    return answer.rows
+        reply = query_code(client, query)
+    note_gaps(reply)
+    return reply.rows
 
 
-def _placed(rows: list[_Row]) -> list[dict[str, object]]:
+def _with_locations(rows: list[_Row]) -> list[dict[str, object]]:
     """Return the rows as dicts, each with a column `place` of the form `MODULE:LINE`."""
     plain = msgspec.to_builtins(rows)
     return [row | {"place": f"{row['module']}:{row['line']}" if row["line"] else None} for row in plain]
@@ -75,19 +75,19 @@ def running(invocation: Invocation, /, module: str, check: bool) -> int:
     start of the file's SHA-256.
     """
     with connected(invocation) as client:
-        answer = ask_code(client, ListRunning(module))
-    note_lacks(answer)
-    rows = [msgspec.to_builtins(it) | {"deployment": "mixed" if it.is_mixed else "uniform"} for it in answer.rows]
+        reply = query_code(client, ListRunning(module))
+    note_gaps(reply)
+    rows = [msgspec.to_builtins(it) | {"deployment": "mixed" if it.is_mixed else "uniform"} for it in reply.rows]
     invocation.emit(rows, *_VERSIONS)
-    if mixed := sorted({it.module for it in answer.rows if it.is_mixed}):
+    if mixed := sorted({it.module for it in reply.rows if it.is_mixed}):
         note(f"warning: mixed deployment: the nodes run different versions of {some_names(mixed)}")
-    if inexact := sorted({it.module for it in answer.rows if not it.is_exact}):
+    if inexact := sorted({it.module for it in reply.rows if not it.is_exact}):
         note(
             f"warning: {some_names(inexact)} changed on disk before a node read it; that node may run an older version"
         )
-    if not answer.rows:
+    if not reply.rows:
         note("note: no node has imported application code; name an installed module to see its versions")
-    return ExitCode.DEGRADED if check and (mixed or answer.missing) else ExitCode.OK
+    return ExitCode.DEGRADED if check and (mixed or reply.missing) else ExitCode.OK
 
 
 @examples("fdn code find charge", "fdn code find billing.charge", "fdn code find 'shop.billing.*'")
@@ -100,7 +100,7 @@ def find(invocation: Invocation, /, name: str) -> None:
 
     NAME is a dotted Python name, the end of one, or a service's method. `*` is a wildcard.
     """
-    invocation.emit(_placed(_rows(invocation, FindDefinitions(name))), *_DEFINITIONS)
+    invocation.emit(_with_locations(_query_rows(invocation, FindDefinitions(name))), *_DEFINITIONS)
 
 
 @examples("fdn code callers billing.charge", "fdn code callers shop.prices.net --certain")
@@ -115,8 +115,8 @@ def callers(invocation: Invocation, /, name: str, certain: bool) -> None:
     A caller was `read` in the source, or `seen` in real calls since a node's start. A `possible` caller calls a method
     of this name on an object of unknown class.
     """
-    rows = [it for it in _rows(invocation, FindCallers(name)) if not certain or it.evidence != "possible"]
-    invocation.emit(_placed(rows), *_CALLERS)
+    rows = [it for it in _query_rows(invocation, FindCallers(name)) if not certain or it.evidence != "possible"]
+    invocation.emit(_with_locations(rows), *_CALLERS)
     if not rows:
         note(f"note: no caller of {name} was read in the source or seen in real calls")
 
@@ -129,7 +129,7 @@ def callers(invocation: Invocation, /, name: str, certain: bool) -> None:
 @click.pass_obj
 def source(invocation: Invocation, /, name: str, digest: str) -> None:
     """Print a module or a definition as the nodes loaded it, with credentials redacted."""
-    rows = _rows(invocation, GetSource(name, digest))
+    rows = _query_rows(invocation, GetSource(name, digest))
     if invocation.is_json:
         invocation.emit(rows)
         return
@@ -144,7 +144,7 @@ def source(invocation: Invocation, /, name: str, digest: str) -> None:
 @click.pass_obj
 def index(invocation: Invocation, /) -> None:
     """Parse all modules now, and show each node's share of the index. A search otherwise parses what it needs."""
-    invocation.emit(_rows(invocation, IndexCode()))
+    invocation.emit(_query_rows(invocation, IndexCode()))
 
 
 command.add_command(breaks)

@@ -1,7 +1,7 @@
 """The command group `fdn config`, with its subcommands for this machine's settings.
 
-The subcommands for a cluster's live configuration are in `fdn.services.config.commands.reading` and
-`fdn.services.config.commands.changing`.
+The subcommands for a cluster's live configuration are in `fdn.services.config.commands.read_commands` and
+`fdn.services.config.commands.write_commands`.
 """
 
 import difflib
@@ -10,15 +10,15 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.completing import complete_settings
+from fdn.cli.completers import complete_settings
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
-from fdn.config_file import Loaded, field_of, variable_of
 from fdn.errors import DeadlineExceeded, NotFound, Unreachable
 from fdn.parts import PARTS, resolve
-from fdn.services.config.commands import changing, reading
+from fdn.services.config.commands import read_commands, write_commands
 from fdn.settings import Settings, setting_fields, value_of
+from fdn.settings.config_file import LoadedSettings, field_of, variable_of
 
 __all__ = ("command",)
 
@@ -45,7 +45,7 @@ def command() -> None:
     """
 
 
-for _live in (*reading.COMMANDS, *changing.COMMANDS):
+for _live in (*read_commands.COMMANDS, *write_commands.COMMANDS):
     command.add_command(_live)
 
 
@@ -59,13 +59,13 @@ def show(invocation: Invocation, /, config: Path | None, changed: bool) -> None:
     """List every setting that a node started here would have."""
     loaded = invocation.load(config=config)
     rows = [_row(key, loaded) for key in loaded.origins]
-    _tell_ignored(loaded)
+    _note_ignored(loaded)
     invocation.emit(
         [row for row in rows if not changed or row["origin"] != "default"],
         Column("key"),
-        Column("value", show=_shown),
+        Column("value", show=_format_setting),
         Column("origin"),
-        Column("default", wide=True, show=_shown),
+        Column("default", wide=True, show=_format_setting),
         Column("variable", wide=True),
     )
 
@@ -79,7 +79,7 @@ def show(invocation: Invocation, /, config: Path | None, changed: bool) -> None:
 @output_options
 @_config_option
 @target_options
-@reading.node_option
+@read_commands.node_option
 @click.argument("key", shell_complete=complete_settings)
 @click.pass_obj
 def explain(invocation: Invocation, /, key: str, config: Path | None, node: str) -> None:
@@ -91,14 +91,14 @@ def explain(invocation: Invocation, /, key: str, config: Path | None, node: str)
     field = field_of(key)
     if node or (field is None and "." in key):
         try:
-            reading.explain(invocation, key if field is None else f"fdn.{key}", node)
+            read_commands.explain(invocation, key if field is None else f"fdn.{key}", node)
         except (NotFound, Unreachable, DeadlineExceeded) as error:
             names = [name for name, _ in setting_fields()]
             is_setting = any(name.startswith(f"{key.partition('.')[0]}.") for name in names)
-            is_slip = is_setting or difflib.get_close_matches(key, names, n=1, cutoff=0.9)
-            if node or key.startswith("fdn.") or (not is_slip and (invocation.join or isinstance(error, NotFound))):
+            is_typo = is_setting or difflib.get_close_matches(key, names, n=1, cutoff=0.9)
+            if node or key.startswith("fdn.") or (not is_typo and (invocation.join or isinstance(error, NotFound))):
                 raise
-            if not is_slip:
+            if not is_typo:
                 hint = f"a path of the live configuration needs a running node: {error}"
                 raise NotFound(f'there is no setting "{key}"', hint=hint, key=key) from None
         else:
@@ -115,7 +115,9 @@ def explain(invocation: Invocation, /, key: str, config: Path | None, node: str)
         row |= {"lowest": field.metadata["low"], "highest": field.metadata["high"]}
     if "choices" in field.metadata:
         row["choices"] = list(field.metadata["choices"])
-    invocation.emit(row, *(Column(name, name, show=_shown if name in ("value", "default") else None) for name in row))
+    invocation.emit(
+        row, *(Column(name, name, show=_format_setting if name in ("value", "default") else None) for name in row)
+    )
 
 
 @examples("fdn config validate", "fdn config validate /etc/fdn/fdn.toml")
@@ -126,7 +128,7 @@ def explain(invocation: Invocation, /, key: str, config: Path | None, node: str)
 def validate(invocation: Invocation, /, file: Path | None) -> None:
     """Validate FILE, or the whole local configuration. The first error is shown with its line, and exit status 2."""
     loaded = invocation.load(config=file)
-    _tell_ignored(loaded)
+    _note_ignored(loaded)
     for part in PARTS:
         if part.validate and part.name in loaded.settings.parts:
             resolve(part.validate)(loaded.settings)
@@ -135,7 +137,7 @@ def validate(invocation: Invocation, /, file: Path | None) -> None:
     invocation.emit(row, *(Column(key, key) for key in row))
 
 
-def _row(key: str, loaded: Loaded) -> dict[str, Any]:
+def _row(key: str, loaded: LoadedSettings) -> dict[str, Any]:
     return {
         "key": key,
         "value": value_of(loaded.settings, key),
@@ -145,7 +147,7 @@ def _row(key: str, loaded: Loaded) -> dict[str, Any]:
     }
 
 
-def _shown(value: Any) -> str:
+def _format_setting(value: Any) -> str:
     match value:
         case "" | [] | ():
             return "-"
@@ -158,6 +160,6 @@ def _shown(value: Any) -> str:
     return str(value)
 
 
-def _tell_ignored(loaded: Loaded) -> None:
+def _note_ignored(loaded: LoadedSettings) -> None:
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")

@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import Output, Printer
-from fdn.cli.watching import persist
+from fdn.cli.watch_loop import retry_read
 from fdn.errors import Error
 from fdn.services.dashboard.commands.top_screen import BLOCKS, draw, fit
 
@@ -48,10 +48,10 @@ def command(invocation: Invocation, /, block: str | None, once: bool, last: floa
     is_terminal = sys.stdout.isatty() and sys.stdin.isatty() and invocation.env.get("TERM") != "dumb"
     once = once or not (is_terminal or invocation.is_json)
     with connected(invocation, reconnect=not once) as client:
-        overview = ask(client, _REQUEST, {"last": last, "wait_s": min(3600, invocation.timeout_s * 0.7)})
+        overview = send_request(client, _REQUEST, {"last": last, "wait_s": min(3600, invocation.timeout_s * 0.7)})
 
         def fetch() -> Any:
-            return ask(client, _REQUEST, {"last": last})
+            return send_request(client, _REQUEST, {"last": last})
 
         if once and invocation.is_json:
             invocation.emit(overview)
@@ -71,7 +71,7 @@ def _print_lines(first: Any, fetch: Callable[[], Any]) -> None:
     printer.emit(first)
     while True:
         time.sleep(_INTERVAL_S)
-        printer.emit(persist(fetch))
+        printer.emit(retry_read(fetch))
 
 
 class _Screen:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.gathered import clock
+from fdn.cli.cluster_queries import format_clock
 from fdn.cli.output import printable
 
 __all__ = ("BLOCKS", "draw", "fit")
@@ -39,17 +39,17 @@ def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str 
         "nodes": _nodes(overview, width),
     }
     if height is not None and not only:  # each problem gets a line before any gets its details
-        room = max(1 + len(overview["needs"]), (height - len(head)) * 2 // 5)
+        lines_max = max(1 + len(overview["needs"]), (height - len(head)) * 2 // 5)
         detailed = len(overview["needs"])
-        while len(drawn["needs"]) > room and detailed:
+        while len(drawn["needs"]) > lines_max and detailed:
             detailed -= 1
             drawn["needs"] = _needs(overview, width, detailed)
     blocks = [block for name, block in drawn.items() if only in ("", name)]
     sizes = [len(block) for block in blocks]
     # Reserve lines in two blocks: the problems, which are truncated last, and the changes, which begin with charts.
-    spared = [(height or 0) // 3, 2, 0, 0]
+    reserved = [(height or 0) // 3, 2, 0, 0]
     while height is not None and len(head) + len(blocks) + sum(sizes) > height and max(sizes) > 2:
-        sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - spared[index]))] -= 1
+        sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - reserved[index]))] -= 1
     for block, size in zip(blocks, sizes, strict=True):
         head += [
             [],
@@ -64,7 +64,7 @@ def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str 
 
 def fit(line: _Line, width: int) -> str:
     """Escape control characters, cut the line at `width` columns, and add its colours."""
-    pieces = []
+    segments = []
     for text, style in line:
         kept = ""
         for character in printable(text):
@@ -73,8 +73,8 @@ def fit(line: _Line, width: int) -> str:
                 break
             kept += character
         colour = _LEVELS[style][1] if style in _LEVELS else None
-        pieces.append(click.style(kept, fg=colour, bold=style == "bold") if style else kept)
-    return "".join(pieces)
+        segments.append(click.style(kept, fg=colour, bold=style == "bold") if style else kept)
+    return "".join(segments)
 
 
 def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
@@ -101,14 +101,16 @@ def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
         names = ", ".join(it["name"] for it in incomplete["nodes"])
         more = incomplete["total"] - len(incomplete["nodes"])
         lines.append([(f"  the charts lack values of {names}" + (f" and {more} more" if more else ""), "warn")])
-    for _, group in itertools.groupby(changes, _start_of):
+    for _, group in itertools.groupby(changes, _group_key):
         change, *alike = group
         cause = f" ({change['cause']})" if change["cause"] else f", and {len(alike)} more instances" * bool(alike)
-        lines.append(_signed(change["level"], f"{clock(change['at']).partition('.')[0]}  {change['text']}{cause}"))
+        lines.append(
+            _with_symbol(change["level"], f"{format_clock(change['at']).partition('.')[0]}  {change['text']}{cause}")
+        )
     return lines
 
 
-def _start_of(change: Mapping[str, Any]) -> object:
+def _group_key(change: Mapping[str, Any]) -> object:
     """Return a grouping key: consecutive instance starts share one key, and any other change has its own."""
     is_start = change["kind"] == "service" and " is up on " in change["text"] and not change["cause"]
     return "up" if is_start else id(change)
@@ -123,7 +125,7 @@ def _services(overview: Mapping[str, Any], bars: str) -> list[_Line]:
     for name, it in services.items():
         figures = _number(it["rate"]), _share(it["errors"]), _number(it["p50_ms"], " ms"), _number(it["p99_ms"], " ms")
         tail = it["reason"] or _spark(it["spark"][-16:], bars)
-        lines.append(_signed(it["level"], row(name, f"{it['up']} of {it['instances']}", *figures, tail)))
+        lines.append(_with_symbol(it["level"], row(name, f"{it['up']} of {it['instances']}", *figures, tail)))
     if omitted := overview["services_total"] - len(services):
         lines.append([(f"  {omitted} more services: fdn service ls", "")])
     return lines if services else [*lines, [("  No service is offered.", "")]]
@@ -149,16 +151,17 @@ def _state(node: Mapping[str, Any]) -> str:
 
 def _needs(overview: Mapping[str, Any], width: int, detailed: float = math.inf) -> list[_Line]:
     """Return the block of problems that need attention. Only the first `detailed` problems get their details."""
+
     def wrapped(text: str, indent: str) -> list[str]:
         return textwrap.wrap(printable(text), max(20, width), initial_indent=indent, subsequent_indent="    ")
 
     lines = [[("NEEDS YOU", "bold")]]
     for index, need in enumerate(overview["needs"].values()):
         if index >= detailed:
-            lines.append(_signed(need["level"], need["title"]))
+            lines.append(_with_symbol(need["level"], need["title"]))
             continue
         first, *more = wrapped(need["title"], "  ") or [""]
-        lines.append(_signed(need["level"], first[2:]))
+        lines.append(_with_symbol(need["level"], first[2:]))
         for text in (need["reason"], *(f"also: {it}" for it in need.get("below", ())), f"look: {need['look']}"):
             more += wrapped(text, "    ")
         lines += [[(text, "")] for text in more]
@@ -167,7 +170,7 @@ def _needs(overview: Mapping[str, Any], width: int, detailed: float = math.inf) 
     return lines if overview["needs"] else [*lines, [("  Nothing.", "")]]
 
 
-def _signed(level: str, text: str) -> _Line:
+def _with_symbol(level: str, text: str) -> _Line:
     return [(f"{_LEVELS[level][0]} ", level), (text, "")]
 
 

@@ -1,7 +1,7 @@
 """Shared code of the detail feeds: the selected period, metric queries, and requests to several members.
 
-A feed is an async function of a `SystemAsk` and the page's `Parameters` that returns a JSON map. The `page` modules of
-other parts build their feeds with this module too.
+A feed is an async function of a `SystemRequester` and the page's `Parameters` that returns a JSON map. The `page`
+modules of other parts build their feeds with this module too.
 """
 
 import asyncio
@@ -16,18 +16,18 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.metrics.error_share import HANDLER_FAULTS, is_in_share
 from fdn.metrics.query import QUERY, MetricPoint, MetricsResult
-from fdn.port import A, Request
+from fdn.system_requests.typed import A, Request
 
 __all__ = (
     "Parameters",
-    "SystemAsk",
-    "ask_each",
-    "ask_typed",
+    "SystemRequester",
     "call_figures",
     "given",
     "history",
     "matching",
     "metrics",
+    "request_members",
+    "request_typed",
     "rounded",
     "selection",
 )
@@ -42,15 +42,15 @@ _LINES_MAX: Final = 6
 _FOUND_MAX: Final = 10
 
 
-class SystemAsk(Protocol):
+class SystemRequester(Protocol):
     """Sends a system request to the serving node, or to the member named `node`."""
 
     async def __call__(self, request: str, payload: Any = None, *, node: str | None = None) -> Any: ...
 
 
-async def ask_typed(ask: SystemAsk, request: Request[A]) -> A:
+async def request_typed(send_request: SystemRequester, request: Request[A]) -> A:
     """Send a typed request to the serving node."""
-    return request.read_answer(await ask(request.NAME, request.to_payload()))
+    return request.read_reply(await send_request(request.NAME, request.to_payload()))
 
 
 def given(parameters: Mapping[str, Any], *names: str) -> dict[str, Any]:
@@ -80,7 +80,9 @@ def selection(parameters: Parameters) -> tuple[float, float]:
     raise BadRequest("from and to are not a range", hint="pass seconds since 1970, the smaller first")
 
 
-async def metrics(ask: SystemAsk, parameters: Parameters, names: Iterable[str], **query: Any) -> MetricsResult:
+async def metrics(
+    send_request: SystemRequester, parameters: Parameters, names: Iterable[str], **query: Any
+) -> MetricsResult:
     """Query metrics over the selected range, or over the last 20 s, with the same intervals as the overview."""
     start, end = selection(parameters)
     period = {"last_s": _RECENT_S}
@@ -88,13 +90,15 @@ async def metrics(ask: SystemAsk, parameters: Parameters, names: Iterable[str], 
         first = round(start, -1)
         last = max(first + 10, round(end, -1))
         period = {"last_s": last - first - 4, "until": last - 2}
-    return msgspec.convert(await ask(QUERY, {"names": list(names), **period, **query}), MetricsResult)
+    return msgspec.convert(await send_request(QUERY, {"names": list(names), **period, **query}), MetricsResult)
 
 
-async def call_figures(ask: SystemAsk, parameters: Parameters, by: str, **where: str) -> dict[str, dict[str, Any]]:
+async def call_figures(
+    send_request: SystemRequester, parameters: Parameters, by: str, **where: str
+) -> dict[str, dict[str, Any]]:
     """Return `rate`, `errors`, `p50_ms` and `p99_ms` for each value of the label `by`."""
     names = ("fdn_messages_total", "fdn_message_duration_seconds", "fdn_message_errors_total", HANDLER_FAULTS)
-    series = (await metrics(ask, parameters, names, where=where, by=[by, "error"])).series
+    series = (await metrics(send_request, parameters, names, where=where, by=[by, "error"])).series
     counts, times = ({each.labels[by]: each for each in series if each.name == name} for name in names[:2])
     errors: dict[str, float] = collections.defaultdict(float)
     for each in (it for it in series if it.name in names[2:] and is_in_share(it.name, it.labels["error"])):
@@ -111,7 +115,7 @@ async def call_figures(ask: SystemAsk, parameters: Parameters, by: str, **where:
 
 
 async def history(
-    ask: SystemAsk, parameters: Parameters, charts: Mapping[str, str], by: str = "", **query: Any
+    send_request: SystemRequester, parameters: Parameters, charts: Mapping[str, str], by: str = "", **query: Any
 ) -> dict[str, Any]:
     """Return the points of some charts over the period `last`, with one line for each value of the label `by`.
 
@@ -124,36 +128,36 @@ async def history(
     stored_s = 10 if last_s <= 3600 else 1800  # the intervals of the history
     step_s = stored_s * math.ceil(last_s / _POINTS_MAX / stored_s)
     query |= {"names": list(charts), "by": [by] if by else [], "last_s": last_s, "step_s": step_s}
-    result = msgspec.convert(await ask(QUERY, query), MetricsResult)
+    result = msgspec.convert(await send_request(QUERY, query), MetricsResult)
     first = [each for each in result.series if each.name == next(iter(charts))]
-    if moving := {it.labels.get(by, "") for it in result.series if any(map(_height, it.points))}:
+    if moving := {it.labels.get(by, "") for it in result.series if any(map(_point_value, it.points))}:
         first = [each for each in first if each.labels.get(by, "") in moving]  # omit lines that are zero throughout
     drawn = [each.labels.get(by, "") for each in sorted(first, key=lambda it: -(it.max or it.value))[:_LINES_MAX]]
     lines: dict[str, dict[str, Any]] = {}
     for each in result.series:
         if (name := each.labels.get(by, "")) in drawn:
-            points = ((str(int(point.at)), _height(point)) for point in each.points)
+            points = ((str(int(point.at)), _point_value(point)) for point in each.points)
             lines.setdefault(charts[each.name], {})[name] = {at: value for at, value in points if value is not None}
-    info = await ask("fdn.node.info")
+    info = await send_request("fdn.node.info")
     end = math.ceil(info.get("cluster_time", info["time"]))
     missing = {name: reason for name, reason in result.missing.items() if reason != "left"}
     axis = {"start": end - last_s, "end": end, "step_s": step_s}
     return {**axis, "charts": lines, "omitted": len(first) - len(drawn), "missing": missing}
 
 
-def _height(point: MetricPoint) -> float | None:
+def _point_value(point: MetricPoint) -> float | None:
     if point.distribution is not None:
         return rounded(point.distribution.quantile(1), 1000)
     return rounded(point.rate if point.rate is not None else point.value if point.max is None else point.max)
 
 
-async def ask_each(ask: SystemAsk, request: str, names: Iterable[str]) -> dict[str, Any]:
+async def request_members(send_request: SystemRequester, request: str, names: Iterable[str]) -> dict[str, Any]:
     """Send a request to each named member concurrently, and return the timely, successful replies by name."""
-    answers = {}
+    replies = {}
 
     async def collect(name: str) -> None:
         with contextlib.suppress(Error, TimeoutError):
-            answers[name] = await asyncio.wait_for(ask(request, node=name), _MEMBER_TIMEOUT_S)
+            replies[name] = await asyncio.wait_for(send_request(request, node=name), _MEMBER_TIMEOUT_S)
 
     await asyncio.gather(*map(collect, set(names)))
-    return answers
+    return replies

@@ -16,11 +16,11 @@ import msgspec
 
 from fdn import __version__
 from fdn.cli.cluster_problems import cluster_problems
-from fdn.cli.connection import ask, members_of
+from fdn.cli.connection import members_of, send_request
 from fdn.cli.output import jsonable
 from fdn.errors import BadRequest, Error
 from fdn.services.doctor.commands.machine_checks import CheckResult
-from fdn.services.doctor.commands.node_checks import checkup_of
+from fdn.services.doctor.commands.node_checks import fetch_checkup
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -49,14 +49,14 @@ def cluster_files(client: "Client") -> dict[str, Any]:
     members = members_of(client)
     sources: dict[str, Callable[[], Iterable[Mapping[str, Any]]]] = {
         "members": lambda: members,
-        "services": lambda: ask(client, "fdn.node.services"),
+        "services": lambda: send_request(client, "fdn.node.services"),
         "problems": lambda: msgspec.to_builtins(cluster_problems(client).problems),
     }
     # without a Raft group, these would bootstrap one
     if any((it.get("standing") or {}).get("cluster_id") for it in members):
-        sources["raft"] = lambda: ask(client, "fdn.raft.peers", {})
-        sources["streams"] = lambda: ask(client, "fdn.stream.ls", {"limit": _STREAMS_MAX})
-        sources["partitions"] = lambda: ask(client, "fdn.partition.ls", {})
+        sources["raft"] = lambda: send_request(client, "fdn.raft.peers", {})
+        sources["streams"] = lambda: send_request(client, "fdn.stream.ls", {"limit": _STREAMS_MAX})
+        sources["partitions"] = lambda: send_request(client, "fdn.partition.ls", {})
     files: dict[str, Any] = {}
     for name, read in sources.items():
         try:
@@ -64,7 +64,7 @@ def cluster_files(client: "Client") -> dict[str, Any]:
         except Error as error:
             files[name] = {"error": error.wire_code}
     try:
-        found = checkup_of(client, with_history=True)
+        found = fetch_checkup(client, with_history=True)
     except Error as error:
         return files | {"nodes": {"error": error.wire_code}}
     return files | {"nodes": found}
@@ -74,9 +74,9 @@ def write_bundle(path: Path, checks: Sequence[CheckResult], files: Mapping[str, 
     """Write the bundle, readable by this user only. An interruption leaves no partial file."""
     contents = {"doctor": {"fdn": __version__, "checks": checks}, **files}
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".fdn-") as folder:
-        fresh = Path(folder, "bundle.zip")
-        with zipfile.ZipFile(fresh, "w", zipfile.ZIP_DEFLATED) as bundle:
+        temp_path = Path(folder, "bundle.zip")
+        with zipfile.ZipFile(temp_path, "w", zipfile.ZIP_DEFLATED) as bundle:
             for name, content in contents.items():
                 bundle.writestr(f"{name}.json", json.dumps(jsonable(msgspec.to_builtins(content)), indent=1))
-        fresh.chmod(0o600)
-        fresh.replace(path)
+        temp_path.chmod(0o600)
+        temp_path.replace(path)

@@ -4,17 +4,17 @@ from typing import Final
 
 from fdn.cli.cluster_problems import cluster_problems, problems_of
 from fdn.cli.connection import connected, members_of, versioned_members
+from fdn.cli.member_versions import listed_versions, upgrade_status
 from fdn.cli.options import Invocation
-from fdn.cli.versions import listed_versions, upgrade_status
 from fdn.errors import Error
-from fdn.problems import Problem
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
+from fdn.warnings.problems import Problem
 
 __all__ = ("examine_cluster", "examine_versions")
 
 # These kinds only warn: a cluster is built to survive them, and they imply no fault in its machines, settings or stored
 # data.
-_SURVIVED: Final = ("node_gone", "partition", "crash_loop", "service_gone", "error_budget", "resource_full")
+_TOLERATED_KINDS: Final = ("node_gone", "partition", "crash_loop", "service_gone", "error_budget", "resource_full")
 
 
 def examine_versions(invocation: Invocation) -> list[CheckResult]:
@@ -55,6 +55,6 @@ def examine_cluster(invocation: Invocation) -> list[CheckResult]:
 
 
 def _check_of(problem: Problem) -> CheckResult:
-    fails = problem.level == "critical" and problem.kind not in _SURVIVED and not problem.of_rule
+    fails = problem.level == "critical" and problem.kind not in _TOLERATED_KINDS and not problem.of_rule
     hint = "; ".join(filter(None, (problem.reason, problem.look and f"see `{problem.look}`")))
     return CheckResult(problem.id, Verdict.FAIL if fails else Verdict.WARN, problem.sentence, hint)

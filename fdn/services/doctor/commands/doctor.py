@@ -16,8 +16,8 @@ from fdn.cli.options import Invocation, UserPath, cluster_options
 from fdn.cli.output import Column, note, printable
 from fdn.errors import Error
 from fdn.services.doctor.commands.cluster_checks import examine_cluster, examine_versions
-from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine
-from fdn.services.doctor.commands.node_checks import checkup_of, examine_drift, judge
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine_machine
+from fdn.services.doctor.commands.node_checks import evaluate_checkup, examine_drift, fetch_checkup
 from fdn.services.doctor.commands.security_checks import examine_security
 from fdn.services.doctor.commands.service_checks import examine_services
 from fdn.services.doctor.commands.source_checks import examine_sources
@@ -29,7 +29,17 @@ __all__ = ("command",)
 
 # A bundle includes the details of only these local checks. The others may quote settings, so it gets only their
 # verdicts.
-_OF_MACHINE: Final = ("python", "libzmq", "sqlite", "packages", "file ", "clock", "shared memory", "loopback", "ports")
+_MACHINE_CHECKS: Final = (
+    "python",
+    "libzmq",
+    "sqlite",
+    "packages",
+    "file ",
+    "clock",
+    "shared memory",
+    "loopback",
+    "ports",
+)
 
 
 @examples("fdn doctor", "fdn doctor --all", "fdn doctor --bundle report.zip", "fdn doctor --json")
@@ -60,7 +70,7 @@ def command(invocation: Invocation, /, everywhere: bool, bundle: str | None) -> 
 
         check_writable(Path(bundle))
     everywhere = everywhere or bundle is not None
-    own = [*examine(invocation), *examine_sources(invocation), *examine_security(invocation)]
+    own = [*examine_machine(invocation), *examine_sources(invocation), *examine_security(invocation)]
     versions = examine_versions(invocation)
     of_nodes = _examine_nodes(invocation) if everywhere else []
     checks = [*own, *versions, *examine_cluster(invocation), *examine_services(invocation), *of_nodes]
@@ -76,9 +86,9 @@ def command(invocation: Invocation, /, everywhere: bool, bundle: str | None) -> 
 def _examine_nodes(invocation: Invocation) -> list[CheckResult]:
     try:
         with connected(invocation) as client:
-            found = checkup_of(client)
+            found = fetch_checkup(client)
             _drop_settled_deaths(client, found.missing)
-            return [*judge(found, time.time()), *examine_drift(client)]
+            return [*evaluate_checkup(found, time.time()), *examine_drift(client)]
     except Error as error:
         return [CheckResult("all: answers", Verdict.FAIL, f"no member was examined: {error.message}", error.hint)]
 
@@ -102,7 +112,9 @@ def _write_bundle(
     # a failed check already reports an unreachable cluster
     with contextlib.suppress(Error), connected(invocation) as client:
         files = cluster_files(client)
-    shown = [it if it.name.startswith(_OF_MACHINE) else CheckResult(it.name.split()[0], it.verdict, "") for it in own]
+    shown = [
+        it if it.name.startswith(_MACHINE_CHECKS) else CheckResult(it.name.split()[0], it.verdict, "") for it in own
+    ]
     write_bundle(path, [*shown, *of_cluster], files)
     note(printable(f"wrote {path}"))
 

@@ -18,14 +18,14 @@ from typing import Final
 
 from fdn._dataclass import dataclass
 from fdn.cli.options import DEFAULT_TARGET, Invocation
-from fdn.config_file import load
 from fdn.errors import Error
-from fdn.settings.paths import path_checks
+from fdn.settings.config_file import load
+from fdn.settings.path_checks import path_checks
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.values.units import format_size
 
-__all__ = ("FDS_FAIL", "FDS_WARN", "SHM_WARN", "CheckResult", "Verdict", "examine")
+__all__ = ("FDS_FAIL", "FDS_WARN", "SHM_WARN", "CheckResult", "Verdict", "examine_machine")
 
 _PYTHON: Final = (3, 11)
 _LIBZMQ: Final = (4, 3, 4)
@@ -60,7 +60,7 @@ class CheckResult:
     hint: str = ""
 
 
-def examine(invocation: Invocation) -> list[CheckResult]:
+def examine_machine(invocation: Invocation) -> list[CheckResult]:
     """Run every machine check, the most fundamental first."""
     return [
         _python(),
@@ -172,13 +172,13 @@ def _loopback(name: str, family: socket.AddressFamily, host: str) -> CheckResult
             with far:
                 far.settimeout(1.0)
                 near.sendall(b"fdn")
-                answer = far.recv(3)
+                received = far.recv(3)
     except OSError as error:
         detail = f"{host} cannot be used: {error.strerror or error}"
         if family == socket.AF_INET6:
             return CheckResult(name, Verdict.WARN, detail, "only IPv4 addresses can be used; that is enough for most")
         return CheckResult(name, Verdict.FAIL, detail, "bring the loopback interface up: ip link set lo up")
-    if answer != b"fdn":
+    if received != b"fdn":
         return CheckResult(name, Verdict.FAIL, f"{host} connects, but carries no data", "look for a local firewall")
     return CheckResult(name, Verdict.OK, f"{host} connects and carries data")
 

@@ -11,21 +11,21 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.options import Invocation
 from fdn.errors import Denied, Error, Unreachable
 from fdn.keys.audit import check as verify
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
-from fdn.keys.files import read_authorized, read_key
+from fdn.keys.key_files import read_authorized, read_key
 from fdn.keys.rules import EVERYTHING
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 from fdn.settings import Settings
-from fdn.settings.paths import exposed_mode
+from fdn.settings.path_checks import exposed_mode
 from fdn.values.text import first_names
 
 __all__ = ("examine_security",)
 
-_SOON_S: Final = 14 * 86_400.0  # warn this long before an authorisation expires
+_EXPIRY_WARN_S: Final = 14 * 86_400.0  # warn this long before an authorisation expires
 _SKEW_S: Final = 5.0
 _SHOWN_MAX: Final = 5  # names in one line
 
@@ -36,10 +36,10 @@ def examine_security(invocation: Invocation) -> list[CheckResult]:
         settings = invocation.load().settings
     except Error:
         return []  # the configuration check reports the error
-    return [*_of_files(settings, time.time()), *_of_cluster(invocation, settings)]
+    return [*_check_files(settings, time.time()), *_check_cluster(invocation, settings)]
 
 
-def _of_files(settings: Settings, now: float) -> Iterator[CheckResult]:
+def _check_files(settings: Settings, now: float) -> Iterator[CheckResult]:
     """Check the local files: the data folder, the secret key, the audit log and the authorised set."""
     if settings.data_dir:
         yield _data_folder(Path(settings.data_dir))
@@ -56,16 +56,16 @@ def _of_files(settings: Settings, now: float) -> Iterator[CheckResult]:
     if settings.audit_file:
         yield _audit(Path(settings.audit_file))
     try:
-        held = read_authorized(own.folder)
+        authorized = read_authorized(own.folder)
     except Error as error:
         yield CheckResult("authorised set", Verdict.FAIL, error.message, error.hint)
         return
-    for message in held.refused:
+    for message in authorized.refused:
         yield CheckResult("authorised set", Verdict.FAIL, message, f"correct the line in {own.folder / 'authorized'}")
-    yield _own_key(held, own.entry, now)
-    yield _ends(held, now)
-    yield _rotation(held)
-    yield _rules(held)
+    yield _own_key(authorized, own.entry, now)
+    yield _expiries(authorized, now)
+    yield _rotation(authorized)
+    yield _rules(authorized)
 
 
 def _without_keys(settings: Settings) -> CheckResult:
@@ -111,7 +111,7 @@ def _secrets(folder: Path, own: Path) -> CheckResult:
         return CheckResult(
             name,
             Verdict.WARN,
-            f"{folder} also holds the secret keys of {_some(others)}: an intruder here can impersonate them",
+            f"{folder} also holds the secret keys of {_format_names(others)}: an intruder here can impersonate them",
             "move each to the machine of its owner, and keep none where nodes run",
         )
     return CheckResult(name, Verdict.OK, "none here")
@@ -131,85 +131,92 @@ def _audit(path: Path) -> CheckResult:
     return CheckResult(name, Verdict.OK, f"{path}: {good} entries, as they were written")
 
 
-def _own_key(held: Authorized, own: AuthorizedKey, now: float) -> CheckResult:
+def _own_key(authorized: Authorized, own: AuthorizedKey, now: float) -> CheckResult:
     """Check that the authorised set contains this machine's key, and that the key has not expired."""
     name = "authorisation"
-    entry = held.owner(own.key)
+    entry = authorized.owner(own.key)
     if entry is None:
         hint = f"fetch the newest set (`fdn keys pull`); if it was revoked, `fdn keys rotate {own.name}`"
         return CheckResult(
             name, Verdict.FAIL, f"nodes refuse the key of {own.name}: `authorized` does not name it", hint
         )
-    if entry.ended(now):
+    if entry.is_expired(now):
         hint = f"`fdn keys rotate {own.name}` where the keys are made, and `fdn keys push`"
         return CheckResult(name, Verdict.FAIL, f"the authorisation of {own.name} ended at {entry.until}", hint)
     return CheckResult(name, Verdict.OK, f"{own.name} is a {entry.role}")
 
 
-def _ends(held: Authorized, now: float) -> CheckResult:
+def _expiries(authorized: Authorized, now: float) -> CheckResult:
     """Check for authorisations that expire within two weeks. For a name with several keys, the latest expiry counts."""
     name = "ends of authorisations"
-    last = {entry.name: max((each.until or "forever") for each in held.of(entry.name)) for entry in held.limited}
-    over = sorted(f"{who} at {until}" for who, until in last.items() if until <= utc(now + _SOON_S))
-    if over:
+    last = {
+        entry.name: max((each.until or "forever") for each in authorized.entries_of(entry.name))
+        for entry in authorized.expiring
+    }
+    expiring = sorted(f"{who} at {until}" for who, until in last.items() if until <= utc(now + _EXPIRY_WARN_S))
+    if expiring:
         hint = "renew keys with `fdn keys rotate NAME --days N`, or remove them with `fdn keys revoke NAME`"
-        return CheckResult(name, Verdict.WARN, f"expiring or expired: {_some(over)}", hint)
+        return CheckResult(name, Verdict.WARN, f"expiring or expired: {_format_names(expiring)}", hint)
     return CheckResult(name, Verdict.OK, "none within two weeks")
 
 
-def _rotation(held: Authorized) -> CheckResult:
+def _rotation(authorized: Authorized) -> CheckResult:
     """Check for unfinished key rotations: names with more than one authorised key."""
     name = "rotated keys"
-    several = sorted({entry.name for entry in held.entries if len(held.of(entry.name)) > 1})
+    several = sorted({entry.name for entry in authorized.entries if len(authorized.entries_of(entry.name)) > 1})
     if several:
         hint = "once each owner runs with its new key, revoke the old key: `fdn keys ls NAME`, `fdn keys revoke KEY`"
-        return CheckResult(name, Verdict.WARN, f"more than one key is good for {_some(several)}", hint)
-    return CheckResult(name, Verdict.OK, f"{len(held.entries)} keys, one for each name")
+        return CheckResult(name, Verdict.WARN, f"more than one key is good for {_format_names(several)}", hint)
+    return CheckResult(name, Verdict.OK, f"{len(authorized.entries)} keys, one for each name")
 
 
-def _rules(held: Authorized) -> CheckResult:
+def _rules(authorized: Authorized) -> CheckResult:
     """Check for a rule that allows every client everything, and for clients that no rule allows anything."""
     name = "permissions"
-    if any((rule.effect, rule.who, rule.act) == ("allow", "@client", EVERYTHING) for rule in held.rules.all):
+    if any((rule.effect, rule.who, rule.act) == ("allow", "@client", EVERYTHING) for rule in authorized.rules.all):
         hint = "allow what they need, then `fdn acl set default @client all '>'`"
         return CheckResult(name, Verdict.WARN, "every client may do everything", hint)
-    clients = {entry.name for entry in held.entries if entry.role == "client"}
-    idle = sorted(who for who in clients if all(rule.effect == "deny" for rule in held.rules.about("client", who)))
+    clients = {entry.name for entry in authorized.entries if entry.role == "client"}
+    idle = sorted(
+        who for who in clients if all(rule.effect == "deny" for rule in authorized.rules.applying_to("client", who))
+    )
     if idle:
         hint = f"`fdn acl set allow {idle[0]} call 'SERVICE.*'`, or revoke unused keys"
-        return CheckResult(name, Verdict.WARN, f"no rule allows anything to {_some(idle)}", hint)
-    return CheckResult(name, Verdict.OK, f"{len(held.rules.all)} rules")
+        return CheckResult(name, Verdict.WARN, f"no rule allows anything to {_format_names(idle)}", hint)
+    return CheckResult(name, Verdict.OK, f"{len(authorized.rules.all)} rules")
 
 
-def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckResult]:
+def _check_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckResult]:
     """Compare this machine's clock and authorised set with a running node's. Yield nothing if no node is running."""
     name = "keys of the cluster"
     try:
         with connected(invocation) as client:
-            asked = time.time()
-            theirs = ask(client, "fdn.node.info").get("time")
+            sent_at = time.time()
+            theirs = send_request(client, "fdn.node.info").get("time")
             if isinstance(theirs, float):
-                yield _clocks(theirs, asked, time.time())
+                yield _clocks(theirs, sent_at, time.time())
             if settings.key_file:
-                yield _revision(settings, ask(client, "fdn.keys.get"))
+                yield _revision(settings, send_request(client, "fdn.keys.get"))
     except Denied as error:
         if "act" not in error.facts:  # with `act`, the key was accepted and only lacks a permission
             yield CheckResult(name, Verdict.FAIL, error.message, "`fdn keys push` where this key was issued lets it in")
     except Unreachable as error:
         if "key" in error.hint:
-            mend = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
-            yield CheckResult(name, Verdict.FAIL, f"{error.message}: only one side uses keys, or the keys differ", mend)
+            remedy = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
+            yield CheckResult(
+                name, Verdict.FAIL, f"{error.message}: only one side uses keys, or the keys differ", remedy
+            )
     except Error:
         pass  # a wrong cluster name or a timeout is no security finding
 
 
-def _clocks(theirs: float, asked: float, answered: float) -> CheckResult:
+def _clocks(theirs: float, sent_at: float, replied_at: float) -> CheckResult:
     """Check that the node's time lies within the request's round trip, with a tolerance of `_SKEW_S`."""
-    name, ahead_s = "clock of the cluster", theirs - (asked + answered) / 2
-    if not asked - _SKEW_S < theirs < answered + _SKEW_S:
-        told = f"{abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine"
+    name, ahead_s = "clock of the cluster", theirs - (sent_at + replied_at) / 2
+    if not sent_at - _SKEW_S < theirs < replied_at + _SKEW_S:
+        skew = f"{abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine"
         hint = "have both machines take the time from the network (chrony, systemd-timesyncd)"
-        return CheckResult(name, Verdict.WARN, f"{told}: authorisations end at the wrong time, and logs mislead", hint)
+        return CheckResult(name, Verdict.WARN, f"{skew}: authorisations end at the wrong time, and logs mislead", hint)
     return CheckResult(name, Verdict.OK, "in step with this machine")
 
 
@@ -227,5 +234,5 @@ def _revision(settings: Settings, text: str) -> CheckResult:
     return CheckResult(name, Verdict.WARN, detail, hint)
 
 
-def _some(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     return first_names(names, _SHOWN_MAX)

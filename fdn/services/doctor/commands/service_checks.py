@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.options import Invocation
 from fdn.errors import Error
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
@@ -17,13 +17,13 @@ def examine_services(invocation: Invocation) -> list[CheckResult]:
     """Return one result that names the critical instances, or no result without a node or without services."""
     try:
         with connected(invocation) as client:
-            rows = ask(client, "fdn.node.services")
+            rows = send_request(client, "fdn.node.services")
     except Error:
         return []  # no node runs, or it refuses this client: other checks report that
     if not rows:
         return []
-    ill = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")
-    if not ill:
+    critical = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")
+    if not critical:
         return [CheckResult("services", Verdict.OK, f"{len(rows)} instances, none of them critical")]
-    named = first_names(ill, _SHOWN_MAX)
+    named = first_names(critical, _SHOWN_MAX)
     return [CheckResult("services", Verdict.WARN, f"critical: {named}", "`fdn service health` says why")]

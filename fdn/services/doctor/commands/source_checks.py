@@ -8,11 +8,11 @@ from fdn.errors import Error
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 
 if TYPE_CHECKING:
-    from fdn.discovery.looking import Look
+    from fdn.discovery.lookup_once import SourceLookup
 
 __all__ = ("examine_sources",)
 
-_PATIENCE_S: Final = 3.0
+_TIMEOUT_S: Final = 3.0
 _HINT: Final = "a node runs alone until the source answers; `fdn discover --explain` shows more"
 
 
@@ -22,20 +22,20 @@ def examine_sources(invocation: Invocation) -> list[CheckResult]:
         settings = invocation.load().settings
         if not settings.discovery.looks:
             return []
-        from fdn.discovery.looking import look_once
+        from fdn.discovery.lookup_once import lookup_once
         from fdn.discovery.strategies import sources_of
 
         sources, _ = sources_of(settings.discovery)
-        looks = asyncio.run(look_once(sources, settings.cluster, _PATIENCE_S))
+        results = asyncio.run(lookup_once(sources, settings.cluster, _TIMEOUT_S))
     except Error as error:
         return [CheckResult("discovery", Verdict.FAIL, error.message, error.hint or "correct the value that is named")]
-    return [_checked(look) for look in looks]
+    return [_check_result(result) for result in results]
 
 
-def _checked(look: "Look") -> CheckResult:
-    name, found = f"source {look.source}", look.found
-    if look.failure:
-        return CheckResult(name, Verdict.FAIL, look.failure, _HINT)
+def _check_result(result: "SourceLookup") -> CheckResult:
+    name, found = f"source {result.source}", result.found
+    if result.failure:
+        return CheckResult(name, Verdict.FAIL, result.failure, _HINT)
     if found.notes and not found.nodes:
         hint = "this is expected only before the first node has started"
         return CheckResult(name, Verdict.WARN, f"names no node: {found.notes[0]}", hint)

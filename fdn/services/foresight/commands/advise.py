@@ -4,11 +4,11 @@ from typing import Final
 
 import click
 
+from fdn.cli.cluster_queries import echo
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import echo
 from fdn.cli.options import Invocation, cluster_options
-from fdn.services.foresight.commands.shared import duration_within, findings, note_unknown, selection_options
+from fdn.services.foresight.commands.shared import duration_within, fetch_findings, note_unknown, selection_options
 from fdn.services.foresight.requests import ListAdvice
 from fdn.values.units import format_duration
 
@@ -38,7 +38,7 @@ def command(invocation: Invocation, /, match: tuple[str, ...], limit: int, watch
     Run it while the cluster has traffic. Each MATCH is a rule, a subject or a node, and may hold *.
     """
     with connected(invocation) as client:
-        found = findings(client, ListAdvice(match, limit, watch_s=watch_s), extra_s=watch_s)
+        found = fetch_findings(client, ListAdvice(match, limit, watch_s=watch_s), extra_s=watch_s)
         if not found.rows:
             note_unknown(client, match, "rule", _RULES)
     if invocation.is_json:

@@ -4,22 +4,22 @@ from typing import Final
 
 import click
 
+from fdn.cli.cluster_queries import echo, format_clock
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.metrics.forecast import DAY_S
 from fdn.services.foresight.commands.shared import (
     bars,
     duration_within,
+    fetch_findings,
     figure,
-    findings,
     note_unknown,
     selection_options,
 )
 from fdn.services.foresight.requests import Anomaly, ListAnomalies
-from fdn.services.foresight.signals import OF_CLUSTER, OF_NODE
+from fdn.services.foresight.signals import CLUSTER_SIGNALS, NODE_SIGNALS
 from fdn.values.units import format_duration
 
 __all__ = ("command",)
@@ -43,9 +43,9 @@ def command(invocation: Invocation, /, match: tuple[str, ...], limit: int, last:
     Each MATCH is a signal, a service, a node or a queue, and may hold *. An anomaly raises no alert.
     """
     with connected(invocation) as client:
-        found = findings(client, ListAnomalies(match, limit, last_s=last))
+        found = fetch_findings(client, ListAnomalies(match, limit, last_s=last))
         if not found.rows:
-            note_unknown(client, match, "signal", (it.name for it in (*OF_NODE, *OF_CLUSTER)))
+            note_unknown(client, match, "signal", (it.name for it in (*NODE_SIGNALS, *CLUSTER_SIGNALS)))
     if found.young:
         note(f"note: {found.young:,} series have too little history; a detector needs a minute")
     if invocation.is_json or found.rows:
@@ -63,6 +63,6 @@ def _line(it: Anomaly) -> dict[str, str]:
         "detector": it.detector,
         "value": figure(it.value, it.unit),
         "usual": figure(it.usual, it.unit),
-        "at": clock(it.at).rpartition(".")[0],
+        "at": format_clock(it.at).rpartition(".")[0],
         "past": bars(it.past, max(it.past, default=0), 20),
     }

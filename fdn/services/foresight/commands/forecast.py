@@ -11,8 +11,8 @@ from fdn.cli.output import Column, note
 from fdn.errors import NotFound
 from fdn.metrics.forecast import DAY_S
 from fdn.runtime.parts.trends import rough_duration
-from fdn.services.foresight.commands.shared import bars, duration_within, figure, findings, selection_options
-from fdn.services.foresight.requests import ListForecasts, Outlook
+from fdn.services.foresight.commands.shared import bars, duration_within, fetch_findings, figure, selection_options
+from fdn.services.foresight.requests import ListForecasts, SeriesForecast
 from fdn.values.units import format_duration
 
 __all__ = ("command",)
@@ -50,10 +50,10 @@ def command(
     Each MATCH is a signal, a service, a node or a queue, and may hold *. A forecast needs a history of twice its
     horizon, and of two days at most.
     """
-    told: set[str] = set()
+    reported: set[str] = set()
     with connected(invocation) as client:
         queries = (ListForecasts(match, limit, ahead_s=it, peak=peak) for it in sorted(set(ahead)))
-        rows = [row for query in queries for row in findings(client, query, told).rows]
+        rows = [row for query in queries for row in fetch_findings(client, query, reported).rows]
     if match and not rows:
         raise NotFound(f"no series matches {' '.join(match)!r}", hint="`fdn forecast` lists the series")
     places = {key: index for index, key in enumerate(dict.fromkeys((it.signal, it.subject) for it in rows))}
@@ -65,7 +65,7 @@ def command(
         note(f"note: too little history for a forecast{nearer}. Only a node with a data_dir keeps more than an hour")
 
 
-def _line(it: Outlook) -> dict[str, str]:
+def _line(it: SeriesForecast) -> dict[str, str]:
     if it.median is None:
         accuracy = f"too little history: has {rough_duration(it.history_s)}, needs {format_duration(it.needed_s)}"
     elif it.checked:

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from fdn.cli.connection import ask
-from fdn.cli.gathered import note_missing
+from fdn.cli.cluster_queries import note_missing
+from fdn.cli.connection import send_request
 from fdn.cli.options import long_duration
 from fdn.cli.output import note, printable
 from fdn.errors import Error
@@ -17,7 +17,7 @@ from fdn.values.units import format_duration, format_size
 if TYPE_CHECKING:
     from fdn.sync import Client
 
-__all__ = ("bars", "duration_within", "figure", "findings", "note_unknown", "selection_options")
+__all__ = ("bars", "duration_within", "fetch_findings", "figure", "note_unknown", "selection_options")
 
 _Row = TypeVar("_Row")
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -41,21 +41,21 @@ def duration_within(low_s: float, high_s: float) -> Callable[[str], float]:
     return duration
 
 
-def findings(
-    client: "Client", query: ForesightQuery[Findings[_Row]], told: set[str] | None = None, extra_s: float = 0.0
+def fetch_findings(
+    client: "Client", query: ForesightQuery[Findings[_Row]], reported: set[str] | None = None, extra_s: float = 0.0
 ) -> Findings[_Row]:
     """Send a query, and print notes about missing members and omitted rows.
 
     Each member gets twice the client's timeout, because it must read its history.
 
     Args:
-        told: The names of the members already reported as missing, which are not reported again.
+        reported: The names of the members already reported as missing, which are not reported again.
         extra_s: Further time for the whole request.
     """
     timeout_s = min(2 * float(client.timeout), 3600.0)
     payload = query.to_payload() | {"timeout_s": timeout_s}
-    found = query.read_answer(client.call(query.NAME, payload, channel="coordination", timeout=4 * timeout_s + extra_s))
-    note_missing({"missing": found.missing}, told)
+    found = query.read_reply(client.call(query.NAME, payload, channel="coordination", timeout=4 * timeout_s + extra_s))
+    note_missing({"missing": found.missing}, reported)
     if found.omitted:
         note(f"note: {found.omitted:,} more are not shown; raise --limit or the setting foresight.series_max")
     return found
@@ -66,7 +66,7 @@ def note_unknown(client: "Client", match: Sequence[str], kind: str, kinds: Itera
     if not (words := [it for it in match if not set(it) & set("*?[@:/")]):
         return
     try:
-        services, members = ask(client, "fdn.node.services"), ask(client, "fdn.node.members")
+        services, members = send_request(client, "fdn.node.services"), send_request(client, "fdn.node.members")
     except Error:  # the credentials may lack these permissions
         return
     names = {it.lower(): it for it in (*kinds, *(it["service"] for it in services), *(it["name"] for it in members))}

@@ -8,10 +8,10 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from fdn.background import TaskSet, cancel_all, start_task
 from fdn.errors import Conflict
+from fdn.scopes.background import TaskSet, cancel_all, start_task
 from fdn.services.http.catalog import Catalog
-from fdn.services.http.dns.answers import DnsZone, Unintelligible, UnresolvedHosts
+from fdn.services.http.dns.zone import DnsZone, Unintelligible, UnresolvedHosts
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.resolver import addresses_of
 
@@ -32,7 +32,7 @@ class DnsService(asyncio.DatagramProtocol):
 
     Args:
         catalog: The service catalog, which is refreshed before each query.
-        answers: The zone that builds the responses.
+        zone: The zone that builds the responses.
         loop: The event loop to run on.
 
     Attributes:
@@ -41,9 +41,9 @@ class DnsService(asyncio.DatagramProtocol):
         dropped: The number of malformed queries, and of connections and lookups beyond their limits.
     """
 
-    def __init__(self, catalog: Catalog, answers: DnsZone, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, catalog: Catalog, zone: DnsZone, loop: asyncio.AbstractEventLoop) -> None:
         self._catalog = catalog
-        self._answers = answers
+        self._zone = zone
         self._loop = loop
         self._datagrams: asyncio.DatagramTransport | None = None
         self._server: asyncio.Server | None = None
@@ -100,8 +100,8 @@ class DnsService(asyncio.DatagramProtocol):
                 return
             self._lookups.keep(start_task(self._send_resolved(data, needed.hosts, addr), self._loop))
 
-    async def _send_resolved(self, question: bytes, hosts: Sequence[str], addr: tuple[str, int]) -> None:
-        self._send(self._answer(question, udp=True, resolved=await _resolve_one(hosts)), addr)
+    async def _send_resolved(self, query: bytes, hosts: Sequence[str], addr: tuple[str, int]) -> None:
+        self._send(self._answer(query, udp=True, resolved=await _resolve_one(hosts)), addr)
 
     def _send(self, answer: bytes, addr: tuple[str, int]) -> None:
         if answer and self._datagrams is not None:
@@ -124,11 +124,11 @@ class DnsService(asyncio.DatagramProtocol):
                 while True:  # one connection may carry several queries (RFC 7766)
                     async with asyncio.timeout(_IDLE_S):
                         (size,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-                        question = await reader.readexactly(size)
+                        query = await reader.readexactly(size)
                         try:
-                            answer = self._answer(question, udp=False)
+                            answer = self._answer(query, udp=False)
                         except UnresolvedHosts as needed:
-                            answer = self._answer(question, udp=False, resolved=await _resolve_one(needed.hosts))
+                            answer = self._answer(query, udp=False, resolved=await _resolve_one(needed.hosts))
                         if not answer:
                             break
                         writer.write(_LENGTH.pack(len(answer)) + answer)
@@ -137,14 +137,14 @@ class DnsService(asyncio.DatagramProtocol):
             self._connections.discard(task)
             writer.close()
 
-    def _answer(self, question: bytes, *, udp: bool, resolved: Mapping[str, Sequence[str]] | None = None) -> bytes:
+    def _answer(self, query: bytes, *, udp: bool, resolved: Mapping[str, Sequence[str]] | None = None) -> bytes:
         """Return the response to a query, or empty bytes if the query is malformed."""
         self._catalog.refresh()
         try:
-            answer = self._answers.answer(question, udp=udp, resolved=resolved)
+            answer = self._zone.answer(query, udp=udp, resolved=resolved)
         except Unintelligible as error:
             self.dropped += 1
-            _log.debug("dropped %d bytes that are not a DNS query: %s", len(question), error)
+            _log.debug("dropped %d bytes that are not a DNS query: %s", len(query), error)
             return b""
         self.answered += 1
         return answer

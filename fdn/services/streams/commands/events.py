@@ -5,22 +5,22 @@ from typing import Any, Final
 
 import click
 
+from fdn.cli.cluster_queries import format_clock, format_milliseconds, note_missing
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock, milliseconds, note_missing
-from fdn.cli.moment_options import moment_option
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, jsonable, note
+from fdn.cli.time_options import time_option
 from fdn.errors import NotFound
 
 __all__ = ("command",)
 
 _COLUMNS: Final = (
-    Column("at", show=clock),
+    Column("at", show=format_clock),
     Column("kind"),
     Column("target"),
     Column("node"),
-    Column("duration_ms", "TOOK", show=milliseconds),
+    Column("duration_ms", "TOOK", show=format_milliseconds),
     Column("trace_id", "TRACE", wide=True),
     Column("caller", wide=True),
     Column("detail"),
@@ -39,7 +39,7 @@ def command() -> None:
 @examples("fdn events story order-4711", "fdn events story 4711 --since 2h --json")
 @command.command("story")
 @cluster_options
-@moment_option("--since", "7d")
+@time_option("--since", "7d")
 @click.option(
     "-n", "--limit", type=click.IntRange(1, 10_000), default=200, help="Newest entries to show (default 200)."
 )

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from fdn.cli.cluster_queries import echo, format_clock
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import UNANSWERED, BadRequest, NotFound
@@ -38,7 +38,11 @@ GROUP_COLUMNS: Final = (
     *(Column(key, wide=True) for key in ("position", "redelivered", "ordered_by")),
     Column("problem", show=lambda text: text or "-"),
 )
-_LETTERS: Final = (Column("id"), Column("at", show=clock), *map(Column, ("subject", "attempts", "consumer", "error")))
+_LETTERS: Final = (
+    Column("id"),
+    Column("at", show=format_clock),
+    *map(Column, ("subject", "attempts", "consumer", "error")),
+)
 _selection = click.argument("words", metavar="[STREAM[/GROUP[/SEQUENCE]]]", nargs=-1)
 _yes = click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 
@@ -47,7 +51,7 @@ def groups_of(client: "Client", streams: Sequence[str], *, partial: bool) -> Ite
     """Yield the groups of each stream from its leader. With `partial`, a missing reply is a note, not an error."""
     for stream in streams:
         try:
-            yield from ask(client, ListGroups(stream))
+            yield from send_request(client, ListGroups(stream))
         except UNANSWERED as error:
             if not partial:
                 raise
@@ -104,7 +108,7 @@ def update_group(
     if pattern is None and ordered_by is None:
         raise click.UsageError("pass --pattern or --ordered-by")
     with connected(invocation) as client:
-        row = ask(client, UpdateGroup(stream, group, pattern, ordered_by))
+        row = send_request(client, UpdateGroup(stream, group, pattern, ordered_by))
     invocation.emit([row], *GROUP_COLUMNS)
 
 
@@ -120,7 +124,7 @@ def remove_group(invocation: Invocation, /, stream: str, group: str, yes: bool) 
     stream, group = _stream_and_group(stream, group)
     with connected(invocation) as client:
         confirm(f"Remove group {group} of stream {stream}, with its position and dead letters?", yes)
-        ask(client, DeleteGroup(stream, group))
+        send_request(client, DeleteGroup(stream, group))
     invocation.emit({"stream": stream, "group": group, "removed": True})
 
 
@@ -139,9 +143,9 @@ def dead() -> None:
 def list_letters(invocation: Invocation, /, words: tuple[str, ...], limit: int) -> None:
     """List dead letters, the oldest event first."""
     with connected(invocation) as client:
-        answers = [answer for _, answer in _letters(client, words, limit)]
-    rows = [row for answer in answers for row in answer["letters"]]
-    if (total := sum(answer["total"] for answer in answers)) > len(rows):
+        replies = [reply for _, reply in _letters(client, words, limit)]
+    rows = [row for reply in replies for row in reply["letters"]]
+    if (total := sum(reply["total"] for reply in replies)) > len(rows):
         note(f"note: {len(rows)} of {total} dead letters are shown; --limit shows more")
     invocation.emit(rows, *_LETTERS)
 
@@ -153,14 +157,14 @@ def list_letters(invocation: Invocation, /, words: tuple[str, ...], limit: int) 
 @click.pass_obj
 def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
     """Show a dead letter with its payload and traceback."""
-    from fdn.services.streams.consumers.event import opened, unpack_events
+    from fdn.services.streams.consumers.event import decode_event, unpack_events
 
     with connected(invocation) as client:
         found = _letters(client, words)
-        if (total := sum(answer["total"] for _, answer in found)) != 1:
+        if (total := sum(reply["total"] for _, reply in found)) != 1:
             raise _not_one(words, total)
-        letter = ask(client, ShowDeadLetter(**found[0][0]))
-    events = [event_record(opened(letter["stream"], each)) for each in unpack_events(letter.pop("event"))]
+        letter = send_request(client, ShowDeadLetter(**found[0][0]))
+    events = [event_record(decode_event(letter["stream"], each)) for each in unpack_events(letter.pop("event"))]
     if not events:
         note("note: retention has removed this large payload")
     letter |= {name: events[0][name] if events else None for name in ("key", "origin", "headers", "payload")}
@@ -172,6 +176,7 @@ def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
 
 def _add_resolution(verb: str, kind: type[GroupQuery[int]], done: str, line: str) -> None:
     """Register the command `fdn stream dead VERB`, which sends the request `kind` for the selected letters."""
+
     @examples(f"fdn stream dead {verb} orders/billing/17", f"fdn stream dead {verb} orders/billing")
     @dead.command(verb, help=f"{line}\n\nName one letter, or a stream or group for all its letters.")
     @cluster_options
@@ -185,8 +190,8 @@ def _add_resolution(verb: str, kind: type[GroupQuery[int]], done: str, line: str
         with connected(invocation) as client:
             found = _letters(client, words)
             if verb == "drop" and found and not found[0][0]["sequence"]:
-                confirm(f"Drop {sum(answer['total'] for _, answer in found)} dead letter(s)?", yes)
-            invocation.emit({done: sum(ask(client, kind(**query)) for query, _ in found)})
+                confirm(f"Drop {sum(reply['total'] for _, reply in found)} dead letter(s)?", yes)
+            invocation.emit({done: sum(send_request(client, kind(**query)) for query, _ in found)})
 
 
 _add_resolution("retry", RetryDeadLetters, "retried", "Deliver dead letters to their group again, with fresh retries.")
@@ -210,8 +215,8 @@ def _groups(client: "Client", names: list[str]) -> list[dict[str, Any]]:
     if len(names) > 2 or not all(names):
         raise click.UsageError(f"{'/'.join(names)!r}: expected a stream, a group, or both")
     if len(names) == 2:
-        return ask(client, ListGroups(names[0], names[1]))
-    streams = ask(client, FindStreams(">"))
+        return send_request(client, ListGroups(names[0], names[1]))
+    streams = send_request(client, FindStreams(">"))
     if names and names[0] in streams:
         streams, names = names, []
     rows = groups_of(client, streams, partial=len(streams) > 1)
@@ -227,7 +232,9 @@ def _letters(client: "Client", words: Sequence[str], limit: int = 1) -> list[tup
     sequence = int(names.pop()) if names and re.fullmatch("[1-9][0-9]{0,17}", names[-1]) else 0
     groups = [row for row in _groups(client, names) if row["dead"]]
     queries = [{"stream": row["stream"], "group": row["group"], "sequence": sequence} for row in groups]
-    found = [(it, answer) for it in queries if (answer := ask(client, ListDeadLetters(**it, limit=limit)))["total"]]
+    found = [
+        (it, reply) for it in queries if (reply := send_request(client, ListDeadLetters(**it, limit=limit)))["total"]
+    ]
     if sequence and len(found) != 1:
         raise _not_one(words, len(found))
     return found

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from fdn.cli.cluster_queries import format_clock
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock
-from fdn.cli.moment_options import moment_option, wall_time
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
+from fdn.cli.time_options import time_option, wall_time
 from fdn.errors import ConfigError, NotFound
 
 if TYPE_CHECKING:
@@ -32,8 +32,8 @@ _PLACE: Final = operator.attrgetter("at", "stream", "sequence")
 @click.command("match")
 @cluster_options
 @click.argument("file")
-@moment_option("--since")
-@moment_option("--until", "now")
+@time_option("--since")
+@time_option("--until", "now")
 @click.option("-n", "--limit", type=click.IntRange(1), default=10_000, help="Matches to list for each pattern (10000).")
 @click.option("--state-max", type=click.IntRange(1), default=100_000, help="Events in open windows (100000).")
 @click.pass_obj
@@ -80,6 +80,10 @@ def command(invocation: Invocation, /, file: str, since: str | None, until: str,
             note(f"{pattern.name}: {len(shown) + more} match(es) in {read[pattern.name]} event(s){cut}")
     rows.sort(key=lambda match: match.at)
     invocation.emit(
-        rows, Column("at", "TIME", show=clock), Column("pattern"), Column("key"), Column("since", show=clock)
+        rows,
+        Column("at", "TIME", show=format_clock),
+        Column("pattern"),
+        Column("key"),
+        Column("since", show=format_clock),
     )
     return 1 if failures else 0

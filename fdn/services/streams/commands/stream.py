@@ -9,17 +9,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import click
 
-from fdn.cli.calling import write_value
+from fdn.cli.call_payloads import write_value
+from fdn.cli.cluster_queries import echo, format_clock
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.gathered import clock, echo
-from fdn.cli.moment_options import moment_option
 from fdn.cli.options import Invocation, cluster_options, stacked
 from fdn.cli.output import Column, Output, Printer, note
+from fdn.cli.time_options import time_option
 from fdn.errors import NoQuorum, NotFound
-from fdn.port import plain
 from fdn.services.streams.commands.groups import GROUP_COLUMNS, consumer, dead, event_record, groups_of
 from fdn.services.streams.commands.match import command as match
 from fdn.services.streams.consumers.requests import (
@@ -33,6 +32,7 @@ from fdn.services.streams.requests import (
     RecoverStream,
     UpdateStream,
 )
+from fdn.system_requests.typed import plain
 from fdn.values.units import format_duration, format_size
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def _fields(subjects: tuple[str, ...], more: tuple[str, ...], **limits: Any) -> 
 
 
 def _limits(fields: dict[str, Any]) -> dict[str, float]:
-    from fdn.config_file import checked_value
+    from fdn.settings.config_file import checked_value
 
     names = fields.keys() & {"keep", "dedup_window", "events_max", "bytes_max"}
     flags = {name: f"--{name.replace('_', '-')}" for name in names}
@@ -104,7 +104,7 @@ def _limits(fields: dict[str, Any]) -> dict[str, float]:
 
 def _exceeded_limit(client: "Client", name: str, fields: dict[str, Any]) -> str:
     """Describe the stored events that the new limits would remove, or return an empty string."""
-    stream, limits = ask(client, DescribeStream(name)), _limits(fields)
+    stream, limits = send_request(client, DescribeStream(name)), _limits(fields)
     if 0 < limits.get("events_max", 0) < stream.events:
         return f"{stream.events - limits['events_max']} of its {stream.events} events"
     if 0 < limits.get("bytes_max", 0) < stream.bytes:
@@ -124,7 +124,7 @@ def _exceeded_limit(client: "Client", name: str, fields: dict[str, Any]) -> str:
 def create(invocation: Invocation, /, name: str, **given: Any) -> None:
     """Create a stream. Without subjects, it stores NAME.>."""
     with connected(invocation) as client:
-        made = ask(client, CreateStream(name, {"subjects": [f"{name}.>"], **_fields(**given)}))
+        made = send_request(client, CreateStream(name, {"subjects": [f"{name}.>"], **_fields(**given)}))
     invocation.emit(made, *_COLUMNS)
 
 
@@ -143,7 +143,7 @@ def update(invocation: Invocation, /, name: str, yes: bool, **given: Any) -> Non
     with connected(invocation) as client:
         if not yes and sys.stdin.isatty() and (lost := _exceeded_limit(client, name, fields)):
             confirm(f"Stream {name} will lose {lost}. Go on?", yes)
-        invocation.emit(ask(client, UpdateStream(name, fields)), *_COLUMNS)
+        invocation.emit(send_request(client, UpdateStream(name, fields)), *_COLUMNS)
 
 
 @examples("fdn stream ls", "fdn stream ls -o wide")
@@ -164,7 +164,7 @@ def ls(invocation: Invocation, /) -> None:
 def info(invocation: Invocation, /, name: str) -> None:
     """Show a stream's settings, copies and consumer groups."""
     with connected(invocation) as client:
-        found = ask(client, DescribeStream(name))
+        found = send_request(client, DescribeStream(name))
         groups = list(groups_of(client, [name], partial=True))
     invocation.emit({**plain(found), "groups": groups}, *_COLUMNS)
     if groups and not invocation.is_json:
@@ -182,7 +182,7 @@ def rm(invocation: Invocation, /, name: str, yes: bool) -> None:
     """Delete a stream with its events, groups and dead letters."""
     with connected(invocation) as client:
         confirm(f"Delete stream {name} with all its events?", yes)
-        ask(client, DeleteStream(name))
+        send_request(client, DeleteStream(name))
     invocation.emit({"name": name, "deleted": True})
 
 
@@ -196,7 +196,7 @@ def purge(invocation: Invocation, /, name: str, yes: bool) -> None:
     """Remove a stream's events. Its groups and dead letters stay."""
     with connected(invocation) as client:
         confirm(f"Remove all events of stream {name}?", yes)
-        invocation.emit(ask(client, PurgeStream(name)), *_COLUMNS)
+        invocation.emit(send_request(client, PurgeStream(name)), *_COLUMNS)
 
 
 @examples("fdn stream recover orders", "fdn stream recover '*' --yes")
@@ -215,12 +215,12 @@ def recover(invocation: Invocation, /, name: str, yes: bool) -> int:
         which = "each stream" if name == "*" else f"stream {name}"
         confirm(f"Give up the events that only the unavailable copies of {which} hold?", yes)
         if name != "*":
-            invocation.emit(ask(client, RecoverStream(name)), *_COLUMNS)
+            invocation.emit(send_request(client, RecoverStream(name)), *_COLUMNS)
             return ExitCode.OK
         rows, status = [], ExitCode.OK
         for stream in client.streams.list():
             try:
-                rows.append(ask(client, RecoverStream(stream.name)))
+                rows.append(send_request(client, RecoverStream(stream.name)))
             except NoQuorum as error:
                 note(f"stream {stream.name} is not recovered: {error.message}")
                 status = ExitCode.DEGRADED
@@ -240,7 +240,7 @@ def get(invocation: Invocation, /, name: str, sequence: int) -> None:
         event = next(client.replay(stream=name, from_sequence=sequence), None)
     if event is None:
         raise NotFound(f"stream {name} has no event {sequence}", hint=f"`fdn stream info {name}` shows the last one")
-    invocation.emit(event_record(event) | ({} if invocation.is_json else {"at": clock(event.at)}))
+    invocation.emit(event_record(event) | ({} if invocation.is_json else {"at": format_clock(event.at)}))
 
 
 @examples(
@@ -250,8 +250,8 @@ def get(invocation: Invocation, /, name: str, sequence: int) -> None:
 )
 @command.command("replay")
 @cluster_options
-@moment_option("--since")
-@moment_option("--until")
+@time_option("--since")
+@time_option("--until")
 @click.option("--from-sequence", type=click.IntRange(1, 2**62), metavar="N", help="Start at this sequence number.")
 @click.option("--speed", type=float, help="1 keeps the original pauses, and 10 is ten times as fast.")
 @click.option("--follow", "-f", is_flag=True, help="Go on with new events, until Ctrl-C.")
@@ -262,7 +262,7 @@ def get(invocation: Invocation, /, name: str, sequence: int) -> None:
 def replay(invocation: Invocation, /, source: str, count: int | None, raw: bool, **options: Any) -> None:
     """Print stored events. With --json, each event is one line."""
     with connected(invocation, reconnect=True) as client:
-        is_name = "." not in source and source not in "*>" and source in ask(client, FindStreams(">"))
+        is_name = "." not in source and source not in "*>" and source in send_request(client, FindStreams(">"))
         events = client.replay(stream=source, **options) if is_name else client.replay(source, **options)
         for event in map(event_record, itertools.islice(events, count)):
             if raw:
@@ -271,4 +271,6 @@ def replay(invocation: Invocation, /, source: str, count: int | None, raw: bool,
                 Printer(Output.NDJSON).emit(event)
             else:
                 payload = json.dumps(event["payload"], default=repr, ensure_ascii=False)
-                echo(f"{event['stream']}/{event['sequence']}  {clock(event['at'])}  {event['subject']}  {payload}")
+                echo(
+                    f"{event['stream']}/{event['sequence']}  {format_clock(event['at'])}  {event['subject']}  {payload}"
+                )

@@ -9,11 +9,11 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from fdn.background import as_future
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError
 from fdn.runner.on_thread import on_thread
-from fdn.runner.threads import WorkerThreads
+from fdn.runner.thread_pool import WorkerThreads
+from fdn.scopes.background import as_future
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.subscription import DurableSubscription
@@ -57,12 +57,12 @@ class BlockingDurableSubscription(Generic[T]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._do(lambda: self._subscription.__aexit__(kind, error, traceback))
+        self._run_on_loop(lambda: self._subscription.__aexit__(kind, error, traceback))
 
     def __iter__(self) -> Self:
         # read in the caller's thread, because the loop's thread cannot see its exception
         is_after_error = isinstance(sys.exception(), Exception)
-        self._do(lambda: self._subscription._begin_loop(is_after_error))
+        self._run_on_loop(lambda: self._subscription._begin_loop(is_after_error))
         return self
 
     def __next__(self) -> DurableEvent[T]:
@@ -72,22 +72,22 @@ class BlockingDurableSubscription(Generic[T]):
 
     def next(self, timeout: Duration) -> DurableEvent[T] | None:
         """Acknowledge the last event. Return the next event, or None after `timeout` or after `close`."""
-        event: DurableEvent[T] | None = self._do(lambda: self._subscription.next(timeout))
+        event: DurableEvent[T] | None = self._run_on_loop(lambda: self._subscription.next(timeout))
         if event is None and self._subscription.error is not None:
             raise self._subscription.error
         return event
 
     def mark_handled(self) -> None:
         """Acknowledge the last event without requesting the next one, for example before `break`."""
-        self._do(self._subscription.mark_handled)
+        self._run_on_loop(self._subscription.mark_handled)
 
     def mark_failed(self, error: BaseException) -> None:
         """Fail the last event, as a handler does by raising `error`."""
-        self._do(lambda: self._subscription.mark_failed(error))
+        self._run_on_loop(lambda: self._subscription.mark_failed(error))
 
     def close(self) -> None:
         """Let the running handler finish, and give all other events back. Repeated calls are harmless."""
-        self._do(self._subscription.close)
+        self._run_on_loop(self._subscription.close)
 
     def drain(self) -> None:
         """Alias of `close`, which loses no event."""
@@ -95,14 +95,14 @@ class BlockingDurableSubscription(Generic[T]):
 
     def wait_closed(self) -> None:
         """Wait until the subscription has ended. Raises `error` if it has stopped by itself."""
-        self._do(self._subscription.wait_closed)
+        self._run_on_loop(self._subscription.wait_closed)
         if self._subscription.error is not None:
             raise self._subscription.error
 
     def _abort(self) -> None:
-        self._do(self._subscription._abort)
+        self._run_on_loop(self._subscription._abort)
 
-    def _do(self, act: Callable[[], Any]) -> Any:
+    def _run_on_loop(self, act: Callable[[], Any]) -> Any:
         """Run `act` on the subscription's loop, and return its result.
 
         Return None if the subscription has ended, because its loop may end with it.
@@ -144,12 +144,12 @@ def subscribe_client(client: Any, pattern: str, handler: Any, **options: Any) ->
             opened.set_exception(error)
             return
         subscription = BlockingDurableSubscription(inner, threads)
-        client._durables.add(subscription)
+        client._durable_subscriptions.add(subscription)
         opened.set_result(subscription)
         await subscription._watching
-        client._durables.discard(subscription)
+        client._durable_subscriptions.discard(subscription)
 
-    client._verbs.closed = False  # a new subscription reconnects, as every new request does
+    client._operations.closed = False  # a new subscription reconnects, as every new request does
     threading.Thread(target=asyncio.run, args=(run(),), name=f"fdn-durable-{pattern}", daemon=True).start()
     return opened.result()
 
@@ -162,8 +162,8 @@ class _ThreadedPort(ClientPort):
         self._threads = threads
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
-        steps = self.client._verbs.ask_if_open(name, payload, timeout_s)
-        return await on_thread(self._threads, self.client._do, steps)
+        steps = self.client._operations.request_if_open(name, payload, timeout_s)
+        return await on_thread(self._threads, self.client._run_steps, steps)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.errors import ConfigError
-from fdn.services.streams.consumers.handling import event_handler
+from fdn.services.streams.consumers.handler_adapters import event_handler
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.values.durations import Duration, to_seconds
@@ -19,8 +19,10 @@ __all__ = ("client_subscription", "subscribe_durably")
 
 async def subscribe_durably(client: Any, pattern: str, handler: Any, **options: Any) -> DurableSubscription[Any]:
     """Open a durable subscription of an `fdn.Client`, which closes it when it disconnects."""
-    subscription = await client_subscription(client._port, client._durables.discard, pattern, handler, **options)
-    client._durables.add(subscription)
+    subscription = await client_subscription(
+        client._port, client._durable_subscriptions.discard, pattern, handler, **options
+    )
+    client._durable_subscriptions.add(subscription)
     return subscription
 
 

@@ -13,7 +13,7 @@ from fdn.scopes.context import unpack_headers, unpack_trace, unpack_tracestate
 from fdn.services.log.records import StoredEvent
 from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("DurableEvent", "has_field", "mentions", "opened", "order_key", "traced_meta", "unpack_events")
+__all__ = ("DurableEvent", "decode_event", "has_field", "mentions", "order_key", "traced_meta", "unpack_events")
 
 T = TypeVar("T")
 _TRACE, _KEY = int(MetaKey.TRACE), int(MetaKey.PARTITION_KEY)
@@ -38,7 +38,7 @@ class DurableEvent(Event[T], frozen=True):
     key: str | bytes | None = None
 
 
-def opened(
+def decode_event(
     stream: str, event: StoredEvent, decoder: "msgspec.msgpack.Decoder[Any]" = PLAIN, attempt: int = 1
 ) -> DurableEvent[Any]:
     """Decode a stored event.

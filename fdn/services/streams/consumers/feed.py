@@ -17,9 +17,6 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
 from fdn.errors import Error
-from fdn.failures import printable
-from fdn.port import A, Port, Request
-from fdn.repetition import repeat
 from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import loop_time
@@ -33,14 +30,17 @@ from fdn.services.streams.consumers.requests import (
     PullEvents,
     SettleEvents,
 )
+from fdn.system_requests.retry import with_retries
+from fdn.system_requests.typed import A, Port, Request
+from fdn.values.exception_reports import printable
 
-__all__ = ("UNBEGUN_S", "ConsumerIdentity", "EventRun", "GroupFeed")
+__all__ = ("UNSTARTED_S", "ConsumerIdentity", "EventRun", "GroupFeed")
 
 _log = logging.getLogger("fdn.services.consumers.feed")
-UNBEGUN_S: Final = 1.0  # how long a consumer keeps events that it has not started
+UNSTARTED_S: Final = 1.0  # how long a consumer keeps events that it has not started
 _TRANSIT_S: Final = 0.5  # a reply older than this is confirmed before its events start
-_RETRY_PAUSE_S: Final = 0.5
-_PATIENCE_S_MAX: Final = 45.0
+_RETRY_BACKOFF_S: Final = 0.5
+_TIMEOUT_S_MAX: Final = 45.0
 _TRACEBACK_CHARACTERS_MAX: Final = 6000
 _REPORT_CHARACTERS_MAX: Final = 300_000  # a request may have 2 MiB
 
@@ -70,11 +70,11 @@ class GroupFeed:
     Args:
         wanted: Returns the number of events to pull.
         on_runs: Called with the events of each pull.
-        may_stand: Whether the port renews long polls, as a member's port does.
+        may_long_poll: Whether the port renews long polls, as a member's port does.
 
     Attributes:
         problem: Why the last request has failed, or empty.
-        room: An event that the owner sets when the result of `wanted` may have grown.
+        capacity_changed: An event that the owner sets when the result of `wanted` may have grown.
     """
 
     def __init__(
@@ -84,13 +84,13 @@ class GroupFeed:
         identity: ConsumerIdentity,
         wanted: Callable[[], int],
         on_runs: Callable[[list[EventRun]], None],
-        may_stand: bool = False,
+        may_long_poll: bool = False,
     ) -> None:
-        self._may_stand = may_stand
+        self._may_long_poll = may_long_poll
         self.stream = identity.stream
         self.problem = ""
-        self._patience_s = POLL_S
-        self.room = asyncio.Event()
+        self._timeout_s = POLL_S
+        self.capacity_changed = asyncio.Event()
         self._port, self._options, self._identity = port, options, identity
         self._wanted, self._on_runs = wanted, on_runs
         self._holding: dict[int, int] = {}  # by pull, the number of events whose outcome the leader has not confirmed
@@ -112,7 +112,7 @@ class GroupFeed:
 
     def report(self, pull: int, sequence: int, kind: str, error: BaseException | None = None) -> None:
         """Queue an outcome for the leader. `kind` is one of `EventOutcome.kind`."""
-        self._outcomes.append((sequence, pull, kind, *(("", "") if error is None else _described(error))))
+        self._outcomes.append((sequence, pull, kind, *(("", "") if error is None else _format_error(error))))
         self._has_outcomes.set()
 
     async def leave(self) -> None:
@@ -121,34 +121,36 @@ class GroupFeed:
             pass
 
     async def _pull_forever(self) -> None:
-        beat_s, number, transit_s = 0.0, 1, _TRANSIT_S
+        heartbeat_s, number, transit_s = 0.0, 1, _TRANSIT_S
         while True:
             # A retry has the same number, so it gets the events of a late or lost reply.
-            pull = functools.partial(self._pull, number, beat_s)
-            asked_at, answer = await repeat(pull, _RETRY_PAUSE_S, on_retry=self._note)
-            beat_s = answer["beat_s"]
-            age_s = loop_time() - asked_at - answer.get("waited_s", min(POLL_S, 2 * beat_s))
+            pull = functools.partial(self._pull, number, heartbeat_s)
+            sent_at, reply = await with_retries(pull, _RETRY_BACKOFF_S, on_retry=self._on_retry)
+            heartbeat_s = reply["beat_s"]
+            age_s = loop_time() - sent_at - reply.get("waited_s", min(POLL_S, 2 * heartbeat_s))
             # adapt the threshold, so that a slow leader does not starve the group
             is_old, transit_s = age_s > transit_s, max(_TRANSIT_S, 2 * age_s)
-            if events := unpack_events(answer["events"]):
+            if events := unpack_events(reply["events"]):
                 if is_old:  # the events may be reassigned; pulling the same number again returns those that are not
                     continue
                 self._holding[number], take = len(events), iter(events).__next__
-                runs = ([(take(), attempt) for attempt in run][::-1] for run in answer["runs"])
-                self._on_runs([EventRun(self, number, run, loop_time() + min(UNBEGUN_S, 2 * beat_s)) for run in runs])
+                runs = ([(take(), attempt) for attempt in run][::-1] for run in reply["runs"])
+                self._on_runs(
+                    [EventRun(self, number, run, loop_time() + min(UNSTARTED_S, 2 * heartbeat_s)) for run in runs]
+                )
             number += 1
 
-    async def _pull(self, number: int, beat_s: float) -> tuple[float, PulledEvents]:
+    async def _pull(self, number: int, heartbeat_s: float) -> tuple[float, PulledEvents]:
         """Wait for capacity or for the next heartbeat, and pull. Return the time of the request, and its reply."""
         if not self._wanted():
             with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
-                async with asyncio.timeout(beat_s):
+                async with asyncio.timeout(heartbeat_s):
                     while not self._wanted():
-                        self.room.clear()
-                        await self.room.wait()
+                        self.capacity_changed.clear()
+                        await self.capacity_changed.wait()
         pull = PullEvents(*self._identity, number, self._wanted(), set(self._holding))
-        pull.stands = self._may_stand and bool(pull.count) and not self._holding and not self.problem
-        return loop_time(), await self._ask(pull, POLL_S)
+        pull.stands = self._may_long_poll and bool(pull.count) and not self._holding and not self.problem
+        return loop_time(), await self._send_request(pull, POLL_S)
 
     async def _report_forever(self) -> None:
         while await self._has_outcomes.wait():
@@ -161,41 +163,41 @@ class GroupFeed:
         batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
         outcomes, leave = cast("list[EventOutcome]", batch), leave and len(batch) == len(self._outcomes)
         report = SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)
-        await repeat(lambda: self._ask(report), _RETRY_PAUSE_S, on_retry=self._note)
+        await with_retries(lambda: self._send_request(report), _RETRY_BACKOFF_S, on_retry=self._on_retry)
         del self._outcomes[: len(batch)]
         for outcome in batch:
             if left := self._holding.pop(outcome[1]) - 1:
                 self._holding[outcome[1]] = left
         return bool(self._outcomes)
 
-    async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
+    async def _send_request(self, request: Request[A], wait_s: float = 0.0) -> A:
         """Send a request with an adaptive timeout. `wait_s` is how long the leader may wait for events."""
-        began, stands = loop_time(), isinstance(request, PullEvents) and request.stands
+        began, is_long_poll = loop_time(), isinstance(request, PullEvents) and request.stands
         try:
-            answer = await self._port.ask(request, self._patience_s + wait_s)
-            began = loop_time() if stands else began
+            reply = await self._port.send_request(request, self._timeout_s + wait_s)
+            began = loop_time() if is_long_poll else began
         finally:  # with a fixed timeout, an overloaded leader would see only retries
-            self._patience_s = min(max(POLL_S, 3 * (loop_time() - began - wait_s)), _PATIENCE_S_MAX)
+            self._timeout_s = min(max(POLL_S, 3 * (loop_time() - began - wait_s)), _TIMEOUT_S_MAX)
         if self.problem:
             _log.info("durable subscription %s reads stream %s again", self._options.group, self.stream)
         self.problem = ""
-        return answer
+        return reply
 
-    def _note(self, error: Error) -> None:
+    def _on_retry(self, error: Error) -> None:
         """Record a failed request in `problem`, and log the first failure of an outage."""
         if not self.problem:
             _log.warning("durable subscription %s waits for stream %s: %s", self._options.group, self.stream, error)
         self.problem = str(error)
 
 
-def _described(error: BaseException) -> tuple[str, str]:
+def _format_error(error: BaseException) -> tuple[str, str]:
     """Return one line and the end of the traceback, without credentials and without the frames that ran the handler."""
     error = printable(error)
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__package__") == __package__:
         frames = frames.tb_next
-    told = traceback.TracebackException(type(error), error, frames)
-    text = "".join(clipped(piece, _TRACEBACK_CHARACTERS_MAX // 3) for piece in told.format())
+    summary = traceback.TracebackException(type(error), error, frames)
+    text = "".join(clipped(chunk, _TRACEBACK_CHARACTERS_MAX // 3) for chunk in summary.format())
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:  # as a task group raises it
         error = error.exceptions[0]
     lines = traceback.format_exception_only(error)

@@ -1,7 +1,7 @@
 """Resolves the `since=` and `until=` arguments, which may name an entry of the cluster's journal."""
 
-from fdn.port import Port
-from fdn.values.moments import Moment, read_moment, search_journal
+from fdn.system_requests.typed import Port
+from fdn.values.time_parsing import Moment, read_moment, search_journal
 
 __all__ = ("Moment", "read_moment", "resolve_moment")
 
@@ -23,6 +23,6 @@ async def resolve_moment(name: str, value: Moment, port: Port) -> float:
     try:
         query = next(search)
         while True:
-            query = search.send(await port.ask_plain("fdn.journal.read", query, "read"))
+            query = search.send(await port.send_untyped("fdn.journal.read", query, "read"))
     except StopIteration as found:
         return float(found.value)

@@ -4,7 +4,7 @@ import time
 from typing import Any, Final, NamedTuple
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.rerun_pauses import subscription_retries
+from fdn.messages.retries_argument import subscription_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.services.streams.consumers.moments import Moment, read_moment
 from fdn.services.streams.consumers.requests import PULL_EVENTS_MAX

@@ -12,15 +12,12 @@ from fdn._dataclass import dataclass
 from fdn.declarations import DeclaredSubscription
 from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader, Unreachable
 from fdn.handlers.holdup_watch import WatchedReceiver, holdup_problem
-from fdn.keys.acts import acts_of
-from fdn.messages.subjects import Patterns, valid_pattern
+from fdn.keys.request_permissions import acts_of
+from fdn.messages.subjects import PatternTrie, valid_pattern
 from fdn.parts import typed_request
-from fdn.port import A, Port, Request
-from fdn.problems import Problem
-from fdn.runtime.control.responding import dispatch
+from fdn.runtime.control.request_dispatch import dispatch
 from fdn.runtime.parts.part import Part
-from fdn.services.streams.consumers.handling import event_handler, payload_handler, stored_handler
-from fdn.services.streams.consumers.leader import LedGroups
+from fdn.services.streams.consumers.handler_adapters import event_handler, payload_handler, stored_handler
 from fdn.services.streams.consumers.options import durable_options
 from fdn.services.streams.consumers.requests import (
     POLL_S,
@@ -32,15 +29,18 @@ from fdn.services.streams.consumers.requests import (
     RetryDeadLetters,
     UpdateGroup,
 )
+from fdn.services.streams.consumers.stream_groups import StreamGroups
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.services.streams.part import StreamsPart
+from fdn.system_requests.typed import A, Port, Request
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.kernel import Kernel
+    from fdn.assembly.kernel import Kernel
     from fdn.parts import PartOf
     from fdn.runtime.membership.view import View
-    from fdn.services.streams.led import LedStream
+    from fdn.services.streams.stream_leader import StreamLeader
 
 __all__ = ("ConsumerStats", "ConsumersPart")
 
@@ -66,9 +66,9 @@ class ConsumersPart(Part):
     def __init__(self, kernel: "Kernel", declared: "PartOf") -> None:
         super().__init__(kernel, declared)
         self.port: Port = _OwnPort(self)
-        self._led: dict[LedStream, LedGroups] = {}
+        self._groups_by_leader: dict[StreamLeader, StreamGroups] = {}
         self._subscriptions: dict[DurableSubscription[Any], None] = {}
-        self._by_pattern: Patterns[DurableSubscription[Any]] = Patterns()
+        self._by_pattern: PatternTrie[DurableSubscription[Any]] = PatternTrie()
         self._unstarted: list[DurableSubscription[Any]] = []
         # the subscriptions that have stopped with an error, by group
         self._failed: dict[str, DurableSubscription[Any]] = {}
@@ -76,8 +76,8 @@ class ConsumersPart(Part):
 
     async def declare(self, declarations: Sequence[DeclaredSubscription]) -> tuple[()]:
         """Add the apps' subscriptions. Each starts when the node is ready, and waits for its stream."""
-        for wish in declarations:
-            self._unstarted.append(self._add(is_declared=True, **self.kernel.node._subscription_options(wish)))
+        for declaration in declarations:
+            self._unstarted.append(self._add(is_declared=True, **self.kernel.node._subscription_options(declaration)))
         return ()
 
     async def on_declared(self) -> None:
@@ -121,9 +121,9 @@ class ConsumersPart(Part):
                 subscription._rejoin.set()
 
     def on_view(self, view: "View") -> None:
-        for groups in self._led.values():
-            for host in groups.hosts.values():
-                host.expire_consumers()
+        for groups in self._groups_by_leader.values():
+            for coordinator in groups.coordinators.values():
+                coordinator.expire_consumers()
 
     async def drain(self) -> None:
         await asyncio.gather(*(each.close() for each in self._subscriptions))
@@ -135,23 +135,32 @@ class ConsumersPart(Part):
         await asyncio.gather(*(each._abort() for each in self._subscriptions))
 
     async def close(self) -> None:
-        for groups in self._led.values():
+        for groups in self._groups_by_leader.values():
             groups.close()
         await asyncio.gather(*(each._abort(leave_s=0.0) for each in self._subscriptions))
 
     async def measure(self) -> None:
         """Refresh `lag_s` of the groups in `stats`. The metrics call this before they read."""
-        for host in [host for groups in self._led.values() for host in groups.hosts.values()]:
-            await host.measure_lag()
+        for coordinator in [
+            coordinator for groups in self._groups_by_leader.values() for coordinator in groups.coordinators.values()
+        ]:
+            await coordinator.measure_lag()
 
     def stats(self) -> ConsumerStats:
-        rows = tuple(host.describe() for groups in self._led.values() for host in groups.hosts.values())
+        rows = tuple(
+            coordinator.describe()
+            for groups in self._groups_by_leader.values()
+            for coordinator in groups.coordinators.values()
+        )
         return ConsumerStats(len(self._subscriptions), self._stopped, rows)
 
     def problems(self) -> Iterable[Problem]:
         failed = (each for each in self._failed.values() if each._is_declared or not each._is_noticed)
         found = (_problem_of(each, self.kernel.identity.name) for each in (*failed, *self._subscriptions))
-        return [*filter(None, found), *(each for groups in self._led.values() for each in groups.problems())]
+        return [
+            *filter(None, found),
+            *(each for groups in self._groups_by_leader.values() for each in groups.problems()),
+        ]
 
     async def respond(self, request: Request, timeout_s: float | None) -> Any:
         streams = await self.kernel.load(StreamsPart)
@@ -170,39 +179,41 @@ class ConsumersPart(Part):
                 message = f"no stream {request.stream[:200]!r} stores a subject of {request.pattern!r}"
                 raise NotFound(message, hint="`fdn stream ls` lists the streams and their subjects")
         if isinstance(request, DeleteGroup | UpdateGroup | RetryDeadLetters | DropDeadLetters):
-            request.order = f"{request.NAME}/{request.order or streams.new_order()}"
+            request.order = f"{request.NAME}/{request.order or streams.new_request_id()}"
         name = request.NAME.replace(_PREFIX, _AT_LEADER)
-        return await streams.ask(request.stream, name, request, timeout_s=timeout_s or 2 * POLL_S)
+        return await streams.request_leader(request.stream, name, request, timeout_s=timeout_s or 2 * POLL_S)
 
-    def on_leading(self, led: "LedStream") -> LedGroups:
+    def on_leading(self, leader: "StreamLeader") -> StreamGroups:
         """Return the groups of a stream that this node leads. The first call restores them."""
-        if led.ended:
-            raise NotLeader(f"this node has stopped leading stream {led.name}")
-        if led not in self._led:
-            self._led[led] = LedGroups(led, self.kernel)
-            led.on_end[lambda: self._led.pop(led).close()] = None
-        return self._led[led]
+        if leader.ended:
+            raise NotLeader(f"this node has stopped leading stream {leader.name}")
+        if leader not in self._groups_by_leader:
+            self._groups_by_leader[leader] = StreamGroups(leader, self.kernel)
+            leader.on_end[lambda: self._groups_by_leader.pop(leader).close()] = None
+        return self._groups_by_leader[leader]
 
-    async def answer_stream(self, led: "LedStream", sender: str, request: str, body: msgspec.Raw) -> Any:
+    async def handle_stream_request(self, leader: "StreamLeader", sender: str, request: str, body: msgspec.Raw) -> Any:
         """Reply to a member's request for a stream that this node leads. A duplicate gets the stored first reply."""
         name, payload = request.replace(_AT_LEADER, _PREFIX, 1), msgspec.msgpack.decode(body)
         found = typed_request(name)
         if found is None or not issubclass(found[1], LeaderQuery):
             raise NotFound(f"a stream's leader does not answer {request[:200]!r}")
         self._check(sender, name, payload)
-        asked = found[1].from_payload(payload)
-        if (order := getattr(asked, "order", "")) and (first := led.orders.find(order)) is not None:
-            await led.write({})
+        decoded = found[1].from_payload(payload)
+        if (request_id := getattr(decoded, "order", "")) and (
+            first := leader.request_replies.find(request_id)
+        ) is not None:
+            await leader.write({})
             return msgspec.msgpack.decode(first)
-        answer = await dispatch(asked, self.on_leading(led))
+        reply = await dispatch(decoded, self.on_leading(leader))
         self._check(sender, name, payload)  # the rules may have changed during a long wait
-        return answer
+        return reply
 
     def _check(self, member: str, request: str, payload: Any) -> None:
         """Raise the denial if `member` lacks a permission that the request needs."""
-        if (object_to := self.kernel.events.object_to) is not None:
+        if (check_permission := self.kernel.events.check_permission) is not None:
             for act, subject in acts_of(request, payload):
-                if denied := object_to(member, act, subject):
+                if denied := check_permission(member, act, subject):
                     raise denied
 
     def _add(
@@ -217,7 +228,7 @@ class ConsumersPart(Part):
         **options: Any,
     ) -> DurableSubscription[Any]:
         kernel, checked = self.kernel, durable_options(pattern, handler, **options)
-        kernel.events.check_room(pattern, len(self._subscriptions))
+        kernel.events.check_may_subscribe(pattern, len(self._subscriptions))
         kernel.recorder.tables["event.in"].declare(pattern)
         if takes_stored:
             handler = stored_handler(handler, kernel)
@@ -251,12 +262,12 @@ class _OwnPort(Port):
         super().__init__(part.kernel.warnings)
         self._part, self._kernel = part, part.kernel
 
-    async def ask(self, request: Request[A], timeout: Duration | None = None) -> A:
-        answer: A = await self._part.respond(request, to_seconds("timeout", timeout) or self.timeout_s)
-        return answer
+    async def send_request(self, request: Request[A], timeout: Duration | None = None) -> A:
+        reply: A = await self._part.respond(request, to_seconds("timeout", timeout) or self.timeout_s)
+        return reply
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
-        return await self._kernel.host.run(self._kernel.control.requests.answer_here(name, payload))
+        return await self._kernel.host.run(self._kernel.control.requests.handle_locally(name, payload))
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

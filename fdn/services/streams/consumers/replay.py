@@ -14,11 +14,9 @@ from fdn.client.decoded import Decoded
 from fdn.errors import BadRequest, Error, NotFound
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subjects import valid_pattern
-from fdn.port import Port
-from fdn.repetition import repeat
 from fdn.scopes.context import loop_time
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import DurableEvent, opened, unpack_events
+from fdn.services.streams.consumers.event import DurableEvent, decode_event, unpack_events
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
 from fdn.services.streams.consumers.requests import (
     POLL_S,
@@ -26,6 +24,8 @@ from fdn.services.streams.consumers.requests import (
     ReadEvents,
     ReadPage,
 )
+from fdn.system_requests.retry import with_retries
+from fdn.system_requests.typed import Port
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ("ReplayCursor", "find_streams", "replay")
 
 _log = logging.getLogger("fdn.services.consumers.replay")
-_FOLLOW_PAUSE_S: Final = 0.1  # between polls of several streams; a single stream uses a long poll instead
+_FOLLOW_INTERVAL_S: Final = 0.1  # between polls of several streams; a single stream uses a long poll instead
 _OUTAGE_S: Final = 30.0  # how long a failed read is retried; longer than a change of leader
 
 
@@ -82,9 +82,9 @@ class ReplayCursor:
             _log.warning("the replay of stream %s waits: %s", self.stream, error)
 
         query = replace(self._query, start=self._next or 1, wait=wait)
-        read = functools.partial(self._port.ask, query, self._port.timeout_s + POLL_S * wait)
+        read = functools.partial(self._port.send_request, query, self._port.timeout_s + POLL_S * wait)
         limit_s = 0.0 if self._uid is None else outage_s  # the first page is not retried
-        return await repeat(read, 1.0, limit_s=limit_s, on_retry=warn, is_read=True, clock=self._port)
+        return await with_retries(read, 1.0, limit_s=limit_s, on_retry=warn, is_read=True, clock=self._port)
 
 
 async def find_streams(port: Port, pattern: str, timeout_s: float | None = None) -> list[str]:
@@ -93,7 +93,7 @@ async def find_streams(port: Port, pattern: str, timeout_s: float | None = None)
     Raises:
         NotFound: There is no such stream.
     """
-    names = await port.ask(FindStreams(pattern), timeout_s)
+    names = await port.send_request(FindStreams(pattern), timeout_s)
     if not names:
         hint = f"declare a stream, for example with `fdn stream create NAME --subjects '{pattern}'`"
         if "." not in pattern and pattern not in "*>":
@@ -161,7 +161,7 @@ async def replay(
                 await port.sleep(max(0.0, origin[1] + (at - origin[0]) / speed - loop_time()))
             stored = cursor.events.popleft()
             try:
-                event = opened(cursor.stream, stored, decoder)
+                event = decode_event(cursor.stream, stored, decoder)
             except BadRequest as error:
                 hint = "narrow the pattern, or omit payload="
                 raise BadRequest(
@@ -175,4 +175,4 @@ async def replay(
         for cursor in cursors:
             cursor.end = None
         if heads or len(cursors) > 1:
-            await port.sleep(_FOLLOW_PAUSE_S)
+            await port.sleep(_FOLLOW_INTERVAL_S)

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, NotRequired, Type
 import msgspec
 
 from fdn.parts import ADMIN, Permission
-from fdn.port import A, Request, request
+from fdn.system_requests.typed import A, Request, request
 
 __all__ = (
     "POLL_S",
@@ -45,7 +45,7 @@ _reader = functools.partial(request, permission=Permission("subscribe", "{patter
 _operator = functools.partial(request, permission=ADMIN, trusts_own_node=True)
 
 
-@_reader("fdn.stream.find", repetition="read")
+@_reader("fdn.stream.find", retry_safety="read")
 class FindStreams(Request[list[str]]):
     """Requests the names of the streams that can hold subjects of `pattern`."""
 
@@ -92,7 +92,7 @@ class PulledEvents(TypedDict):
     waited_s: NotRequired[float]
 
 
-@_reader("fdn.stream.read", repetition="read")
+@_reader("fdn.stream.read", retry_safety="read")
 class ReadEvents(LeaderQuery[ReadPage]):
     """Reads one page of a replay. `about` selects the events that mention a key or trace id."""
 
@@ -103,7 +103,7 @@ class ReadEvents(LeaderQuery[ReadPage]):
     about: list[str] = []
 
 
-@_reader("fdn.stream.join", repetition="idempotent")
+@_reader("fdn.stream.join", retry_safety="idempotent")
 class JoinGroup(LeaderQuery[int]):
     """Creates a group unless it exists, and returns the group's id.
 
@@ -118,7 +118,7 @@ class JoinGroup(LeaderQuery[int]):
     adapt: bool = False
 
 
-@_operator("fdn.stream.group.update", repetition="never", audited=True)
+@_operator("fdn.stream.group.update", retry_safety="never", audited=True)
 class UpdateGroup(LeaderQuery[_Row]):
     """Changes a group, which keeps its position. None leaves a field unchanged. `order` is the request id."""
 
@@ -128,7 +128,7 @@ class UpdateGroup(LeaderQuery[_Row]):
     order: _Name = ""
 
 
-class _OfConsumer(LeaderQuery[A]):
+class _ConsumerRequest(LeaderQuery[A]):
     """A request of one consumer. `id` is the group's id, which `JoinGroup` has returned."""
 
     pattern: str
@@ -137,8 +137,8 @@ class _OfConsumer(LeaderQuery[A]):
     consumer: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]  # NODE_ID/GENERATION/RANDOM on a member
 
 
-@_reader("fdn.stream.pull", repetition="deduplicated")
-class PullEvents(_OfConsumer[PulledEvents]):
+@_reader("fdn.stream.pull", retry_safety="deduplicated")
+class PullEvents(_ConsumerRequest[PulledEvents]):
     """Fetches events for a consumer, and serves as its heartbeat.
 
     Attributes:
@@ -175,8 +175,8 @@ class EventOutcome(NamedTuple):
     traceback: Annotated[str, msgspec.Meta(max_length=16_384)] = ""
 
 
-@_reader("fdn.stream.settle", repetition="deduplicated")
-class SettleEvents(_OfConsumer[None]):
+@_reader("fdn.stream.settle", retry_safety="deduplicated")
+class SettleEvents(_ConsumerRequest[None]):
     """Reports outcomes. With `leave`, the consumer gives back all other events."""
 
     outcomes: list[EventOutcome]
@@ -188,7 +188,7 @@ class SettleEvents(_OfConsumer[None]):
 class GroupQuery(LeaderQuery[A]):
     """An operator's request. An empty `group` selects all groups, and a `sequence` of 0 all dead letters.
 
-    `order` is the request id: a change takes effect once for each id. See `fdn.services.log.orders`.
+    `order` is the request id: a change takes effect once for each id. See `fdn.services.log.reply_cache`.
     """
 
     group: str = ""
@@ -197,17 +197,17 @@ class GroupQuery(LeaderQuery[A]):
     order: _Name = ""
 
 
-@_operator("fdn.stream.groups", repetition="read")
+@_operator("fdn.stream.groups", retry_safety="read")
 class ListGroups(GroupQuery[list[_Row]]):
     """Requests the consumers and the backlog of groups."""
 
 
-@_operator("fdn.stream.group.delete", repetition="never", audited=True)
+@_operator("fdn.stream.group.delete", retry_safety="never", audited=True)
 class DeleteGroup(GroupQuery[None]):
     """Removes a group with its position and dead letters."""
 
 
-@_operator("fdn.stream.dead.ls", repetition="read")
+@_operator("fdn.stream.dead.ls", retry_safety="read")
 class ListDeadLetters(GroupQuery[_Row]):
     """Requests one page of dead letters. The reply has their `total`, and the page as `letters`."""
 
@@ -215,16 +215,16 @@ class ListDeadLetters(GroupQuery[_Row]):
     offset: _Count = 0  # dead letters to skip
 
 
-@_operator("fdn.stream.dead.show", repetition="read")
+@_operator("fdn.stream.dead.show", retry_safety="read")
 class ShowDeadLetter(GroupQuery[_Row]):
     """Requests one dead letter with its event and traceback."""
 
 
-@_operator("fdn.stream.dead.retry", repetition="never", audited=True)
+@_operator("fdn.stream.dead.retry", retry_safety="never", audited=True)
 class RetryDeadLetters(GroupQuery[int]):
     """Delivers dead letters again. The reply is their number."""
 
 
-@_operator("fdn.stream.dead.drop", repetition="never", audited=True)
+@_operator("fdn.stream.dead.drop", retry_safety="never", audited=True)
 class DropDeadLetters(GroupQuery[int]):
     """Discards dead letters. The reply is their number."""

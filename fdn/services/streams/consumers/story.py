@@ -11,14 +11,14 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.port import A, Port, Request
-from fdn.services.streams.consumers.event import DurableEvent, opened, traced_meta
+from fdn.services.streams.consumers.event import DurableEvent, decode_event, traced_meta
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
 from fdn.services.streams.consumers.replay import ReplayCursor
 from fdn.services.streams.consumers.requests import (
     FindStreams,
     ListDeadLetters,
 )
+from fdn.system_requests.typed import A, Port, Request
 
 __all__ = ("story",)
 
@@ -42,8 +42,8 @@ async def story(port: Port, key: str, since: Moment, limit: int) -> dict[str, An
         events = await search.events([key, *traces])
     rows = [*map(_row_of, events), *spans, *await search.dead_letters(events)]
     rows = _ordered([_BLANK | row for row in rows if row["at"] >= search.since])
-    is_cut = search.is_cut or len(rows) > limit
-    return {"key": key, "entries": rows[-limit:], "truncated": is_cut, "missing": search.missing}
+    is_truncated = search.is_truncated or len(rows) > limit
+    return {"key": key, "entries": rows[-limit:], "truncated": is_truncated, "missing": search.missing}
 
 
 class _Search:
@@ -52,18 +52,20 @@ class _Search:
     def __init__(self, port: Port, since: float, limit: int) -> None:
         self._port, self.since, self._limit = port, since, limit
         self.missing: dict[str, Any] = {}
-        self.is_cut = False
+        self.is_truncated = False
 
     async def events(self, words: list[str]) -> list[DurableEvent[Any]]:
         """Return the newest stored events of all streams that mention one of `words`, oldest first."""
         events = []
-        for stream in await self._ask("the streams", FindStreams(">")) or ():
+        for stream in await self._query("the streams", FindStreams(">")) or ():
             cursor, name = ReplayCursor(self._port, stream, ">", 0, self.since, words), f"stream {stream}"
             newest = collections.deque(cursor.events, self._limit + 1)
             try:
                 while name not in self.missing and await cursor.fill(outage_s=0.0):
                     newest.append(cursor.events.popleft())
-                events += [opened(stream, msgspec.structs.replace(each, meta=traced_meta(each))) for each in newest]
+                events += [
+                    decode_event(stream, msgspec.structs.replace(each, meta=traced_meta(each))) for each in newest
+                ]
             except Error as error:
                 self.missing[name] = {"reason": "failed", "detail": str(error)}
         return sorted(events, key=lambda event: event.at)[-self._limit - 1 :]
@@ -72,24 +74,28 @@ class _Search:
         """Return the spans from all members that mention `key` or belong to one of `traces`."""
         timeout_s, traces = min(self._port.timeout_s, 3600.0), list(dict.fromkeys(traces))
         query = {"key": key, "trace_ids": traces[-_TRACES_MAX:], "timeout_s": timeout_s * 0.4}
-        answer = await self._port.ask_plain("fdn.trace.story", query, "read", 2 * timeout_s)
-        self.missing |= answer["missing"]
-        self.is_cut |= answer["truncated"] or len(traces) > _TRACES_MAX
-        return list(answer["spans"])
+        reply = await self._port.send_untyped("fdn.trace.story", query, "read", 2 * timeout_s)
+        self.missing |= reply["missing"]
+        self.is_truncated |= reply["truncated"] or len(traces) > _TRACES_MAX
+        return list(reply["spans"])
 
     async def dead_letters(self, events: list[DurableEvent[Any]]) -> list[_Row]:
         rows = []
         for event in events:
             place = {"stream": event.stream, "sequence": event.sequence}
-            listed = await self._ask(f"stream {event.stream}", ListDeadLetters(event.stream, sequence=event.sequence))
+            listed = await self._query(f"stream {event.stream}", ListDeadLetters(event.stream, sequence=event.sequence))
             for letter in listed["letters"] if listed else ():
-                told = {"at": letter["at"], "node": letter["consumer"], "error": f"{letter['id']}: {letter['error']}"}
-                rows.append({**place, **told, "kind": "dead", "target": event.subject, "trace_id": event.trace_id})
+                details = {
+                    "at": letter["at"],
+                    "node": letter["consumer"],
+                    "error": f"{letter['id']}: {letter['error']}",
+                }
+                rows.append({**place, **details, "kind": "dead", "target": event.subject, "trace_id": event.trace_id})
         return rows
 
-    async def _ask(self, source: str, request: Request[A]) -> A | None:
+    async def _query(self, source: str, request: Request[A]) -> A | None:
         try:
-            return None if source in self.missing else await self._port.ask(request)
+            return None if source in self.missing else await self._port.send_request(request)
         except Error as error:
             self.missing[source] = {"reason": "failed", "detail": str(error)}
             return None

@@ -18,18 +18,15 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
-from fdn.background import cancel, cancel_all, done_within, start_task
 from fdn.errors import BadRequest, Error, NotFound, is_outage
-from fdn.exits import ends_task
-from fdn.failures import release_frames
+from fdn.messages.failure_log import FailureLog
 from fdn.messages.payloads import PLAIN, decoder_for
-from fdn.messages.reporting import FailureLog
-from fdn.port import Port
-from fdn.repetition import repeat
+from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
+from fdn.scopes.process_exits import ends_task
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import DurableEvent, opened
-from fdn.services.streams.consumers.feed import UNBEGUN_S, ConsumerIdentity, EventRun, GroupFeed
+from fdn.services.streams.consumers.event import DurableEvent, decode_event
+from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
 from fdn.services.streams.consumers.moments import resolve_moment
 from fdn.services.streams.consumers.options import DurableOptions
@@ -40,7 +37,10 @@ from fdn.services.streams.consumers.requests import (
     JoinGroup,
     ReadEvents,
 )
+from fdn.system_requests.retry import with_retries
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.exception_reports import release_frames
 from fdn.warnings.state import LOOP_ACKNOWLEDGES
 
 __all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
@@ -48,13 +48,13 @@ __all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
 # a started event: its run, the event, the attempt, and the loop time of the start
-_Begun = tuple[EventRun, StoredEvent, int, float]
+_Started = tuple[EventRun, StoredEvent, int, float]
 _log = logging.getLogger("fdn.services.consumers.subscription")
 _PREFETCH_S: Final = 0.25
 _PREFETCH_STEP: Final = 8  # the most that the prefetch count grows with each finished event
 _NODE_PREFETCH_MAX: Final = 32_768
 _DECAY: Final = 0.9  # the weight of the old value in the moving average of the handler time
-_TURN_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
+_YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
@@ -119,11 +119,11 @@ class DurableSubscription(Generic[T]):
         self._rejoin = asyncio.Event()
         self._feeds: dict[str, GroupFeed] = {}
         self._runs: collections.deque[EventRun] = collections.deque()
-        self._unbegun = self._running = 0
+        self._unstarted = self._running = 0
         self._prefetch, self._mean_s = 0, 0.0
-        self._turn_at, self._leave_s = 0.0, _LEAVE_S
+        self._yield_at, self._leave_s = 0.0, _LEAVE_S
         self._idle: dict[asyncio.Future[None], None] = {}  # workers and readers that wait for an event
-        self._reading: dict[asyncio.Task[Any] | None, _Begun] = {}
+        self._reading: dict[asyncio.Task[Any] | None, _Started] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -156,7 +156,7 @@ class DurableSubscription(Generic[T]):
         if any(it is None or it is asyncio.current_task() or _has_returned(it) for it in self._reading):
             place = f"the loop over the durable group {self.durable}"
             detail = "a new loop acknowledges the event at which the last loop was left"
-            kind = LOOP_ACKNOWLEDGES if is_after_error else LOOP_ACKNOWLEDGES.in_doubt
+            kind = LOOP_ACKNOWLEDGES if is_after_error else LOOP_ACKNOWLEDGES.never_refused
             try:
                 self._port.warnings.warn_or_refuse(kind, place, detail)
             except BadRequest as refusal:
@@ -168,13 +168,13 @@ class DurableSubscription(Generic[T]):
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
         self.mark_handled()
         self._fail_without_stream()
-        while begun := await self._begin():
+        while started := await self._begin():
             try:
-                event = opened(begun[0].feed.stream, begun[1], self._decoder, begun[2])
-            except BadRequest as misfit:
-                self._end(begun, "failed", misfit)
+                event = decode_event(started[0].feed.stream, started[1], self._decoder, started[2])
+            except BadRequest as invalid:
+                self._end(started, "failed", invalid)
             else:
-                self._reading[reader := asyncio.current_task()] = begun
+                self._reading[reader := asyncio.current_task()] = started
                 if reader is not None:
                     reader.add_done_callback(self._on_reader_done)
                 return event
@@ -184,7 +184,7 @@ class DurableSubscription(Generic[T]):
     @property
     def pending(self) -> int:
         """Events that this consumer has fetched and not finished."""
-        return self._unbegun + self._running
+        return self._unstarted + self._running
 
     @property
     def closed(self) -> bool:
@@ -335,11 +335,11 @@ class DurableSubscription(Generic[T]):
                 since = None if from_end else self._since
                 join = JoinGroup(stream, self.pattern, self.durable, options.ordered_by, since, self._is_declared)
                 uid = await self._uid_of(stream, timeout_s)
-                group_id = await self._port.ask(join, timeout_s)
+                group_id = await self._port.send_request(join, timeout_s)
                 consumer = f"{self._consumer}-{next(self._joins)}"  # each feed numbers its pulls from 1
                 identity = ConsumerIdentity(stream, self.pattern, self.durable, group_id, consumer)
                 self._feeds[stream] = GroupFeed(
-                    self._port, options, identity, self._wanted, self._on_runs, self._is_on_member
+                    self._port, options, identity, self._pull_count, self._on_runs, self._is_on_member
                 )
                 self._spawn(self._read(self._feeds[stream], uid), self._tasks)
                 self._has_joined = True
@@ -347,7 +347,7 @@ class DurableSubscription(Generic[T]):
     async def _uid_of(self, stream: str, timeout_s: float | None = None) -> str:
         """Return a stream's uid, which distinguishes it from a later stream with the same name."""
         beyond_the_end = ReadEvents(stream, self.pattern, start=2**62)
-        return (await self._port.ask(beyond_the_end, timeout_s))["uid"]
+        return (await self._port.send_request(beyond_the_end, timeout_s))["uid"]
 
     async def _join_forever(self) -> None:
         """Wait for the first stream, and notice the streams that are created later, or created again."""
@@ -359,14 +359,14 @@ class DurableSubscription(Generic[T]):
             try:
                 await self._join()
             except Error as error:
-                self._on_unjoined(error)
+                self._on_join_failed(error)
             else:
                 if self._refusal is not None:
                     _log.info("durable subscription %s to %s runs", self.durable, self.pattern)
                 self._problem, self._refusal = "", None
             self._has_tried = True
 
-    def _on_unjoined(self, error: Error) -> None:
+    def _on_join_failed(self, error: Error) -> None:
         """Handle a failed join: raise a refusal unless an app has declared the subscription, or else log it."""
         is_refused = not is_outage(error) and not isinstance(error, NotFound)
         if is_refused and not self._is_declared:
@@ -403,33 +403,33 @@ class DurableSubscription(Generic[T]):
         with contextlib.suppress(TimeoutError, Error):
             async with asyncio.timeout(_LEAVE_S):
                 while self._running:  # noqa: ASYNC110  # rare, and an event would cost every handler run
-                    await asyncio.sleep(_TURN_S)
+                    await asyncio.sleep(_YIELD_INTERVAL_S)
                 await feed.leave()
 
     async def _exists(self, stream: str, uid: str) -> bool:
         try:
-            return await repeat(lambda: self._uid_of(stream), _REJOIN_S) == uid
+            return await with_retries(lambda: self._uid_of(stream), _REJOIN_S) == uid
         except NotFound:
             return False
 
     # -- events
 
-    def _wanted(self) -> int:
+    def _pull_count(self) -> int:
         """Return the number of events to pull: one for each idle worker or reader, plus the missing prefetch."""
-        ahead = self._prefetch - self._unbegun
+        ahead = self._prefetch - self._unstarted
         if self.closed or self._is_paused or (ahead < self._prefetch / 2 and not self._idle):
             return 0
         return min(len(self._idle) + max(0, ahead), PULL_EVENTS_MAX)
 
     def _on_runs(self, runs: list[EventRun]) -> None:
         """Queue the runs of one pull, and schedule the return of those that do not start in time."""
-        self._unbegun += sum(len(run.events) for run in runs)
+        self._unstarted += sum(len(run.events) for run in runs)
         self._runs += runs
         self._wake(len(runs))
         if self._may_watch and not self._holdups.is_watching and not self.closed:
             self._holdups.is_watching = True
             self._spawn(self._holdups.watch(), self._tasks)
-        self._loop.call_later(0 if self.closed or self._is_paused else UNBEGUN_S, self._on_stale, runs)
+        self._loop.call_later(0 if self.closed or self._is_paused else UNSTARTED_S, self._on_stale, runs)
 
     def _on_stale(self, runs: list[EventRun]) -> None:
         """Give back the unstarted events of `runs`, and reset the prefetch count if there were any."""
@@ -447,24 +447,24 @@ class DurableSubscription(Generic[T]):
     def _give_back(self, runs: list[EventRun]) -> None:
         for run in runs:
             while run.events:
-                self._unbegun -= 1
+                self._unstarted -= 1
                 run.feed.report(run.pull, run.events.pop()[0].sequence, "unbegun")
 
-    async def _begin(self) -> _Begun | None:
+    async def _begin(self) -> _Started | None:
         """Wait for an event that may begin. Returns None once the subscription is closed."""
-        if self._runs and self._loop.time() > self._turn_at:
+        if self._runs and self._loop.time() > self._yield_at:
             await asyncio.sleep(0)
             await asyncio.sleep(0)  # overdue timers run only after the first loop iteration
-            self._turn_at = self._loop.time() + _TURN_S
+            self._yield_at = self._loop.time() + _YIELD_INTERVAL_S
         while self._closing is None:
             for feed in self._feeds.values():
-                feed.room.set()
+                feed.capacity_changed.set()
             while self._runs and not self._is_paused:
                 # after a suspension of the process, this may run before the timer
                 if (run := self._runs.popleft()).stale_at < self._loop.time():
                     self._on_stale([run])
                 elif run.events:
-                    self._unbegun, self._running = self._unbegun - 1, self._running + 1
+                    self._unstarted, self._running = self._unstarted - 1, self._running + 1
                     return run, *run.events.pop(), self._loop.time()
             waiter = self._loop.create_future()
             self._idle[waiter] = None
@@ -472,12 +472,12 @@ class DurableSubscription(Generic[T]):
                 await waiter
             finally:
                 self._idle.pop(waiter, None)
-            self._turn_at = self._loop.time() + _TURN_S
+            self._yield_at = self._loop.time() + _YIELD_INTERVAL_S
         return None
 
-    def _end(self, begun: _Begun, kind: str, error: BaseException | None = None) -> None:
+    def _end(self, started: _Started, kind: str, error: BaseException | None = None) -> None:
         """Report an event's outcome, adapt the prefetch count, and continue or give back the rest of its run."""
-        run, event, _, began = begun
+        run, event, _, began = started
         self._running -= 1
         seconds, options = self._loop.time() - began, self._options
         self._mean_s = seconds + _DECAY * (self._mean_s - seconds) if self._prefetch else seconds
@@ -526,21 +526,21 @@ class DurableSubscription(Generic[T]):
         context = contextvars.copy_context()
         task, began = asyncio.current_task(), self._holdups.began
         assert task is not None
-        while begun := await self._begin():
-            began[task] = begun[3]
+        while started := await self._begin():
+            began[task] = started[3]
             try:
-                await handler(begun[0].feed.stream, begun[1], begun[2])
+                await handler(started[0].feed.stream, started[1], started[2])
             except DeliveryInterrupted as end:
-                self._end(begun, end.kind)
+                self._end(started, end.kind)
             except BaseException as error:
                 if ends_task(error):
-                    self._end(begun, "interrupted")
-                    self._loop.call_later(UNBEGUN_S, self._add_worker)  # the handler may have cancelled its own task
+                    self._end(started, "interrupted")
+                    self._loop.call_later(UNSTARTED_S, self._add_worker)  # the handler may have cancelled its own task
                     raise
-                self._end(begun, "failed", error)
+                self._end(started, "failed", error)
                 release_frames(error)
             else:
-                self._end(begun, "handled")
+                self._end(started, "handled")
             finally:
                 del began[task]
             if contextvars.copy_context() != context:  # the next event must not see this handler's variables

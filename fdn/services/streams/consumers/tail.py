@@ -7,15 +7,15 @@ import asyncio
 import itertools
 from typing import TYPE_CHECKING, Final
 
-from fdn.messages.subjects import Patterns
+from fdn.messages.subjects import PatternTrie
 from fdn.services.log.records import EventBatch, events_of
 
 if TYPE_CHECKING:
-    from fdn.services.streams.consumers.host import GroupHost
+    from fdn.services.streams.consumers.group_coordinator import GroupCoordinator
 
 __all__ = ("StreamTail",)
 
-_FEW: Final = 4  # up to this many groups, waking all is cheaper than reading the batch's subjects
+_WAKE_ALL_MAX: Final = 4  # up to this many groups, waking all is cheaper than reading the batch's subjects
 _SAVE_S: Final = 3.0
 _SAVED_MAX: Final = 128  # groups whose cursors are saved in one round
 
@@ -29,36 +29,39 @@ class StreamTail:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, last: int) -> None:
         self._loop = loop
-        self._hosts: dict[GroupHost, str] = {}  # each group's pattern; the most recently saved group is last
-        self._patterns: Patterns[GroupHost] = Patterns()
+        # each group's pattern; the most recently saved group is last
+        self._coordinators: dict[GroupCoordinator, str] = {}
+        self._patterns: PatternTrie[GroupCoordinator] = PatternTrie()
         self._unsaved = 0
         self._saving: asyncio.TimerHandle | None = None
         self.examined = last
 
-    def add(self, host: "GroupHost") -> None:
+    def add(self, coordinator: "GroupCoordinator") -> None:
         """Index a group under its current pattern."""
-        self.discard(host)
-        self._hosts[host] = host.position.pattern
-        self._patterns.add(host.position.pattern, host)
+        self.discard(coordinator)
+        self._coordinators[coordinator] = coordinator.position.pattern
+        self._patterns.add(coordinator.position.pattern, coordinator)
 
-    def discard(self, host: "GroupHost") -> None:
+    def discard(self, coordinator: "GroupCoordinator") -> None:
         """Forget a group."""
-        if host in self._hosts:
-            self._patterns.discard(self._hosts.pop(host), host)
-        if not self._hosts and self._saving is not None:
+        if coordinator in self._coordinators:
+            self._patterns.discard(self._coordinators.pop(coordinator), coordinator)
+        if not self._coordinators and self._saving is not None:
             self._saving.cancel()
             self._saving = None
 
     def on_commit(self, batch: EventBatch) -> None:
         """Wake the groups whose pattern may match an event of the batch."""
-        hosts = self._hosts.keys()
-        if len(hosts) > _FEW:
+        coordinators = self._coordinators.keys()
+        if len(coordinators) > _WAKE_ALL_MAX:
             subjects = dict.fromkeys(event.subject for event in events_of(batch))
-            hosts = {host: "" for subject in subjects for host in self._patterns.overlapping(subject)}.keys()
-        for host in hosts:
-            host.on_wanted()
+            coordinators = {
+                coordinator: "" for subject in subjects for coordinator in self._patterns.overlapping(subject)
+            }.keys()
+        for coordinator in coordinators:
+            coordinator.on_new_events()
         self.examined = batch.last
-        self._unsaved = len(self._hosts)
+        self._unsaved = len(self._coordinators)
         self._save_later()
 
     def _save_later(self) -> None:
@@ -68,8 +71,8 @@ class StreamTail:
     def _save(self) -> None:
         """Save the cursors of the next groups in rotation, so that the next leader has little to scan again."""
         self._saving = None
-        for host in list(itertools.islice(self._hosts, _SAVED_MAX)):
-            self._hosts[host] = self._hosts.pop(host)
-            host.save_cursor()
+        for coordinator in list(itertools.islice(self._coordinators, _SAVED_MAX)):
+            self._coordinators[coordinator] = self._coordinators.pop(coordinator)
+            coordinator.save_cursor()
         self._unsaved -= _SAVED_MAX
         self._save_later()

@@ -13,34 +13,34 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 import click
 
 from fdn.cli.arguments import fields_of, is_field
-from fdn.cli.calling import write_value
+from fdn.cli.call_payloads import write_value
+from fdn.cli.cluster_queries import echo, format_clock
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import connected, members_of
 from fdn.cli.examples import examples
-from fdn.cli.gathered import clock, echo
 from fdn.cli.input_files import read_all
-from fdn.cli.moment_options import moment_option, wall_time
 from fdn.cli.options import Invocation, long_duration, output_options, stacked, target_options
 from fdn.cli.output import Column, jsonable, note, printable
+from fdn.cli.time_options import time_option, wall_time
 from fdn.errors import Conflict, Denied, Error, NotFound
-from fdn.port import plain
-from fdn.services.tasks.periods import Period, spared_text
 from fdn.services.tasks.requests import STATES, StepInfo, TaskInfo
+from fdn.services.tasks.time_filter import TaskTimeFilter, skipped_text
+from fdn.system_requests.typed import plain
 from fdn.values.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from fdn.sync import Client
 
 __all__ = (
-    "arguments_of",
     "check_name",
     "command",
     "name_option",
     "note_if_no_node",
+    "parse_argument",
+    "parse_arguments",
     "read_tasks",
     "text_parameters",
     "time_text",
-    "value_of",
 )
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -53,7 +53,7 @@ _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": (
 
 def time_text(at: float) -> str:
     """Format a time for a table cell. The time 0 becomes a dash."""
-    return clock(at)[:-4] if at else "-"
+    return format_clock(at)[:-4] if at else "-"
 
 
 def _progress(progress: dict[str, Any] | None) -> str:
@@ -155,8 +155,8 @@ def _filter_options(function: _Command) -> _Command:
             callback=_labels,
             help="Only workflows with this label.",
         ),
-        moment_option("--since"),
-        moment_option("--until"),
+        time_option("--since"),
+        time_option("--until"),
     )
 
 
@@ -272,17 +272,17 @@ def show(invocation: Invocation, /, task_id: str, name: str) -> None:
     if invocation.is_json:
         invocation.emit(plain(task) | ({"steps": plain(steps)} if steps else {}))
         return
-    facts = _facts(task)
+    facts = _detail_fields(task)
     if steps:  # a workflow starts a new run after each wait, so the last run's figures would mislead
         facts |= {"attempts": "", "started": time_text(min(steps[0].started_at, task.started_at or math.inf))}
     echo(*(f"{label + ':':<11}{text}" for label, text in facts.items() if text not in ("", "-")))
     if steps:
-        echo("", *_time_line(steps, task.finished_at or time.time()))
+        echo("", *_timeline(steps, task.finished_at or time.time()))
     if task.traceback:
         echo("", *(f"    {line}" for line in task.traceback.splitlines()))
 
 
-def _time_line(steps: Sequence[StepInfo], end: float) -> list[str]:
+def _timeline(steps: Sequence[StepInfo], end: float) -> list[str]:
     """Render a workflow's steps as a text chart, with one bar per step. An unfinished step has a dotted bar.
 
     `end` is the time up to which an unfinished step is measured.
@@ -309,7 +309,7 @@ def _time_line(steps: Sequence[StepInfo], end: float) -> list[str]:
     return lines
 
 
-def _facts(task: TaskInfo) -> dict[str, str]:
+def _detail_fields(task: TaskInfo) -> dict[str, str]:
     """Return the text of each field that `fdn task show` prints, by label."""
     arguments = [*map(_text, task.args), *(f"{name}={_text(value)}" for name, value in task.kwargs.items())]
     is_large = task.result is None and task.result_bytes > 1
@@ -385,7 +385,7 @@ def submit(
     task_id: str,
     file: BinaryIO | None,
     wait: bool,
-    **order: Any,
+    **options: Any,
 ) -> None:
     """Store a task, and print its id.
 
@@ -394,8 +394,8 @@ def submit(
     """
     first = [] if file is None else [read_all(file, "--file")]
     with connected(invocation, reconnect=wait) as client:
-        args, kwargs = arguments_of(client, name, words, first)
-        task = client.tasks.submit(name, args, kwargs, id=task_id, **order)
+        args, kwargs = parse_arguments(client, name, words, first)
+        task = client.tasks.submit(name, args, kwargs, id=task_id, **options)
         if task.is_merged:
             note(f"note: the unfinished task {task.id} stands for this submission")
         note_if_no_node(client, task.name)
@@ -407,7 +407,7 @@ def submit(
             invocation.report(task.id, id=task.id, name=task.name)
 
 
-def arguments_of(
+def parse_arguments(
     client: "Client", name: str, words: Sequence[str], first: Sequence[Any] = ()
 ) -> tuple[list[Any], dict[str, Any]]:
     """Parse command-line words into a task's positional and keyword arguments.
@@ -419,7 +419,7 @@ def arguments_of(
     for word in words:
         key, _, text = word.partition("=")
         if not is_field(word):
-            args.append(word if len(args) in texts.values() and _is_scalar(word) else value_of(word))
+            args.append(word if len(args) in texts.values() and _is_scalar(word) else parse_argument(word))
         else:
             fields.append(f"{key}={json.dumps(text)}" if key in texts and _is_scalar(text) else word)
     return args, fields_of(fields)
@@ -436,8 +436,8 @@ def _is_scalar(word: str) -> bool:
     return re.fullmatch(r"-?\d[\d.eE+-]*|true|false", word) is not None
 
 
-def value_of(word: str, tell: Callable[[str], None] = note) -> Any:
-    """Parse a positional argument as JSON, or else as text. `tell` gets a note if parsing rewrites a number."""
+def parse_argument(word: str, on_note: Callable[[str], None] = note) -> Any:
+    """Parse a positional argument as JSON, or else as text. `on_note` gets a note if parsing rewrites a number."""
     try:
         value = json.loads(word, parse_constant=str)
     except (ValueError, RecursionError) as error:
@@ -445,7 +445,7 @@ def value_of(word: str, tell: Callable[[str], None] = note) -> Any:
             raise click.UsageError(f"{word!r:.200} is not JSON: {error}; write text as '\"text\"'") from None
         return word
     if isinstance(value, float) and repr(value) != word.strip():
-        tell(f"note: {word} is sent as the number {value!r}; write '\"{word}\"' to send text")
+        on_note(f"note: {word} is sent as the number {value!r}; write '\"{word}\"' to send text")
     return value
 
 
@@ -541,13 +541,13 @@ def _change(
             runs = [client.tasks.run(options["name"] or known[each].name, each) for each in known or dict.fromkeys(ids)]
             given_step = {"step": step} if step else {}
             unchanged = [run.id for run in runs if not getattr(run, verb)(**given_step)]
-            kept = [f"{each} is {known[each].state}" if known else each for each in unchanged]
-            count = len(runs) - len(kept)
+            refused = [f"{each} is {known[each].state}" if known else each for each in unchanged]
+            count = len(runs) - len(refused)
         else:
-            filters, kept = {"state": usual} | _filters(client, options), []
-            sample, spared = _sample(client, options["name"], filters)
-            if spared and (dry_run or not sample):  # otherwise `retry_all` or `cancel_all` logs this note
-                note(f"note: {spared_text(spared)}")
+            filters, refused = {"state": usual} | _filters(client, options), []
+            sample, skipped = _sample(client, options["name"], filters)
+            if skipped and (dry_run or not sample):  # otherwise `retry_all` or `cancel_all` logs this note
+                note(f"note: {skipped_text(skipped)}")
             if dry_run:
                 if len(sample) > _SAMPLE_MAX:
                     note(f"note: the newest {_SAMPLE_MAX} of the selected tasks are shown")
@@ -558,19 +558,19 @@ def _change(
                 confirm(f"Cancel {amount} task{'s' * (len(sample) > 1)}?", yes)
             count = getattr(client.tasks, f"{verb}_all")(**filters) if sample else 0
     invocation.report(f"{count} task{'s' * (count != 1)} {done}", **{done: count})
-    if kept:
-        states = ", ".join(kept)
+    if refused:
+        states = ", ".join(refused)
         raise Conflict(f"not {done}: {states}", hint=f"a task can be {done} while it is {' or '.join(possible)}")
 
 
 def _sample(client: "Client", name: str, filters: dict[str, Any]) -> tuple[list[TaskInfo], int]:
     """Return the newest tasks that a bulk change would affect, and the number that its time filter skips."""
-    period = Period(filters.get("since", 0.0), filters.get("until", 0.0), time.time())
-    may_spare = (period.since or period.until) and "scheduled" in filters["state"]
-    limit = None if may_spare else _SAMPLE_MAX + 1
+    time_filter = TaskTimeFilter(filters.get("since", 0.0), filters.get("until", 0.0), time.time())
+    may_skip = (time_filter.since or time_filter.until) and "scheduled" in filters["state"]
+    limit = None if may_skip else _SAMPLE_MAX + 1
     queues = [name, *_other_queues(client, name)]
     listed = [it for each in queues for it in client.tasks.list(limit=limit, **filters | {"name": each})]
-    sample = [it for it in listed if not period.spares(it)]
+    sample = [it for it in listed if not time_filter.skips(it)]
     return sample, len(listed) - len(sample)
 
 

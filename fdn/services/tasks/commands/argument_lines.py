@@ -14,10 +14,10 @@ import click
 from fdn.cli.input_files import PAYLOAD_BYTES_MAX, lines_of
 from fdn.client.codec import encode
 from fdn.errors import BadRequest
-from fdn.services.tasks.commands import value_of
+from fdn.services.tasks.commands import parse_argument
 from fdn.values.text import trim
 
-__all__ = ("calls_in",)
+__all__ = ("read_argument_lines",)
 
 _COMMENT: Final = re.compile(r"(#+|//)(\s.*)?|```\w*")
 _EMPTY_ROW: Final = re.compile(r",{2,}|;{2,}|sep=[,;|]")  # or Excel's declaration of the separator
@@ -26,14 +26,16 @@ _QUOTED_WINDOWS_PATH: Final = re.compile(r'"[A-Za-z]:\\[^\\]')  # JSON would rea
 _SEPARATORS: Final = "\t;,"
 
 
-def calls_in(file: IO[bytes], name: str, takes_text: bool, tell: Callable[[str], None]) -> Iterator[list[Any]]:
+def read_argument_lines(
+    file: IO[bytes], name: str, takes_text: bool, on_note: Callable[[str], None]
+) -> Iterator[list[Any]]:
     """Yield the positional arguments of each task, from the start of a file.
 
     Args:
         file: The input file. It must be seekable.
         name: The file's name in messages.
         takes_text: Whether the first parameter is a `str`, which gets a line such as `007` as text.
-        tell: Called with each note for the user.
+        on_note: Called with each note for the user.
 
     Raises:
         click.UsageError: A line cannot be parsed or encoded. The message has the line's number.
@@ -42,35 +44,37 @@ def calls_in(file: IO[bytes], name: str, takes_text: bool, tell: Callable[[str],
     separators = set(_SEPARATORS)  # the separators found in every line so far, which suggest a CSV file
     has_quoted_list = False
     count = 0
-    for number, written in lines_of(file, name, PAYLOAD_BYTES_MAX, tell):
+    for number, written in lines_of(file, name, PAYLOAD_BYTES_MAX, on_note):
         line = trim(written)
         if _COMMENT.fullmatch(line):
-            tell(f"note: line {number} is a comment or a fence; put it in double quotes to submit it")
+            on_note(f"note: line {number} is a comment or a fence; put it in double quotes to submit it")
         elif _EMPTY_ROW.fullmatch(line):
-            tell(f"note: line {number} is a spreadsheet's row without values; put it in double quotes to submit it")
+            on_note(f"note: line {number} is a spreadsheet's row without values; put it in double quotes to submit it")
         elif line:
             try:
-                arguments = _arguments(line, takes_text, tell)
+                arguments = _arguments(line, takes_text, on_note)
                 encode(arguments)
             except (click.UsageError, BadRequest) as error:
                 raise click.UsageError(f"line {number} of {name}: {error.message}") from None
             separators = {it for it in separators if arguments == [line] and it in line}
             if not (takes_text or has_quoted_list) and line.startswith('"[') and _is_json(line):
                 has_quoted_list = True
-                tell(f"note: line {number} is in quotes, and so is one text; remove them to pass a list of arguments")
+                on_note(
+                    f"note: line {number} is in quotes, and so is one text; remove them to pass a list of arguments"
+                )
             count += 1
             yield arguments
     if separators and count > 1:
-        tell(f'note: each line has {min(separators)!r}, and is one argument; write several as ["Ada", 2]')
+        on_note(f'note: each line has {min(separators)!r}, and is one argument; write several as ["Ada", 2]')
 
 
-def _arguments(line: str, takes_text: bool, tell: Callable[[str], None]) -> list[Any]:
+def _arguments(line: str, takes_text: bool, on_note: Callable[[str], None]) -> list[Any]:
     if line.startswith('"') and (_QUOTED_WINDOWS_PATH.match(line) or not _is_json(line)):
         if _QUOTED_CELL.fullmatch(line):  # a spreadsheet doubles the quotes within a cell, and escapes nothing else
             line = line[1:-1].replace('""', '"')
         elif line.count('"') % 2:
             raise click.UsageError(f"{line!r:.80} lacks its closing quote; write a line break in a text as \\n")
-    value = line if takes_text and not line.startswith(("[", '"')) else value_of(line, tell)
+    value = line if takes_text and not line.startswith(("[", '"')) else parse_argument(line, on_note)
     return value if isinstance(value, list) else [value]
 
 

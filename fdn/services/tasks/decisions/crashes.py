@@ -14,10 +14,10 @@ from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, TaskGrant
 from fdn.services.tasks.records import TaskRecord
 from fdn.services.tasks.settings import TaskSettings
 
-__all__ = ("SUSPECT_FROM_STRIKES", "acquit", "count_death", "grant_of")
+__all__ = ("SUSPECT_FROM_STRIKES", "count_crash", "grant_of", "reset_crashes")
 
 SUSPECT_FROM_STRIKES: Final = 3
-_GROWTH: Final = 4.0
+_PROBATION_GROWTH: Final = 4.0
 _GROWTHS_MAX: Final = 12
 
 
@@ -42,11 +42,11 @@ def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
     if record.crashes:
         # A task may kill its node only after the probation. So lengthen the probation until it covers the crash.
         unexplained = record.crashes - record.strikes - settings.crashes_max
-        grant.probation_s = settings.probation_s * _GROWTH ** min(max(0, unexplained), _GROWTHS_MAX)
+        grant.probation_s = settings.probation_s * _PROBATION_GROWTH ** min(max(0, unexplained), _GROWTHS_MAX)
     return grant
 
 
-def count_death(record: TaskRecord, settings: TaskSettings, *, is_worker: bool) -> bool:
+def count_crash(record: TaskRecord, settings: TaskSettings, *, is_worker: bool) -> bool:
     """Count the death of a run's node or worker process, and return whether the task must fail."""
     record.crashes += 1
     if is_worker:  # the process ran no other task, so this task is the cause
@@ -56,6 +56,6 @@ def count_death(record: TaskRecord, settings: TaskSettings, *, is_worker: bool) 
     return max(record.strikes, record.worker_deaths) >= settings.crashes_max
 
 
-def acquit(record: TaskRecord) -> None:
+def reset_crashes(record: TaskRecord) -> None:
     """Reset a task's counts of crashes, strikes and worker deaths."""
     record.crashes = record.strikes = record.worker_deaths = 0

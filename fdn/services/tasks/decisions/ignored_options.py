@@ -10,14 +10,14 @@ submitted by name equals one submitted through the function, even after a rollou
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
-from fdn.services.tasks.decisions.ledger import TaskLedger
-from fdn.services.tasks.decisions.unique import DIGEST_CHARACTERS, UniqueKeys
+from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.decisions.unique_keys import DIGEST_CHARACTERS, UniqueKeys
 from fdn.services.tasks.records import HEADER, NEVER, QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import NewTask
 from fdn.warnings import WarningKind
 from fdn.warnings.work import MERGE_IGNORES_OPTION, PRIORITY_IGNORED
 
-__all__ = ("ignored_by_id", "ignored_of_new", "submitted_options")
+__all__ = ("ignored_for_known_id", "ignored_for_new_ids", "submitted_options")
 
 _SAME_START_S: Final = 1.0  # a submitter may compute a delay from a fixed time, or a time from a fixed delay
 
@@ -38,7 +38,7 @@ def submitted_options(task: NewTask) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def ignored_by_id(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy, now: float) -> str:
+def ignored_for_known_id(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy, now: float) -> str:
     """Describe the options that a submission loses because `known` has the same id and arguments.
 
     Return an empty string for a true duplicate.
@@ -49,7 +49,7 @@ def ignored_by_id(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolic
     elif known.state == "cancelled" and not 0 < known.expires_at <= known.finished_at:
         return "a submission has the id of a cancelled task, so nothing runs"
     else:
-        first = _former_options(known, given) if known.options is None else known.options
+        first = _legacy_options(known, given) if known.options is None else known.options
         submitted_at = known.submitted_at
     declared = {
         "priority": policy.priority,
@@ -68,15 +68,15 @@ def ignored_by_id(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolic
     return f"a submission has a known id, so fdn ignores its new {' and '.join(ignored)}" if ignored else ""
 
 
-def ignored_of_new(
-    ledger: TaskLedger, unique: UniqueKeys, tasks: Collection[NewTask], now: float
+def ignored_for_new_ids(
+    store: TaskStore, unique: UniqueKeys, tasks: Collection[NewTask], now: float
 ) -> Iterator[tuple[WarningKind, str]]:
     """Yield the kind and the detail of each warning about submissions whose ids are new."""
-    policy = ledger.row.policy
+    policy = store.row.policy
     has_priority = any(it.priority not in (None, policy.priority) for it in tasks)
     if has_priority and policy.is_ordered:
         yield PRIORITY_IGNORED, "ordered=True ignores the priority= of a submission"
-    may_be_late = ledger.count("scheduled") or any(it.after_s or it.at for it in tasks)
+    may_be_late = store.count("scheduled") or any(it.after_s or it.at for it in tasks)
     # by unique key: the start and the priority of the task into which the key's submissions merge
     waiting: dict[object, tuple[float, int]] = {}
     for given in tasks if may_be_late or has_priority else ():
@@ -84,18 +84,20 @@ def ignored_of_new(
         is_debounced = given.debounce_s is not None or policy.debounce_s is not None
         if not (has_priority if is_debounced else given.unique or policy.unique is not None):
             continue
-        task = unique.completed(given)
+        task = unique.resolved_copy(given)
         own = _start_of(task, now), policy.priority if task.priority is None else task.priority
-        if (twin := unique.twin_of(task)) is not None and twin.started_at:
+        if (target := unique.merge_target(task)) is not None and target.started_at:
             continue
-        start_at, priority = waiting.setdefault(task.unique, own if twin is None else (_due_at(twin), twin.priority))
+        start_at, priority = waiting.setdefault(
+            task.unique, own if target is None else (_due_at(target), target.priority)
+        )
         if not is_debounced and own[0] + _SAME_START_S < start_at:
             yield MERGE_IGNORES_OPTION, "a submission merges under unique= into a task that starts later"
         elif own[1] > max(priority, policy.priority) and not policy.is_ordered:
             yield MERGE_IGNORES_OPTION, "a submission merges into a task with a lower priority="
 
 
-def _former_options(record: TaskRecord, given: dict[str, Any]) -> dict[str, Any]:
+def _legacy_options(record: TaskRecord, given: dict[str, Any]) -> dict[str, Any]:
     """Reconstruct the options of a task that version 0.3.0 has stored.
 
     Where the record does not show an option, assume that it equals the option in `given`.

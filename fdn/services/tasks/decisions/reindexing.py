@@ -11,8 +11,8 @@ import itertools
 from collections.abc import Iterator
 from typing import Final
 
-from fdn.services.tasks.decisions.keys import KeyLimits
-from fdn.services.tasks.decisions.ledger import TaskLedger
+from fdn.services.tasks.decisions.key_limits import KeyLimits
+from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.records import TaskRecord, position_of
 from fdn.services.tasks.requests import TaskState
 
@@ -24,54 +24,54 @@ _BATCH_MAX: Final = 256
 class Reindexer:
     """Runs a reindexing pass until `QueueRow.is_lined_up` and `QueueRow.is_listed` are set."""
 
-    def __init__(self, ledger: TaskLedger, keys: KeyLimits) -> None:
-        self._ledger = ledger
+    def __init__(self, store: TaskStore, keys: KeyLimits) -> None:
+        self._store = store
         self._keys = keys
         self._work: Iterator[None] | None = None
 
     def restart(self) -> None:
         """Start a new pass, because the per-key limits have changed."""
-        self._ledger.row.is_lined_up = False
+        self._store.row.is_lined_up = False
         self._work = None
 
     def step(self, now: float) -> bool:
         """Process one batch, and return whether work is left."""
-        row = self._ledger.row
+        row = self._store.row
         if row.is_lined_up:
             return False
         self._work = self._work or self._reindex(now)
         if len(list(itertools.islice(self._work, _BATCH_MAX))) == _BATCH_MAX:
             return True
-        row.is_lined_up = row.is_listed = self._ledger.is_changed = True
+        row.is_lined_up = row.is_listed = self._store.is_changed = True
         return False
 
     def _reindex(self, now: float) -> Iterator[None]:
         """Do one pass. Each `yield` marks one unit of work, at which `step` may suspend the pass."""
-        ledger = self._ledger
-        for record in list(ledger.held.values()):
-            self._keys.follow_options(record)
+        store = self._store
+        for record in list(store.held.values()):
+            self._keys.apply_policy(record)
         position = ""
-        while not ledger.row.is_listed and (positions := ledger.entered(_BATCH_MAX, position)):
+        while not store.row.is_listed and (positions := store.entered(_BATCH_MAX, position)):
             for position in positions:
-                ledger.unlist_if_stale(position)
+                store.drop_stale_entered_row(position)
                 yield
         for record in self._each("scheduled"):
-            ledger.list_scheduled(record)
-            self._keys.follow_options(record)
+            store.add_entered_row(record)
+            self._keys.apply_policy(record)
             yield
-        for record in self._each("waiting", position_of(ledger.row.stamp + 1)):
-            self._keys.follow_options(record)
+        for record in self._each("waiting", position_of(store.row.stamp + 1)):
+            self._keys.apply_policy(record)
             yield
         key = ""
-        while keys := ledger.row_ids("rest", key, _BATCH_MAX):
+        while keys := store.row_ids("rest", key, _BATCH_MAX):
             for key in keys:
-                self._keys.bound_rest(key, now)
+                self._keys.clamp_cooldown(key, now)
                 yield
 
     def _each(self, state: TaskState, end: str = "~") -> Iterator[TaskRecord]:
         """Yield the tasks of a state. Each record is read just in time, because it may change between two steps."""
         after = ""
-        while positions := self._ledger.positions(state, _BATCH_MAX, after and after + "\0", end, is_rising=True):
+        while positions := self._store.positions(state, _BATCH_MAX, after and after + "\0", end, is_ascending=True):
             for after in positions:
-                if (record := self._ledger.at(after)) is not None and record.state == state:
+                if (record := self._store.at(after)) is not None and record.state == state:
                     yield record

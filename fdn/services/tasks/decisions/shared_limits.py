@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from fdn.services.tasks.decisions.ledger import TaskLedger
-from fdn.services.tasks.decisions.rows import PendingRows
-from fdn.services.tasks.messages import AskCredits, GiveCredits, ToTaskLeader
-from fdn.services.tasks.records import QueuePolicy, ShareRow, end_of
+from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.decisions.write_buffer import PendingRows
+from fdn.services.tasks.messages import IssueCredits, RequestCredits, ToTaskLeader
+from fdn.services.tasks.records import QueuePolicy, ShareRow, prefix_end
 from fdn.warnings import WarningKind
 from fdn.warnings.work import SHARED_LIMIT_DIFFERS
 
@@ -27,12 +27,12 @@ __all__ = ("SharedLimits", "settle_share", "take_credits")
 
 _PREFIX: Final = "limit/"
 _CREDITS_MAX: Final = 256  # credits that one limit issues in one step
-_GATHERING_S: Final = 1.0  # time within which all task names of a new node send their first pull
+_PULLS_WAIT_S: Final = 1.0  # time within which all task names of a new node send their first pull
 # a name may hold this many seconds of the rate as unused credits, which bounds the burst after an outage
 _UNUSED_S: Final = 0.1
 
 
-class _Sharer(msgspec.Struct, array_like=True, eq=False):
+class _LimitAccount(msgspec.Struct, array_like=True, eq=False):
     """The limit's stored account for one task name.
 
     Attributes:
@@ -43,7 +43,7 @@ class _Sharer(msgspec.Struct, array_like=True, eq=False):
         next_start_at: The earliest start under this name's rate, while that rate covers only some names.
     """
 
-    asked: AskCredits
+    asked: RequestCredits
     granted: int = 0
     turn: int = 0
     foreign: list[str] = []
@@ -63,11 +63,11 @@ class _PartialLimit(NamedTuple):
         counted: The names to which the concurrency applies.
     """
 
-    owner: _Sharer
-    paced: list[_Sharer]
-    counted: list[_Sharer]
+    owner: _LimitAccount
+    paced: list[_LimitAccount]
+    counted: list[_LimitAccount]
 
-    def opens_at(self, sharer: _Sharer) -> float:
+    def opens_at(self, sharer: _LimitAccount) -> float:
         """Return when this limit lets a name get a credit. Infinity means not before another request arrives."""
         policy = self.owner.asked.policy
         if sharer in self.counted and sum(it.unused + it.asked.running for it in self.counted) >= policy.concurrency:
@@ -80,18 +80,18 @@ class _PartialLimit(NamedTuple):
 class _LimitRow(msgspec.Struct):
     """The stored state of one shared limit. `turn` counts the issued credits."""
 
-    sharers: dict[str, _Sharer] = {}
+    sharers: dict[str, _LimitAccount] = {}
     next_start_at: float = 0.0
     turn: int = 0
     changed_at: float = 0.0  # when a name last reported the options of a younger node
 
     @property
-    def members(self) -> dict[str, _Sharer]:
+    def members(self) -> dict[str, _LimitAccount]:
         """The names that still share the limit."""
         return {name: it for name, it in self.sharers.items() if it.asked.policy.shared == it.asked.name}
 
     @property
-    def _asks(self) -> list[AskCredits]:
+    def _unrestricted_requests(self) -> list[RequestCredits]:
         return [it.asked for it in self.members.values() if not it.foreign]
 
     def partial_limits(self) -> list[_PartialLimit]:
@@ -101,30 +101,32 @@ class _LimitRow(msgspec.Struct):
         declared an equal or stricter value.
         """
         members = self.members
-        narrow = [it for it in members.values() if it.foreign and not any(_replaces(by, it) for by in members.values())]
+        restricted = [
+            it for it in members.values() if it.foreign and not any(_replaces(by, it) for by in members.values())
+        ]
         limits = []
-        for owner in narrow:
-            gap_s, most = _values_of(owner)
+        for owner in restricted:
+            gap_s, concurrency = _values_of(owner)
             own = [it for name, it in members.items() if name not in owner.foreign]
-            others = [it for it in narrow if it not in own]
+            others = [it for it in restricted if it not in own]
             paced = own + [it for it in others if _values_of(it)[0] >= gap_s]
-            counted = own + [it for it in others if 0 < _values_of(it)[1] <= most]
-            limits.append(_PartialLimit(owner, paced if gap_s else [], counted if most else []))
+            counted = own + [it for it in others if 0 < _values_of(it)[1] <= concurrency]
+            limits.append(_PartialLimit(owner, paced if gap_s else [], counted if concurrency else []))
         return limits
 
     @property
     def is_mixed(self) -> bool:
         """Whether different nodes have declared different values, as while a new node's pulls are still arriving."""
-        asks = self._asks
-        values = {(it.policy.rate, it.policy.concurrency) for it in asks}
-        return len(values) > 1 and len({it.policy_at for it in asks}) > 1
+        requests = self._unrestricted_requests
+        values = {(it.policy.rate, it.policy.concurrency) for it in requests}
+        return len(values) > 1 and len({it.policy_at for it in requests}) > 1
 
     @property
     def _policies(self) -> list[QueuePolicy]:
         """The options that the youngest node has declared for the names that still share the limit."""
-        asks = self._asks
-        youngest_at = max((it.policy_at for it in asks), default=0.0)
-        return [it.policy for it in asks if it.policy_at == youngest_at]
+        requests = self._unrestricted_requests
+        youngest_at = max((it.policy_at for it in requests), default=0.0)
+        return [it.policy for it in requests if it.policy_at == youngest_at]
 
     @property
     def policy(self) -> QueuePolicy:
@@ -133,20 +135,20 @@ class _LimitRow(msgspec.Struct):
         return min(rated, key=lambda it: it.rate_starts / it.rate_period_s, default=QueuePolicy())
 
     @property
-    def room(self) -> int:
+    def free_credits(self) -> int:
         """The number of further credits that the common concurrency allows."""
         if not (limits := [it.concurrency for it in self._policies if it.concurrency and not it.per]):
             return _CREDITS_MAX
         return min(limits) - sum(it.unused + it.asked.running for it in self.sharers.values())
 
 
-def _values_of(sharer: _Sharer) -> tuple[float, int]:
+def _values_of(sharer: _LimitAccount) -> tuple[float, int]:
     """Return a name's declared gap between starts in seconds, and its shared concurrency. 0 means no limit."""
     policy = sharer.asked.policy
     return policy.gap_s, 0 if policy.per else policy.concurrency
 
 
-def _replaces(younger: _Sharer, older: _Sharer) -> bool:
+def _replaces(younger: _LimitAccount, older: _LimitAccount) -> bool:
     return younger.asked.policy_at > older.asked.policy_at and {*younger.foreign} <= {*older.foreign}
 
 
@@ -154,45 +156,45 @@ def _unused_max(policy: QueuePolicy) -> float:
     return max(1.0, _UNUSED_S * policy.rate_starts / policy.rate_period_s) if policy.rate else math.inf
 
 
-def settle_share(ledger: TaskLedger, wanted: int, now: float) -> None:
+def settle_share(store: TaskStore, wanted: int, now: float) -> None:
     """Give back the credits that a task name cannot use, and report any change of its state to the shared limit.
 
     `wanted` is the number of tasks that could start if they had credits.
     """
-    row = ledger.row
+    row = store.row
     if row.share is not None and row.share.limit != row.policy.shared:
         row.share.used = row.share.granted
-        _ask(ledger, row.share, 0, 0, now)
+        _request_credits(store, row.share, 0, 0, now)
         row.share = None
     if row.policy.shared:
-        share = row.share = row.share or ShareRow(row.policy.shared, ledger.next_stamp(now))
+        share = row.share = row.share or ShareRow(row.policy.shared, store.next_stamp(now))
         share.used = max(share.used, share.granted - wanted)
-        if share.told != (state := (share.granted, share.used, len(ledger.held), wanted, row.policy_at)):
+        if share.told != (state := (share.granted, share.used, len(store.held), wanted, row.policy_at)):
             share.told = state
-            _ask(ledger, share, len(ledger.held), wanted, now)
+            _request_credits(store, share, len(store.held), wanted, now)
 
 
-def take_credits(ledger: TaskLedger, message: GiveCredits) -> None:
+def take_credits(store: TaskStore, message: IssueCredits) -> None:
     """Store the credit total that the shared limit has sent to a task name."""
-    if (share := ledger.row.share) is not None and share.epoch == message.epoch:
+    if (share := store.row.share) is not None and share.epoch == message.epoch:
         share.granted = max(share.granted, message.granted)
-        ledger.is_changed = True
+        store.is_changed = True
 
 
-def _ask(ledger: TaskLedger, share: ShareRow, running: int, wanted: int, now: float) -> None:
-    message = AskCredits(
+def _request_credits(store: TaskStore, share: ShareRow, running: int, wanted: int, now: float) -> None:
+    message = RequestCredits(
         name=share.limit,
-        sharer=ledger.name,
-        sequence=ledger.next_stamp(now),
+        sharer=store.name,
+        sequence=store.next_stamp(now),
         share=msgspec.structs.replace(share),
         running=running,
         wanted=wanted,
-        policy=ledger.row.policy,
-        policy_at=ledger.row.policy_at,
-        policy_by=ledger.row.policy_by,
+        policy=store.row.policy,
+        policy_at=store.row.policy_at,
+        policy_by=store.row.policy_by,
     )
-    ledger.flows.outbox.append(message)
-    ledger.is_changed = True
+    store.workflows.outbox.append(message)
+    store.is_changed = True
 
 
 class SharedLimits:
@@ -215,18 +217,18 @@ class SharedLimits:
         self._rows = rows
         self._limits = {
             key.removeprefix(_PREFIX): msgspec.msgpack.decode(rows.get(key) or b"", type=_LimitRow)
-            for key in rows.scan(_PREFIX, end_of(_PREFIX), 2**31)
+            for key in rows.scan(_PREFIX, prefix_end(_PREFIX), 2**31)
         }
         self._due_at = dict.fromkeys(self._limits, 0.0)
         self.outbox: list[ToTaskLeader] = []
         self.step_at = 0.0 if self._limits else math.inf
 
-    def ask(self, message: AskCredits, now: float) -> None:
+    def on_request(self, message: RequestCredits, now: float) -> None:
         """Apply one task name's report of its state and demand. An outdated report changes nothing."""
         limit = self._limits.setdefault(message.name, _LimitRow())
         gap_s = limit.policy.gap_s
         is_youngest = all(it.asked.policy_at < message.policy_at for it in limit.sharers.values() if not it.foreign)
-        sharer = limit.sharers.setdefault(message.sharer, _Sharer(message))
+        sharer = limit.sharers.setdefault(message.sharer, _LimitAccount(message))
         former, share = sharer.asked, message.share
         if message.sequence < former.sequence:
             return
@@ -234,7 +236,7 @@ class SharedLimits:
         is_reset = has_left or share.epoch != former.share.epoch or share.granted < former.share.granted
         sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
         sharer.asked = message
-        self._judge_authors(limit)
+        self._check_authors(limit)
         if is_youngest and not sharer.foreign:
             limit.changed_at = now
         limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
@@ -246,7 +248,7 @@ class SharedLimits:
     def holders(self, name: str) -> list[str]:
         """Return the names whose runs use up a limit's concurrency, or none if a task could still start."""
         limit = self._limits.get(name)
-        if limit is None or limit.room > 0 or any(it.unused for it in limit.sharers.values()):
+        if limit is None or limit.free_credits > 0 or any(it.unused for it in limit.sharers.values()):
             return []
         return [sharer for sharer, it in limit.sharers.items() if it.asked.running]
 
@@ -258,10 +260,10 @@ class SharedLimits:
     def step(self, now: float) -> None:
         """Issue the credits that are due."""
         for name in [name for name, at in self._due_at.items() if at <= now]:
-            self._due_at[name] = self._give(name, now)
+            self._due_at[name] = self._issue_credits(name, now)
         self.step_at = min(self._due_at.values(), default=math.inf)
 
-    def _judge_authors(self, limit: _LimitRow) -> None:
+    def _check_authors(self, limit: _LimitRow) -> None:
         """Recompute `foreign` for each name from the current access rules.
 
         Version 0.3.0 reports no author, so its declarations count as unrestricted.
@@ -276,38 +278,38 @@ class SharedLimits:
                 detail = f"its values for shared={sharer.asked.name} do not hold for task {sharer.foreign[0]}"
                 self._warn(SHARED_LIMIT_DIFFERS, f"task {name}", f"{detail}, which {author} may not serve")
 
-    def _give(self, name: str, now: float) -> float:
+    def _issue_credits(self, name: str, now: float) -> float:
         """Issue a limit's credits to its task names in round robin, and return when the next credit may be due."""
         limit = self._limits[name]
-        if 0 <= now - limit.changed_at < _GATHERING_S and limit.is_mixed:
-            return limit.changed_at + _GATHERING_S
-        policy, served = limit.policy, dict[str, _Sharer]()
+        if 0 <= now - limit.changed_at < _PULLS_WAIT_S and limit.is_mixed:
+            return limit.changed_at + _PULLS_WAIT_S
+        policy, served = limit.policy, dict[str, _LimitAccount]()
         unused_max = _unused_max(policy)
         partial = limit.partial_limits()
         for owner, _, _ in partial:
-            owner.next_start_at = owner.asked.policy.bounded_start(owner.next_start_at, now)
+            owner.next_start_at = owner.asked.policy.clamp_next_start(owner.next_start_at, now)
         due_at = math.inf
-        for _ in range(min(limit.room, _CREDITS_MAX)):
-            asking = [it for it in limit.sharers.values() if it.unused < min(it.asked.wanted, unused_max)]
-            opens_at = [max((each.opens_at(it) for each in partial), default=0.0) for it in asking]
-            asking = [it for it, at in zip(asking, opens_at, strict=True) if at <= now]
-            if not asking:
+        for _ in range(min(limit.free_credits, _CREDITS_MAX)):
+            candidates = [it for it in limit.sharers.values() if it.unused < min(it.asked.wanted, unused_max)]
+            opens_at = [max((each.opens_at(it) for each in partial), default=0.0) for it in candidates]
+            candidates = [it for it, at in zip(candidates, opens_at, strict=True) if at <= now]
+            if not candidates:
                 due_at = min(opens_at, default=math.inf)
                 break
             if policy.rate:
                 if now < limit.next_start_at:
-                    due_at = limit.next_start_at = policy.bounded_start(limit.next_start_at, now)
+                    due_at = limit.next_start_at = policy.clamp_next_start(limit.next_start_at, now)
                     break
                 limit.next_start_at = policy.next_start_at(limit.next_start_at, now)
             else:
                 limit.next_start_at = now  # if a name adds a rate later, that rate counts from this start
-            sharer = min(asking, key=lambda it: it.turn)
+            sharer = min(candidates, key=lambda it: it.turn)
             sharer.turn = limit.turn = limit.turn + 1
             sharer.granted += 1
             for owner in (it.owner for it in partial if sharer in it.paced):
                 owner.next_start_at = owner.asked.policy.next_start_at(owner.next_start_at, now)
             served[sharer.asked.sharer] = sharer
-        self.outbox += [GiveCredits(key, it.asked.share.epoch, it.granted) for key, it in served.items()]
+        self.outbox += [IssueCredits(key, it.asked.share.epoch, it.granted) for key, it in served.items()]
         if served:
             self._save(name)
         return due_at

@@ -14,16 +14,14 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Si
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
 from fdn.errors import BadRequest, Denied, Error
-from fdn.port import Port
+from fdn.services.tasks.face.bulk_changes import cancel_or_retry_all
 from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Supplied
-from fdn.services.tasks.face.controls import NameControls
 from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.groups import TaskGroup
-from fdn.services.tasks.face.sending import TaskSender
-from fdn.services.tasks.face.steering import steer_all
 from fdn.services.tasks.face.submission import StartTime, new_task, read_call, valid_arguments, valid_task_id
+from fdn.services.tasks.face.task_name_methods import TaskNameMethods
 from fdn.services.tasks.face.task_run import TaskRun
-from fdn.services.tasks.periods import PERIOD_PAGE_MAX, spared_text
+from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import (
     PAGE_MAX,
     STATES,
@@ -38,15 +36,17 @@ from fdn.services.tasks.requests import (
     TaskInfo,
     TaskState,
 )
+from fdn.services.tasks.time_filter import TIME_FILTER_PAGE_MAX, skipped_text
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
-from fdn.values.moments import Moment, read_moment
+from fdn.values.time_parsing import Moment, read_moment
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face.eager import EagerPort
 
-__all__ = ("TaskRun", "Tasks", "stand_ins", "store_task", "submit")
+__all__ = ("TaskRun", "Tasks", "eager_ports", "store_task", "submit")
 
-stand_ins: "list[EagerPort]" = []  # the ports of the open `eager_tasks` blocks; the last one takes all submissions
+eager_ports: "list[EagerPort]" = []  # the ports of the open `eager_tasks` blocks; the last one takes all submissions
 
 _log = logging.getLogger("fdn.services.tasks.api")
 _R = TypeVar("_R")
@@ -54,13 +54,13 @@ _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
 
 
-class _ShapeOptions(TypedDict, total=False):
+class _MergeAndExpiryOptions(TypedDict, total=False):
     unique: bool | str | int | uuid.UUID
     debounce: Duration | None
     expires: Duration | datetime.datetime | None
 
 
-class _StartOptions(_ShapeOptions, total=False):
+class _StartOptions(_MergeAndExpiryOptions, total=False):
     after: Duration | None
     at: StartTime | None
     priority: int | None
@@ -182,14 +182,14 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
 
 async def store_task(port: Port, task: Callable[..., Any] | str, name: str, new: NewTask, has_id: bool) -> TaskRun[Any]:
     """Store an encoded submission, and return its handle. `has_id` is whether the caller has chosen the id."""
-    if stand_ins:
-        return stand_ins[-1].store(task, new)
+    if eager_ports:
+        return eager_ports[-1].store(task, new)
     run: TaskRun[Any] = TaskRun(port, task, await TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
     run.is_merged = run.id != new.id
     return run
 
 
-class Tasks(NameControls):
+class Tasks(TaskNameMethods):
     """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`.
 
     Where a method takes `name`, it takes a task's function or name. An empty name selects all names. A name
@@ -198,7 +198,7 @@ class Tasks(NameControls):
 
     def __init__(self, port: Port) -> None:
         super().__init__(port)
-        self._checked = ""
+        self._last_checked_name = ""
 
     def __repr__(self) -> str:
         return "<tasks>"
@@ -262,7 +262,7 @@ class Tasks(NameControls):
         after: Duration | None = None,
         at: StartTime | None = None,
         priority: int | None = None,
-        **options: Unpack[_ShapeOptions],
+        **options: Unpack[_MergeAndExpiryOptions],
     ) -> builtins.list[str]:
         """Submit one task for each tuple of arguments, in batches, and return their ids.
 
@@ -294,8 +294,8 @@ class Tasks(NameControls):
             if group:
                 for new in tasks:
                     new.group_size = len(calls) if isinstance(calls, Sized) else len(stored) + len(tasks)
-            if stand_ins:
-                stored += [stand_ins[-1].store(task, new).id for new in tasks]
+            if eager_ports:
+                stored += [eager_ports[-1].store(task, new).id for new in tasks]
             else:
                 stored += await self._sender.submit_all(name, tasks)
         return stored
@@ -307,7 +307,7 @@ class Tasks(NameControls):
             NotFound: No such task is stored.
             Conflict: Tasks of several names have this id.
         """
-        return await self._sender.ask(GetTask(valid_task_id(id), _name_of(name)))
+        return await self._sender.send_request(GetTask(valid_task_id(id), _name_of(name)))
 
     async def list(
         self, name: Callable[..., Any] | str = "", *, limit: int | None = 100, **filters: Unpack[_TaskFilters]
@@ -328,7 +328,7 @@ class Tasks(NameControls):
             raise BadRequest(f"limit={limit!r}", hint="expected at least 1, or None for all tasks")
         query = self._query(name, filters, STATES, int(min(most, PAGE_MAX)))
         while True:
-            page = await self._sender.ask(query)
+            page = await self._sender.send_request(query)
             found += page.tasks
             if len(found) >= most or not page.next:
                 if not found:
@@ -338,7 +338,7 @@ class Tasks(NameControls):
 
     async def counts(self, name: Callable[..., Any] | str = "") -> builtins.list[TaskCounts]:
         """Return the number of tasks in each state, the nodes and the limits of each name, sorted by name."""
-        return await self._sender.ask(CountTasks(_name_of(name)))
+        return await self._sender.send_request(CountTasks(_name_of(name)))
 
     async def cancel(self, id: str, name: Callable[..., Any] | str = "") -> bool:
         """Cancel a task, and stop its run. Return False if the task had ended."""
@@ -356,14 +356,14 @@ class Tasks(NameControls):
         """
         # A task moves through the states in this order, so none escapes between two pages.
         states = _states_of(filters.get("state") or ("scheduled", "waiting", "running"))
-        return await self._steer_all(CancelTasks, name, [filters | {"state": it} for it in states])
+        return await self._change_all(CancelTasks, name, [filters | {"state": it} for it in states])
 
     async def retry_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
         """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number.
 
         The tasks become ready in the order of their submission. `since` and `until` skip tasks as in `cancel_all`.
         """
-        return await self._steer_all(RetryTasks, name, [filters])
+        return await self._change_all(RetryTasks, name, [filters])
 
     async def forget(self, name: Callable[..., Any] | str) -> None:
         """Delete the schedule, the counters and the finished tasks of a name that no app declares any more.
@@ -371,20 +371,22 @@ class Tasks(NameControls):
         Raises:
             Conflict: A node runs the task, or a task is unfinished.
         """
-        for each in await self._queues(name):
-            await self._sender.ask(ForgetTaskName(each))
+        for each in await self._queue_names(name):
+            await self._sender.send_request(ForgetTaskName(each))
 
-    async def _steer_all(
+    async def _change_all(
         self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: Sequence[_TaskFilters]
     ) -> int:
-        count = spared = 0
-        for each, selection in itertools.product(await self._queues(name) if name else [""], filters):
+        count = skipped = 0
+        for each, selection in itertools.product(await self._queue_names(name) if name else [""], filters):
             query = self._query(each, selection, ("failed",), PAGE_MAX)
-            changed, left = await steer_all(self._sender.ask, kind, query, self._port.wall())
+            changed, newly_skipped = await cancel_or_retry_all(
+                self._sender.send_request, kind, query, self._port.wall()
+            )
             count += changed
-            spared += left
-        if spared:
-            _log.warning("%s has %s", "cancel_all" if kind is CancelTasks else "retry_all", spared_text(spared))
+            skipped += newly_skipped
+        if skipped:
+            _log.warning("%s has %s", "cancel_all" if kind is CancelTasks else "retry_all", skipped_text(skipped))
         elif not count:
             await self._warn_if_unknown(name)
         return count
@@ -394,9 +396,9 @@ class Tasks(NameControls):
 
         It is no error, because the name's first node may start later.
         """
-        if not isinstance(name, str) or name in ("", self._checked):
+        if not isinstance(name, str) or name in ("", self._last_checked_name):
             return
-        self._checked = name
+        self._last_checked_name = name
         with contextlib.suppress(Error):  # the caller's own request has succeeded
             if await self.counts(name):
                 return
@@ -420,7 +422,7 @@ class Tasks(NameControls):
             raise BadRequest(f"labels={given!r:.80} is not a mapping", hint='such as labels={"customer": "ann"}')
         labels = {key: str(value) for key, value in given.items()}
         limit = PAGE_MAX if error or node or labels else limit
-        limit = min(limit, PERIOD_PAGE_MAX) if since or until else limit
+        limit = min(limit, TIME_FILTER_PAGE_MAX) if since or until else limit
         return ListTasks(_name_of(name), chosen, since, until, error, node, limit, labels=labels)
 
     def _time(self, key: str, value: Any) -> float:

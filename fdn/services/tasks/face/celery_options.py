@@ -2,7 +2,7 @@
 
 from typing import Final
 
-__all__ = ("CELERY_FORMS",)
+__all__ = ("CELERY_HINTS",)
 
 _HOOK: Final = "use a hook: an fdn.Interceptor with on_run"
 _LATE: Final = "omit it: fdn acknowledges late, and runs a task again if its worker dies"
@@ -42,4 +42,4 @@ _GROUPS: Final = {
     "callback": "call that function with the value of get()",
     "on_message on_interval": "poll the handle's state, or read the task's progress with tasks.get(id)",
 }
-CELERY_FORMS: Final = {option: form for options, form in _GROUPS.items() for option in options.split()}
+CELERY_HINTS: Final = {option: hint for options, hint in _GROUPS.items() for option in options.split()}

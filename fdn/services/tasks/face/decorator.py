@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Annotated, Any, Final, TypeVar, overload
 
-from fdn.declarations import AppContents, is_rerun, shared_tasks
+from fdn.declarations import AppContents, is_redefinition, shared_tasks
 from fdn.errors import ConfigError
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, refuse_unknown_options
 from fdn.services.tasks.face.task_function import TaskFunction, add_delay, declaring_apps
@@ -85,10 +85,10 @@ def declare_with(
         task = define(function, **options)
         app._check_unused(f"the task {task.name}")
         known = app.tasks.get(task.name)
-        if known is not None and not is_rerun(known.function, function):
+        if known is not None and not is_redefinition(known.function, function):
             hint = f"give one of them a name=: {known.origin}, or {task.origin}"
             raise ConfigError(f"the app {app.name!r} declares the task {task.name!r} twice", hint=hint)
-        app.tasks[task.name] = dataclasses.replace(task, app=app.name).marked()
+        app.tasks[task.name] = dataclasses.replace(task, app=app.name).attach()
         vars(function)[_OPTIONS] = options
         add_delay(function, task.name)
         declaring_apps[task.name] = app

@@ -20,19 +20,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Error
-from fdn.services.tasks.face.celery_options import CELERY_FORMS
-from fdn.services.tasks.face.parameters import outline_parameters
+from fdn.services.tasks.face.celery_options import CELERY_HINTS
+from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.retries import RetryRule
 from fdn.services.tasks.face.task_function import TaskFunction, add_delay
 from fdn.services.tasks.records import HEADER, QueuePolicy
 from fdn.services.tasks.schedules import first_due
-from fdn.services.tasks.values import pack_value
+from fdn.services.tasks.value_encoding import pack_value
 from fdn.values import annotations
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, read_seconds, refuse_months, to_seconds
 from fdn.values.units import parse_number
 from fdn.values.unset_marks import without_marks
-from fdn.workers.limits import PoolLimits, pool_limits
+from fdn.workers.pool_limits import PoolLimits, pool_limits
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face.signature import TaskSignature
@@ -42,13 +42,13 @@ __all__ = (
     "define_task",
     "definition_of",
     "is_limited_task",
-    "note_if_date",
-    "read_span",
+    "parse_duration_option",
     "read_timing",
     "refuse_unknown_options",
     "task_stub",
     "valid_priority",
     "valid_task_name",
+    "warn_if_date",
 )
 
 _log = logging.getLogger("fdn.services.tasks.definition")
@@ -110,7 +110,7 @@ class TaskDefinition:
         # A closure is pickled for a worker process with its attributes, and the signature's decoders cannot be pickled.
         return {key: value for key, value in vars(self).items() if key != "signature"}
 
-    def marked(self) -> "TaskDefinition":
+    def attach(self) -> "TaskDefinition":
         """Attach this definition to its function, where `definition_of` finds it."""
         setattr(self.function, _ATTRIBUTE, self)
         return self
@@ -157,9 +157,9 @@ class TaskDefinition:
         """Return the rule for the error of a run, given the number of earlier errors."""
         return RetryRule(errors < self.retries, self.retry_on, self.no_retry)
 
-    def pause_s(self, errors: int) -> float:
+    def retry_backoff_s(self, errors: int) -> float:
         """Return the exponential backoff after a run that has raised, given the number of earlier errors."""
-        return Backoff(self.backoff_s, self.backoff_max_s).pause_s(errors + 1)
+        return Backoff(self.backoff_s, self.backoff_max_s).delay_s(errors + 1)
 
 
 def define_task(
@@ -214,7 +214,7 @@ def define_task(
     chosen = _as_tuple(BaseException if retry_on is None else retry_on)
     has_lanes = key_rate is not None or ordered or fair
     soft_timeout_s = 0.0 if soft_timeout is None else _seconds("soft_timeout", soft_timeout, 0.001)
-    misfits = {
+    violations = {
         "per= needs concurrency=, key_rate=, ordered= or fair=": per and concurrency is None and not has_lanes,
         "key_rate=, ordered= and fair= need per=": has_lanes and not per,
         "ordered= runs one task of a key at a time, and excludes a higher concurrency=": ordered
@@ -228,8 +228,8 @@ def define_task(
         "retry_on= takes exception classes": not all(map(_is_error_class, chosen)),
         "retry_on= needs retries=, whose default is 0": retry_on is not None and not retries,
     }
-    if misfit := next((text for text, is_found in misfits.items() if is_found), None):
-        raise ConfigError(f"task {name}: {misfit}", hint="correct the options of @app.task")
+    if violation := next((text for text, is_found in violations.items() if is_found), None):
+        raise ConfigError(f"task {name}: {violation}", hint="correct the options of @app.task")
     keys = () if isinstance(unique, bool) or not unique else (unique,) if isinstance(unique, str) else tuple(unique)
     for option, key in [("per", per)] * bool(per) + [("unique", it) for it in keys]:
         if not _is_header(key) and key not in (parameters := annotations.signature(function).parameters):
@@ -267,7 +267,7 @@ def define_task(
         slots=slots,
         pool=pool,
         soft_timeout_s=soft_timeout_s,
-    ).marked()
+    ).attach()
 
 
 @overload
@@ -297,7 +297,7 @@ def refuse_unknown_options(owner: str, options: Iterable[str]) -> None:
     if unknown := [it for it in options if it not in known]:
         near = difflib.get_close_matches(unknown[0], known, n=1)
         hint = f"did you mean {near[0]}=?" if near else f"it takes {', '.join(known)}"
-        raise ConfigError(f"{owner} has no option {unknown[0]}=", hint=CELERY_FORMS.get(unknown[0], hint))
+        raise ConfigError(f"{owner} has no option {unknown[0]}=", hint=CELERY_HINTS.get(unknown[0], hint))
 
 
 def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "the schedule") -> QueuePolicy:
@@ -319,7 +319,7 @@ def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "
     return timing
 
 
-def read_span(key: str, value: Duration, least_s: float) -> float:
+def parse_duration_option(key: str, value: Duration, least_s: float) -> float:
     """Parse the duration option `key` of a submission, and return its seconds.
 
     Raises:
@@ -331,10 +331,10 @@ def read_span(key: str, value: Duration, least_s: float) -> float:
         raise BadRequest(error.message, hint=error.hint) from None
 
 
-def note_if_date(key: str, seconds: float) -> None:
+def warn_if_date(key: str, seconds: float) -> None:
     """Log a warning for a duration whose digits look like a date, such as 20261227."""
     if _DATE.fullmatch(digits := f"{seconds:.0f}"):
-        _note(f"{key}={digits} is not a date, but {seconds / 86_400:.0f} days in seconds; write a unit, as in 30d")
+        _warn_once(f"{key}={digits} is not a date, but {seconds / 86_400:.0f} days in seconds; write a unit, as in 30d")
 
 
 def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition | None]:
@@ -384,14 +384,14 @@ def _seconds(key: str, value: Duration, least_s: float) -> float:
     except BadRequest as error:
         raise ConfigError(error.message) from None
     seconds = min(to_seconds(key, value, error=ConfigError, longest=None, required=True), 3e9)
-    note_if_date(key, seconds)
+    warn_if_date(key, seconds)
     if seconds < least_s:
         raise ConfigError(f"{key}={value!r}", hint=f"expected at least {least_s:g} s")
     return seconds
 
 
 @functools.lru_cache(_NOTES_MAX)
-def _note(text: str) -> None:
+def _warn_once(text: str) -> None:
     """Log once how an ambiguous value is interpreted. It is no error, because programs with such a value work."""
     _log.warning("note: %s", text)
 
@@ -416,7 +416,7 @@ def _read_rate(key: str, rate: str | float | None) -> tuple[str, float, float]:
     except ValueError as error:
         raise ConfigError(f"{key}={rate!r}: {error}", hint='such as "50/s", "100/m" or "5/10m"') from None
     if re.fullmatch(r"[\d\s.,]*M", unit):
-        _note(f"{key}={rate!r} counts minutes; write m for minutes, or 30d for a month")
+        _warn_once(f"{key}={rate!r} counts minutes; write m for minutes, or 30d for a month")
     return rate.strip() if isinstance(rate, str) else f"{rate:g}/s", starts, period_s
 
 

@@ -22,9 +22,8 @@ from fdn.declarations import AppContents, shared_tasks
 from fdn.errors import Cancelled, Error, NotFound
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import PLAIN
-from fdn.port import Port
-from fdn.runner.runner import Runner
-from fdn.runner.surroundings import call_surrounded, wraps_async
+from fdn.runner.function_runner import Runner
+from fdn.runner.run_hooks import call_with_hooks, wraps_async
 from fdn.scopes.context import Context, scope_var
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.api import submit
@@ -33,8 +32,9 @@ from fdn.services.tasks.face.retries import next_arguments
 from fdn.services.tasks.face.task_function import declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import NewTask, TaskState
-from fdn.services.tasks.values import pack_value
+from fdn.services.tasks.value_encoding import pack_value
 from fdn.sync.blocking import call_blocking, run_at_once
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
 from fdn.warnings.log import WarningLog
 
@@ -180,9 +180,9 @@ class EagerPort(Port):
             about._note(rule=rule, supplied=tuple(signature.supplied))
             call = (runner.hooks, about, definition.function, *signature.call_with(values))
             try:
-                return _await_call(*call) if wraps_async(definition.function) else call_surrounded(*call)
+                return _await_call(*call) if wraps_async(definition.function) else call_with_hooks(*call)
             except Exception as error:
-                if not rule.repeats(type(error)):
+                if not rule.should_retry(type(error)):
                     raise
                 packed = next_arguments(definition, error, packed) or packed
 
@@ -221,7 +221,7 @@ def _off_loop(work: Callable[[], None]) -> None:
 
 def _await_call(*call: Any) -> Any:
     async def run() -> Any:
-        result = call_surrounded(*call)
+        result = call_with_hooks(*call)
         return await result if inspect.isawaitable(result) else result
 
     if (bridge := sys.modules.get("asgiref.sync")) is not None:  # it brings Django's queries back to this thread

@@ -11,11 +11,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from fdn.errors import DeadlineExceeded, NotFound
-from fdn.handle import Handle
-from fdn.port import Port
-from fdn.runner.lending import with_lent_slot
-from fdn.services.tasks.face.sending import TaskSender
+from fdn.runner.slot_lending import with_lent_slot
 from fdn.services.tasks.face.task_run import TaskRun
+from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import (
     ENDED,
     PAGE_MAX,
@@ -26,13 +24,17 @@ from fdn.services.tasks.requests import (
     RetryTasks,
     TaskEnd,
 )
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("TaskGroup", "progress_of", "size_of")
 
 _log = logging.getLogger("fdn.services.tasks.groups")
 _R = TypeVar("_R")
-_GAP_HINT: Final = "it has passed keep=, was merged, or was not submitted; submit_many returns the ids of merged tasks"
+_MISSING_HINT: Final = (
+    "it has passed keep=, was merged, or was not submitted; submit_many returns the ids of merged tasks"
+)
 
 
 class TaskGroup(Handle, Generic[_R]):
@@ -62,7 +64,7 @@ class TaskGroup(Handle, Generic[_R]):
         whole = await self._read()
         if len(states := whole.states) < whole.size and not self._has_warned:
             self._has_warned = True
-            _log.warning("%s; %s", self._gap(states), _GAP_HINT)
+            _log.warning("%s; %s", self._describe_missing(states), _MISSING_HINT)
         return progress_of(list(states.values()), whole.size)
 
     async def results(self, timeout: Duration | None = None) -> list[_R]:
@@ -75,7 +77,7 @@ class TaskGroup(Handle, Generic[_R]):
         """
         timeout_s = to_seconds("timeout", timeout)
         ends_at = self._port.steady() + (math.inf if timeout_s is None else timeout_s)
-        ids = await self._numbered() if isinstance(self._members, str) else list(self._members)
+        ids = await self._ordered_ids() if isinstance(self._members, str) else list(self._members)
         ends: dict[str, TaskEnd] = {}
         for start in range(0, len(ids), PAGE_MAX):
             while left := [it for it in ids[start : start + PAGE_MAX] if it not in ends]:
@@ -95,30 +97,32 @@ class TaskGroup(Handle, Generic[_R]):
         own = collections.Counter(list(whole.states) if isinstance(self._members, str) else self._members)
         unfinished = [key for key, it in whole.states.items() if it not in ENDED]
         ids = [it for it in unfinished if whole.merges.get(it, 0) < own[it]]
-        if spared := len(unfinished) - len(ids):
+        if skipped := len(unfinished) - len(ids):
             text = "a cancelled group of %s has spared %d of its tasks, which stand for other submissions too"
-            _log.warning(text, self.name, spared)
-        return await self._steer(CancelTasks, ids)
+            _log.warning(text, self.name, skipped)
+        return await self._change(CancelTasks, ids)
 
     async def retry(self) -> int:
         """Run the failed tasks again, and return their number."""
-        return await self._steer(RetryTasks, [key for key, it in (await self._read()).states.items() if it == "failed"])
+        return await self._change(
+            RetryTasks, [key for key, it in (await self._read()).states.items() if it == "failed"]
+        )
 
-    async def _numbered(self) -> list[str]:
+    async def _ordered_ids(self) -> list[str]:
         """Return the ids of a named group in the order of their numbers, or raise `NotFound` if one is missing."""
         whole = await self._read()
         if len(states := whole.states) < whole.size:
-            raise NotFound(self._gap(states), hint=_GAP_HINT)
+            raise NotFound(self._describe_missing(states), hint=_MISSING_HINT)
         return list(states)
 
-    def _gap(self, states: dict[str, str]) -> str:
+    def _describe_missing(self, states: dict[str, str]) -> str:
         """Return a message that names the first member that is not stored."""
         ids = (f"{self._members}/{it}" for it in itertools.count()) if isinstance(self._members, str) else self._members
         return f"the group lacks task {self.name} {next(it for it in ids if it not in states)}"
 
-    async def _steer(self, kind: type[CancelTasks | RetryTasks], ids: list[str]) -> int:
+    async def _change(self, kind: type[CancelTasks | RetryTasks], ids: list[str]) -> int:
         pages = (ids[start : start + PAGE_MAX] for start in range(0, len(ids), PAGE_MAX))
-        return sum([len(await self._sender.ask(kind(self.name, page))) for page in pages])
+        return sum([len(await self._sender.send_request(kind(self.name, page))) for page in pages])
 
     async def _read(self) -> GroupPage:
         """Return the whole group, in the order of submission. Its `size` is the number of members."""
@@ -128,7 +132,7 @@ class TaskGroup(Handle, Generic[_R]):
         if isinstance(self._members, str):
             request = ListGroup(self.name, self._members)
             while True:
-                page = await self._sender.ask(request)
+                page = await self._sender.send_request(request)
                 states |= page.states
                 merges |= page.merges
                 size = max(size, size_of(page))
@@ -140,7 +144,7 @@ class TaskGroup(Handle, Generic[_R]):
             size = len(set(self._members))
             for start in range(0, len(self._members), PAGE_MAX):
                 ids = list(self._members[start : start + PAGE_MAX])
-                page = await self._sender.ask(ListGroup(self.name, ids=ids))
+                page = await self._sender.send_request(ListGroup(self.name, ids=ids))
                 states |= page.states
                 merges |= page.merges
         if self._members and not states:

@@ -1,6 +1,6 @@
 """Which errors retry a task or a step, and how `fdn.RetryAfter` replaces the arguments of the next run.
 
-The backoff between two runs comes from `TaskDefinition.pause_s`.
+The backoff between two runs comes from `TaskDefinition.retry_backoff_s`.
 """
 
 import inspect
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from fdn.services.tasks.face.definition import TaskDefinition
     from fdn.services.tasks.face.signature import TaskSignature
 
-__all__ = ("RetryRule", "next_arguments", "replaced_values", "stored_values", "too_old_for_arguments", "within_limit")
+__all__ = ("RetryRule", "next_arguments", "replaced_values", "retry_arguments_refusal", "stored_values", "within_limit")
 
 _decode_request: Final = msgspec.msgpack.Decoder(tuple[list[msgspec.Raw] | None, dict[str, msgspec.Raw] | None]).decode
 _decode_values: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
@@ -39,7 +39,7 @@ class RetryRule(NamedTuple):
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
     no_retry: tuple[type[BaseException], ...] = ()
 
-    def repeats(self, kind: type[BaseException]) -> bool:
+    def should_retry(self, kind: type[BaseException]) -> bool:
         """Return whether a run that raises this exception class is retried."""
         # an explicit retry request, which a base class such as `Exception` in `no_retry` does not exclude
         if issubclass(kind, RetryAfter):
@@ -55,8 +55,8 @@ def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[st
     Raises:
         BadRequest: An argument cannot be stored, or does not fit the function.
     """
-    if isinstance(error, RetryAfter) and error._fault[0]:
-        raise BadRequest(error._fault[0], hint=error._fault[1])
+    if isinstance(error, RetryAfter) and error._arguments_error[0]:
+        raise BadRequest(error._arguments_error[0], hint=error._arguments_error[1])
     if not isinstance(error, RetryAfter) or not error._arguments:
         return {}
     args, kwargs = _decode_request(error._arguments)
@@ -104,7 +104,7 @@ def within_limit(packed: bytes) -> bytes:
     return packed
 
 
-def too_old_for_arguments() -> Conflict:
+def retry_arguments_refusal() -> Conflict:
     """Return the refusal of new arguments, which a node of version 0.4.0 would ignore."""
     hint = "upgrade all nodes, and run `fdn upgrade confirm`"
     return Conflict("RetryAfter with new arguments needs the confirmed upgrade to version 0.5.0", hint=hint)

@@ -16,17 +16,17 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.changes import report_changes
 from fdn.messages.decodability import HINT, undecodable_class
-from fdn.messages.descriptions import describe
-from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
-from fdn.messages.samples import PayloadSamples
-from fdn.messages.validators import judged
-from fdn.runner.surroundings import node_classes
+from fdn.messages.lossy_values import report_changes
+from fdn.messages.payload_samples import PayloadSamples
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
+from fdn.messages.type_descriptions import describe
+from fdn.messages.validators import decode_validated
+from fdn.runner.run_hooks import node_classes
 from fdn.scopes.context import Context
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import TaskContext
-from fdn.services.tasks.face.shapes import shape_of
+from fdn.services.tasks.face.value_shapes import shape_of
 from fdn.values import annotations
 from fdn.warnings.kinds import Warn
 
@@ -55,22 +55,24 @@ class TaskSignature:
         self._title = f"{noun} {name}"
         try:
             hints = annotations.hints_of(function, needs_return=True)
-            self._whole = annotations.signature(function)
+            self._full_signature = annotations.signature(function)
         except (TypeError, NameError, ValueError) as error:
             hint = "import the types that its annotations name"
             raise ConfigError(f"{self._title} cannot be read: {error}", hint=hint) from error
-        parameters = self._whole.parameters
+        parameters = self._full_signature.parameters
         self.supplied = {key: kind for key in parameters if (kind := _supplied_kind(hints.get(key))) is not None}
-        self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
+        self.stored = self._full_signature.replace(
+            parameters=[it for it in parameters.values() if it.name not in self.supplied]
+        )
         self._hints = hints
         kinds = {key: _with_default(hints.get(key, Any), it.default) for key, it in self.stored.parameters.items()}
         self._decoders = {key: self._decoder(key, kind) for key, kind in kinds.items()}
-        self._checking = {key: self._decoder(key, kind, checks=True) for key, kind in kinds.items()}
+        self._checking_decoders = {key: self._decoder(key, kind, checks=True) for key, kind in kinds.items()}
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
-        self._places = tuple(parameters) if is_positional else None
+        self._positional_names = tuple(parameters) if is_positional else None
         self.texts = tuple(key for key in self.stored.parameters if _is_text(hints.get(key)))
-        self.is_judged = any(getattr(it, "is_judged", False) for it in self._checking.values())
+        self.is_judged = any(getattr(it, "is_judged", False) for it in self._checking_decoders.values())
         self._descriptions: dict[str, Any] = {}
         self._samples = PayloadSamples()
         self._result = self._decoder("return", hints.get("return", Any))
@@ -114,7 +116,7 @@ class TaskSignature:
             BadRequest: The arguments do not fit.
         """
         if warn is not None and self.is_judged:
-            return judged(warn, self._title, functools.partial(self.read, packed, checks=checks))
+            return decode_validated(warn, self._title, functools.partial(self.read, packed, checks=checks))
         args, kwargs = split_arguments(packed)
         return self.decoded(self.bind(args, kwargs), checks=checks)
 
@@ -124,7 +126,7 @@ class TaskSignature:
         Raises:
             BadRequest: An argument does not fit.
         """
-        decoders = self._checking if checks else self._decoders
+        decoders = self._checking_decoders if checks else self._decoders
         for key, raw in values.items():
             decode = decoders[key].decode
             try:
@@ -134,8 +136,8 @@ class TaskSignature:
                     values[key] = {keyword: decode(each) for keyword, each in raw.items()}
                 else:
                     values[key] = decode(raw)
-            except MISFITS as error:
-                raise self._misfit(f"{key}: {error}") from None
+            except DECODE_ERRORS as error:
+                raise self._arguments_error(f"{key}: {error}") from None
         return values
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
@@ -149,13 +151,13 @@ class TaskSignature:
         try:
             return self.stored.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise self._misfit(str(error)) from None
+            raise self._arguments_error(str(error)) from None
 
     def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and keyword arguments for the values of the stored and the supplied parameters."""
-        if self._places is not None and len(values) == len(self._places):
-            return tuple([values[key] for key in self._places]), {}
-        bound = inspect.BoundArguments(self._whole, values)
+        if self._positional_names is not None and len(values) == len(self._positional_names):
+            return tuple([values[key] for key in self._positional_names]), {}
+        bound = inspect.BoundArguments(self._full_signature, values)
         return bound.args, bound.kwargs
 
     def read_result(self, packed: bytes) -> Any:
@@ -166,7 +168,7 @@ class TaskSignature:
         """
         try:
             return self._result.decode(packed)
-        except MISFITS as error:
+        except DECODE_ERRORS as error:
             hint = "correct the return annotation, or read the plain value with tasks.run(NAME, ID)"
             raise BadRequest(f"the result of {self._title} does not fit: {error}", hint=hint) from None
 
@@ -186,7 +188,7 @@ class TaskSignature:
 
     def sample_result(self, warn: Warn, result: Any) -> None:
         """Warn if encoding would change a result. Only a task's first results are checked."""
-        if not self._samples.settled and self._samples.takes(self._title, result):
+        if not self._samples.settled and self._samples.should_inspect(self._title, result):
             self.report_changes(warn, "return", result, is_reply=True)
 
     def _decoder(self, key: str, kind: Any, *, checks: bool = False) -> Any:
@@ -197,7 +199,7 @@ class TaskSignature:
         except TypeError as error:
             raise ConfigError(f"{self._title} cannot store its {key!r}: {error}", hint=HINT) from None
 
-    def _misfit(self, cause: str) -> BadRequest:
+    def _arguments_error(self, cause: str) -> BadRequest:
         return BadRequest(f"the arguments do not fit {self._title}: {cause}", hint=f"it takes {self.stored}")
 
 

@@ -7,17 +7,23 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from fdn.errors import BadRequest
-from fdn.messages.changes import has_timestamp, may_differ, report_changes
-from fdn.messages.completion import FILLED
-from fdn.messages.former_spellings import classes_in, filled_defaults
+from fdn.messages.legacy_encodings import classes_in, filled_defaults
+from fdn.messages.lossy_values import has_timestamp, may_differ, report_changes
+from fdn.messages.post_decode import FILLED
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warn_in_process
-from fdn.services.tasks.arguments import complete_times, unique_key
+from fdn.services.tasks.arguments import apply_declared_times, unique_key
 from fdn.services.tasks.equality import COMPARED_BYTES_MAX
-from fdn.services.tasks.face.definition import TaskDefinition, definition_of, note_if_date, read_span, valid_priority
+from fdn.services.tasks.face.definition import (
+    TaskDefinition,
+    definition_of,
+    parse_duration_option,
+    valid_priority,
+    warn_if_date,
+)
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.requests import FILLED_MAX, INLINE_BYTES_MAX, NewTask
-from fdn.services.tasks.values import pack_arguments
+from fdn.services.tasks.value_encoding import pack_arguments
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
 from fdn.values.unset_marks import SCALARS, without_marks
@@ -30,13 +36,13 @@ __all__ = ("StartTime", "new_task", "new_task_id", "read_call", "valid_arguments
 StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
 _OPTIONS: Final = ("id", "after", "at", "priority")
 # options of `submit` only if the function has no such parameter
-_SHAPES: Final = frozenset(("unique", "debounce", "expires"))
+_CONDITIONAL_OPTIONS: Final = frozenset(("unique", "debounce", "expires"))
 _PLAIN: Final = SCALARS | {dict, list, tuple}
 _ID_CHARACTERS_MAX: Final = 250
 _EPOCH_MIN: Final = 1e9
 _PAST_S: Final = 60.0  # a start time less far in the past causes no warning
-_NOTED_MAX: Final = 1000
-_noted: set[str] = set()  # the task names for which this process has warned of a start time in the past
+_WARNED_NAMES_MAX: Final = 1000
+_warned_names: set[str] = set()  # the task names for which this process has warned of a start time in the past
 _log = logging.getLogger("fdn.services.tasks.submission")
 
 
@@ -57,13 +63,17 @@ def read_call(
     name, definition = definition_of(task)
     chosen: dict[str, Any] = {key: options.pop(key) for key in _OPTIONS if key in options} if options else {}
     if options and definition is not None:
-        chosen |= {key: options.pop(key) for key in _SHAPES & options.keys() if not definition.signature.takes(key)}
+        chosen |= {
+            key: options.pop(key)
+            for key in _CONDITIONAL_OPTIONS & options.keys()
+            if not definition.signature.takes(key)
+        }
     has_kwargs = "kwargs" in options
     kwargs = {**options.pop("kwargs", {}), **options}
     if definition is not None and chosen:
         parameters = definition.signature.stored.parameters.values()
-        for place, it in enumerate(parameters):
-            is_given = it.name in kwargs or (place < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
+        for position, it in enumerate(parameters):
+            is_given = it.name in kwargs or (position < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
             if it.kind is it.VAR_KEYWORD and not has_kwargs:
                 warn(KEYWORD_WITHHELD, f"task {name}", f"submit keeps {'=, '.join(chosen)}= from **{it.name}")
             if it.name in chosen and not is_given:
@@ -112,9 +122,9 @@ def new_task(
         task.trace = scope.trace_id + scope.span_id
         task.headers = dict(scope.headers) if scope.headers else None
     if unique is not False or debounce is not None or expires is not None:
-        _shape(task, unique, debounce, expires)
-    if definition is not None and (definition.limits.shapes_submissions or task.needs_upgrade):
-        _complete(task, definition)
+        _set_merge_and_expiry(task, unique, debounce, expires)
+    if definition is not None and (definition.limits.has_unique_or_expiry or task.needs_upgrade):
+        _apply_declared_options(task, definition)
     if FILLED and len(task.packed) <= INLINE_BYTES_MAX:
         task.filled = filled_defaults(classes_in((args, kwargs)))[:FILLED_MAX]
     if after is not None and at is not None:
@@ -122,7 +132,7 @@ def new_task(
     if after is not None:
         refuse_months("after", after)
         task.after_s = max(0.0, to_seconds("after", after, longest=None))
-        note_if_date("after", task.after_s)
+        warn_if_date("after", task.after_s)
         if task.after_s >= _EPOCH_MIN:
             raise BadRequest(f"after={after!r} is more than 30 years", hint="pass a point in time as at=")
     if at is not None:
@@ -186,7 +196,7 @@ def _check(
 
 
 def _may_have_key(definition: TaskDefinition | None) -> bool:
-    return definition is None or bool(definition.limits.shapes_submissions)
+    return definition is None or bool(definition.limits.has_unique_or_expiry)
 
 
 def _drop_marks(task: NewTask, name: str, warn: Warn) -> None:
@@ -200,27 +210,27 @@ def _drop_marks(task: NewTask, name: str, warn: Warn) -> None:
         task.packed = unmarked
 
 
-def _shape(
+def _set_merge_and_expiry(
     task: NewTask, unique: object, debounce: Duration | None, expires: Duration | datetime.datetime | None
 ) -> None:
     task.unique = unique if isinstance(unique, bool) else False if unique is None else valid_task_id(unique)
     if debounce is not None:
-        task.debounce_s = read_span("debounce", debounce, 0.0)
+        task.debounce_s = parse_duration_option("debounce", debounce, 0.0)
     if isinstance(expires, datetime.datetime):
         task.expires_at = min(max(1.0, expires.timestamp()), 1e10)
     elif expires is not None:
-        task.expires_s = read_span("expires", expires, 0.001)
+        task.expires_s = parse_duration_option("expires", expires, 0.001)
         if task.expires_s >= _EPOCH_MIN:
             raise BadRequest(f"expires={expires!r} is more than 30 years", hint="pass a point in time as a datetime")
 
 
-def _complete(task: NewTask, definition: TaskDefinition) -> None:
+def _apply_declared_options(task: NewTask, definition: TaskDefinition) -> None:
     """Apply the function's declared times and unique key, because the leader may not know the options yet.
 
     A stub does not know the declared key, so it leaves the key of a debounced submission to the leader.
     """
     policy = definition.policy()
-    complete_times(task, policy)
+    apply_declared_times(task, policy)
     is_keyed = policy.unique is not None or (task.debounce_s is not None and bool(definition.app or policy.queue_of))
     if task.unique is True:
         task.unique = unique_key(task, task.packed, policy, ())
@@ -229,11 +239,11 @@ def _complete(task: NewTask, definition: TaskDefinition) -> None:
 
 
 def _read_start(name: str, at: StartTime, now: float) -> float:
-    from fdn.values.moments import read_start
+    from fdn.values.time_parsing import read_start
 
-    if (start := read_start("at", at, now)) < now - _PAST_S and name not in _noted:
-        if len(_noted) < _NOTED_MAX:
-            _noted.add(name)
+    if (start := read_start("at", at, now)) < now - _PAST_S and name not in _warned_names:
+        if len(_warned_names) < _WARNED_NAMES_MAX:
+            _warned_names.add(name)
         local = datetime.datetime.fromtimestamp(start).astimezone().isoformat(" ", "seconds")
         _log.warning("note: the start of task %s, %s, lies in the past, so the task starts at once", name, local)
     return start

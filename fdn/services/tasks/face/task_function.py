@@ -15,7 +15,7 @@ from fdn.parts import resolve
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
-    from fdn.services.tasks.face import delaying
+    from fdn.services.tasks.face import celery_api
     from fdn.services.tasks.face.call_types import TakesSupplied
 
 __all__ = ("ApplyOptions", "TaskFunction", "add_delay", "declaring_apps")
@@ -44,15 +44,15 @@ class _Delay(Protocol):
     @overload
     def __get__(
         self, task: "TakesSupplied[Coroutine[Any, Any, _R]]", kind: object, /
-    ) -> "Callable[..., delaying.AsyncResult[_R]]": ...
+    ) -> "Callable[..., celery_api.AsyncResult[_R]]": ...
     @overload
-    def __get__(self, task: "TakesSupplied[_R]", kind: object, /) -> "Callable[..., delaying.AsyncResult[_R]]": ...
+    def __get__(self, task: "TakesSupplied[_R]", kind: object, /) -> "Callable[..., celery_api.AsyncResult[_R]]": ...
     @overload
     def __get__(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], kind: object, /
-    ) -> "Callable[_P, delaying.AsyncResult[_R]]": ...
+    ) -> "Callable[_P, celery_api.AsyncResult[_R]]": ...
     @overload
-    def __get__(self, task: Callable[_P, _R], kind: object, /) -> "Callable[_P, delaying.AsyncResult[_R]]": ...
+    def __get__(self, task: Callable[_P, _R], kind: object, /) -> "Callable[_P, celery_api.AsyncResult[_R]]": ...
 
 
 class TaskFunction(Protocol[_F_co]):
@@ -75,23 +75,23 @@ class TaskFunction(Protocol[_F_co]):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[ApplyOptions],
-    ) -> "delaying.AsyncResult[_R]": ...
+    ) -> "celery_api.AsyncResult[_R]": ...
     @overload
     def apply_async(
         self: "TaskFunction[Callable[..., _R]]",
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[ApplyOptions],
-    ) -> "delaying.AsyncResult[_R]": ...
+    ) -> "celery_api.AsyncResult[_R]": ...
 
     @overload
     def AsyncResult(
         self: "TaskFunction[Callable[..., Coroutine[Any, Any, _R]]]", task_id: str | int | uuid.UUID
-    ) -> "delaying.AsyncResult[_R]": ...
+    ) -> "celery_api.AsyncResult[_R]": ...
     @overload
     def AsyncResult(
         self: "TaskFunction[Callable[..., _R]]", task_id: str | int | uuid.UUID
-    ) -> "delaying.AsyncResult[_R]": ...
+    ) -> "celery_api.AsyncResult[_R]": ...
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None: ...
 
@@ -113,12 +113,12 @@ class _TaskMethods:
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         """Submit the task with `countdown`, `eta`, `expires`, `priority` or `task_id`, and return its handle."""
-        submit = resolve("fdn.services.tasks.face.delaying:apply_async")
+        submit = resolve("fdn.services.tasks.face.celery_api:apply_async")
         return submit(self._function, self._name, args or (), kwargs or {}, options)
 
     def AsyncResult(self, task_id: str | int | uuid.UUID) -> Any:  # noqa: N802
         """Return the handle of a stored task of this function."""
-        return resolve("fdn.services.tasks.face.delaying:handle_of")(self._function, self._name, task_id)
+        return resolve("fdn.services.tasks.face.celery_api:handle_of")(self._function, self._name, task_id)
 
 
 def add_delay(function: Callable[..., Any], name: str) -> None:

@@ -10,19 +10,15 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, DeadlineExceeded, Denied, NotFound, from_wire
-from fdn.handle import Handle
-from fdn.messages.changes import report_changes
-from fdn.port import Port
-from fdn.runner.lending import with_lent_slot
+from fdn.messages.lossy_values import report_changes
+from fdn.runner.slot_lending import with_lent_slot
 from fdn.services.tasks.face.definition import definition_of
-from fdn.services.tasks.face.sending import TaskSender
 from fdn.services.tasks.face.submission import new_task, new_task_id, valid_task_id
+from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.messages import StepPage
-from fdn.services.tasks.objections import reused_id
-from fdn.services.tasks.records import UPDATE, FlowExport
+from fdn.services.tasks.records import UPDATE, WorkflowExport
 from fdn.services.tasks.requests import (
     CancelTasks,
-    FlowAnswer,
     GetTask,
     ListSteps,
     NewTask,
@@ -36,8 +32,12 @@ from fdn.services.tasks.requests import (
     TaskInfo,
     TaskState,
     UpdateWorkflow,
+    WorkflowReply,
 )
-from fdn.services.tasks.values import pack_value
+from fdn.services.tasks.value_encoding import pack_value
+from fdn.services.tasks.warning_rejections import reused_id
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.work import SIGNAL_ID_REUSED
 
@@ -48,7 +48,7 @@ __all__ = ("TaskRun",)
 
 _R = TypeVar("_R")
 _T = TypeVar("_T")
-_ANSWER_S_MAX: Final = 20.0  # the longest wait of one long poll for an update or a query
+_POLL_S_MAX: Final = 20.0  # the longest wait of one long poll for an update or a query
 
 
 class TaskRun(Handle, Generic[_R]):
@@ -123,18 +123,20 @@ class TaskRun(Handle, Generic[_R]):
         Raises:
             NotFound: No such task is stored.
         """
-        return await self._sender.ask(GetTask(self.id, self.name))
+        return await self._sender.send_request(GetTask(self.id, self.name))
 
     async def cancel(self) -> bool:
         """Cancel the task, and stop its run. Return False if the task had ended."""
-        return await self._steer(CancelTasks)
+        return await self._change(CancelTasks)
 
     async def retry(self, *, step: str = "") -> bool:
         """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state.
 
         A workflow repeats its failed step and its undone steps. With `step`, it repeats that step and later ones.
         """
-        return await (self._sender.ask(ResumeWorkflow(self.name, self.id, step)) if step else self._steer(RetryTasks))
+        return await (
+            self._sender.send_request(ResumeWorkflow(self.name, self.id, step)) if step else self._change(RetryTasks)
+        )
 
     async def resume(self, *, force: bool = False, keep: bool = False, undo: bool = False) -> bool:
         """Replay a parked workflow, as `retry` does.
@@ -146,7 +148,7 @@ class TaskRun(Handle, Generic[_R]):
         """
         if force + keep + undo > 1:
             raise BadRequest("force=, keep= and undo= exclude each other", hint="pass one of them")
-        return await self._sender.ask(ResumeWorkflow(self.name, self.id, force=force, keep=keep, undo=undo))
+        return await self._sender.send_request(ResumeWorkflow(self.name, self.id, force=force, keep=keep, undo=undo))
 
     async def signal(
         self,
@@ -169,7 +171,9 @@ class TaskRun(Handle, Generic[_R]):
         """
         signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
         report_changes(self._port.warnings.warn, f"signal {name} of workflow {self.name}", value, None)
-        await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start), reopen))
+        await self._sender.send_request(
+            SignalWorkflow(self.name, self.id, name, signal_id, packed, self._start(start), reopen)
+        )
 
     @overload
     async def update(
@@ -223,7 +227,7 @@ class TaskRun(Handle, Generic[_R]):
         report_changes(self._port.warnings.warn, f"update {name} of workflow {self.name}", value, None)
         request = UpdateWorkflow(self.name, self.id, name, update_id, packed, self._start(start))
         hint = f"the update stays stored; repeat it with id={update_id!r} to get its answer"
-        return await with_lent_slot(self._answer(request, f"the update {name}", returns, timeout, hint))
+        return await with_lent_slot(self._await_reply(request, f"the update {name}", returns, timeout, hint))
 
     @overload
     async def query(self, name: str, *, returns: "TypeForm[_T]", timeout: Duration | None = None) -> _T: ...
@@ -242,7 +246,7 @@ class TaskRun(Handle, Generic[_R]):
             DeadlineExceeded: The workflow has not exposed the name within `timeout`.
         """
         request, hint = QueryWorkflow(self.name, self.id, name), f"`fdn task show {self.id}` shows its state"
-        return await with_lent_slot(self._answer(request, f"the query {name}", returns, timeout, hint))
+        return await with_lent_slot(self._await_reply(request, f"the query {name}", returns, timeout, hint))
 
     async def export(self) -> bytes:
         """Return the workflow's arguments and history, which `fdn.testing.replay` plays through other code.
@@ -254,16 +258,16 @@ class TaskRun(Handle, Generic[_R]):
         pages = list[StepPage]()
         while not pages or not pages[-1].is_last:
             request = ReadHistory(self.name, self.id, pages[-1].steps[-1].key if pages else "")
-            pages.append(msgspec.msgpack.decode(await self._sender.ask(request), type=StepPage))
+            pages.append(msgspec.msgpack.decode(await self._sender.send_request(request), type=StepPage))
         if not (first := pages[0]).packed:
             raise Conflict(f"the leader of {self.name} exports no history", hint="upgrade all nodes to version 0.3.0")
         packed = first.packed if first.file is None else await self._sender.download(self.name, first.file)
         steps = [step for page in pages for step in page.steps]
-        return msgspec.msgpack.encode(FlowExport(self.name, self.id, packed, first.head, steps))
+        return msgspec.msgpack.encode(WorkflowExport(self.name, self.id, packed, first.head, steps))
 
     async def steps(self) -> list[StepInfo]:
         """Return the history of a workflow, ordered by start time."""
-        return await self._sender.ask(ListSteps(self.name, self.id))
+        return await self._sender.send_request(ListSteps(self.name, self.id))
 
     def _start(self, args: Sequence[Any] | None) -> NewTask | None:
         if args is not None and not isinstance(args, tuple | list):
@@ -273,35 +277,37 @@ class TaskRun(Handle, Generic[_R]):
         warn = self._port.warnings.warn_or_refuse
         return new_task(self.name, self._definition, args, {}, self._port.wall, True, warn, id=self.id)
 
-    async def _answer(
+    async def _await_reply(
         self, request: QueryWorkflow | UpdateWorkflow, what: str, returns: Any, timeout: Duration | None, hint: str
     ) -> Any:
         """Long-poll for a workflow's reply to an update or a query, and decode it as `returns`."""
-        from fdn.messages.payloads import MISFITS, decoder_of
+        from fdn.messages.payloads import DECODE_ERRORS, decoder_of
 
         timeout_s = self._port.timeout_s if timeout is None else to_seconds("timeout", timeout, required=True)
 
-        def ask(wait_s: float) -> Awaitable[FlowAnswer]:
+        def poll_once(wait_s: float) -> Awaitable[WorkflowReply]:
             request.wait_s = wait_s
-            return self._sender.ask(request, wait_s + self._port.timeout_s)
+            return self._sender.send_request(request, wait_s + self._port.timeout_s)
 
-        answer = await self._port.poll(ask, lambda it: it.packed, timeout_s=timeout_s, wait_s=_ANSWER_S_MAX, outage_s=0)
-        if not answer.packed:
+        reply = await self._port.poll(
+            poll_once, lambda it: it.packed, timeout_s=timeout_s, wait_s=_POLL_S_MAX, outage_s=0
+        )
+        if not reply.packed:
             text = f"workflow {self.name} {self.id} has not answered {what} within {timeout_s:g} s"
             raise DeadlineExceeded(text, hint=hint)
-        if answer.is_of_other_update and isinstance(request, UpdateWorkflow) and not request.accepts:
+        if reply.is_of_other_update and isinstance(request, UpdateWorkflow) and not request.accepts:
             # A leader of version 0.3.0 does not reject a reused id, so warn here.
             self._port.warnings.warn(SIGNAL_ID_REUSED, *reused_id(self.name, UPDATE + request.update))
-        if answer.state == "failed":
-            raise from_wire(_plain(answer.packed))
+        if reply.state == "failed":
+            raise from_wire(_plain(reply.packed))
         try:
-            return _plain(answer.packed) if returns is Any else decoder_of(returns).decode(answer.packed)
-        except MISFITS as error:
+            return _plain(reply.packed) if returns is Any else decoder_of(returns).decode(reply.packed)
+        except DECODE_ERRORS as error:
             raise BadRequest(f"the answer to {what} does not fit returns=: {error}") from None
 
-    async def _steer(self, kind: type[CancelTasks | RetryTasks]) -> bool:
+    async def _change(self, kind: type[CancelTasks | RetryTasks]) -> bool:
         """Cancel or retry the task, and return whether it has changed. Raise `NotFound` for an unknown task."""
-        if await self._sender.ask(kind(self.name, [self.id])):
+        if await self._sender.send_request(kind(self.name, [self.id])):
             return True
         with contextlib.suppress(Denied):  # a caller that may cancel or retry need not have the permission to read
             await self.info()

@@ -4,7 +4,7 @@ A node reports to the leader of each task name what its runs wait for. It then f
 leader, as in the edge chasing of Chandy, Misra and Haas (1983). If no path reaches work that can make progress, the run
 is deadlocked. A deadlock is only reported as a problem, not resolved.
 
-`WaitWatch` runs on the worker node, and `trace_waits` on each leader.
+`DeadlockDetector` runs on the worker node, and `trace_waits` on each leader.
 """
 
 import asyncio
@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from fdn.errors import Error
-from fdn.runner.lending import AwaitedTask
-from fdn.services.tasks.messages import NoteWaits, ToTaskLeader, TraceWaits
+from fdn.runner.slot_lending import AwaitedTask
+from fdn.services.tasks.messages import ReportWaits, ToTaskLeader, TraceWaits
 
 if TYPE_CHECKING:
-    from fdn.services.tasks.decisions.queue import TaskQueue
     from fdn.services.tasks.decisions.shared_limits import SharedLimits
+    from fdn.services.tasks.decisions.task_queue import TaskQueue
 
-__all__ = ("WaitWatch", "trace_waits")
+__all__ = ("DeadlockDetector", "trace_waits")
 
-_LOOK_S: Final = 5.0
-_ASK_S: Final = 10.0
+_CHECK_INTERVAL_S: Final = 5.0
+_REQUEST_TIMEOUT_S: Final = 10.0
 _CHASES_MAX: Final = 4  # runs whose waits one check follows
 _EDGES_MAX: Final = 20_000  # vertices that one search visits before it gives up
 _HOLDERS: Final = ""  # a pseudo task id: all runs of the name
@@ -50,29 +50,29 @@ def trace_waits(message: TraceWaits, queue: "TaskQueue | None", limits: "SharedL
 
 def _edges(queue: "TaskQueue", task_id: str) -> list[AwaitedTask]:
     """Return a task's edges in the wait-for graph. A task without edges counts as able to make progress."""
-    ledger, policy, name = queue.ledger, queue.policy, queue.ledger.name
+    store, policy, name = queue.store, queue.policy, queue.store.name
     if task_id == _HOLDERS:
-        return [(name, it.id) for it in ledger.held.values()]
-    if (record := ledger.get(task_id)) is None:
+        return [(name, it.id) for it in store.held.values()]
+    if (record := store.get(task_id)) is None:
         return []
     if record.state == "running":
         return queue.waits.get(record.holder, {}).get(record.stamp, [])
     if record.unique and (first := queue.unique.first(record.unique)) not in ("", task_id):
         return [(name, first)] if record.state == "scheduled" else []
-    if record.state != "waiting" or ledger.row.paused_at:
+    if record.state != "waiting" or store.row.paused_at:
         return []
     if record.is_blocked and queue.granter.keys.is_full(record.key):
-        return [(name, it.id) for it in ledger.held.values() if it.key == record.key]
+        return [(name, it.id) for it in store.held.values() if it.key == record.key]
     if queue.granter.is_full():
         return [(name, _HOLDERS)]
     return [(policy.shared, _SHARERS)] if policy.shared else []
 
 
-class WaitWatch:
+class DeadlockDetector:
     """Detects deadlocks among the runs of one name on one node, while some of them wait for tasks.
 
     Args:
-        ask: Sends a message to the leader of its name, with a timeout in seconds.
+        send_request: Sends a message to the leader of its name, with a timeout in seconds.
         waits: Returns the id and the awaited tasks of each run that waits, by token.
 
     Attributes:
@@ -83,11 +83,11 @@ class WaitWatch:
     def __init__(
         self,
         name: str,
-        ask: Callable[[ToTaskLeader, float], Awaitable[bytes]],
+        send_request: Callable[[ToTaskLeader, float], Awaitable[bytes]],
         waits: Callable[[], Mapping[int, tuple[str, list[AwaitedTask]]]],
     ) -> None:
         self.name = name
-        self._ask = ask
+        self._send_request = send_request
         self._waits = waits
         self._chased: set[int] = set()
         self._suspect = 0  # the token of the run that the last check has found deadlocked
@@ -95,20 +95,22 @@ class WaitWatch:
 
     async def watch(self) -> None:
         """Report and check the waits at intervals, and return when there are none."""
-        is_noted = False
+        is_reported = False
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_CHECK_INTERVAL_S)
             waits = self._waits()
             with contextlib.suppress(Error):  # no leader replies, or its version is 0.2.0
-                if waits or is_noted:
-                    is_noted = True
-                    await self._ask(NoteWaits(self.name, {token: it[1] for token, it in waits.items()}), _ASK_S)
-                await self._look(waits)
+                if waits or is_reported:
+                    is_reported = True
+                    await self._send_request(
+                        ReportWaits(self.name, {token: it[1] for token, it in waits.items()}), _REQUEST_TIMEOUT_S
+                    )
+                await self._check(waits)
             if not self._waits():
                 self.deadlocked = None
                 return
 
-    async def _look(self, waits: Mapping[int, tuple[str, list[AwaitedTask]]]) -> None:
+    async def _check(self, waits: Mapping[int, tuple[str, list[AwaitedTask]]]) -> None:
         """Search from the suspected run, and from a few other runs in rotation.
 
         The leaders' replies are not a consistent snapshot, so two consecutive checks must agree on a deadlock.
@@ -119,7 +121,7 @@ class WaitWatch:
         for token in tokens[:_CHASES_MAX]:
             self._chased.add(token)
             task_id, awaited = waits[token]
-            if await self._is_closed(awaited):
+            if await self._is_deadlocked(awaited):
                 self.deadlocked = (task_id, awaited[0]) if token == self._suspect else None
                 self._suspect = token
                 return
@@ -127,7 +129,7 @@ class WaitWatch:
         self._suspect = 0
         self.deadlocked = None
 
-    async def _is_closed(self, start: Iterable[AwaitedTask]) -> bool:
+    async def _is_deadlocked(self, start: Iterable[AwaitedTask]) -> bool:
         """Return whether no path from these tasks reaches work that can make progress."""
         seen, edges = set(start), set(start)
         while edges and len(seen) < _EDGES_MAX:
@@ -136,7 +138,7 @@ class WaitWatch:
                 by_name[name].append(task_id)
             edges = set()
             for name, ids in by_name.items():
-                if (found := _decode(await self._ask(TraceWaits(name, ids), _ASK_S))) is None:
+                if (found := _decode(await self._send_request(TraceWaits(name, ids), _REQUEST_TIMEOUT_S))) is None:
                     return False
                 edges.update(set(found) - seen)
             seen |= edges

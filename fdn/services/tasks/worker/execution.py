@@ -10,8 +10,8 @@ from typing import Any
 
 from fdn.errors import DeadlineExceeded
 from fdn.messages.payloads import is_async_handler
-from fdn.runner.limits import RunLimits
-from fdn.runner.slots import Holding
+from fdn.runner.run_limits import RunLimits
+from fdn.runner.slots import HeldSlots
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.settings import TaskSettings
 from fdn.values.units import format_duration
@@ -40,13 +40,18 @@ def function_of(definition: TaskDefinition) -> Callable[..., Any]:
     return with_soft_timeout(definition.function, definition.soft_timeout_s)
 
 
-def limits_of(kind: str, definition: TaskDefinition, holding: Holding, flag: Callable[[], None]) -> RunLimits:
-    """Return the timeout and the slots of one run. `flag` is called at the timeout, to notify the function."""
+def limits_of(
+    kind: str, definition: TaskDefinition, holding: HeldSlots, flag_cancelled: Callable[[], None]
+) -> RunLimits:
+    """Return the timeout and the slots of one run.
+
+    `flag_cancelled` is called at the timeout, to notify the function.
+    """
     if definition.pool.timeout is None:
         return RunLimits(holding=holding)
 
     def on_timeout() -> DeadlineExceeded:
-        flag()
+        flag_cancelled()
         limit = format_duration(definition.pool.timeout or 0)
         return DeadlineExceeded(f"{kind} {definition.name} has passed its timeout of {limit}", hint="raise timeout=")
 

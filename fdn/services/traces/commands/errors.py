@@ -4,9 +4,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.cluster_queries import echo, format_clock, note_missing, request_cluster_typed
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_members, clock, echo, note_missing
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
 from fdn.errors import NotFound
@@ -24,13 +24,13 @@ _COLUMNS: Final = (
     Column("place"),
     Column("target"),
     Column("nodes"),
-    Column("first_at", "FIRST", show=clock),
-    Column("last_at", "LAST", show=clock),
+    Column("first_at", "FIRST", show=format_clock),
+    Column("last_at", "LAST", show=format_clock),
     Column("trace_id", "TRACE"),
     Column("message", "LAST MESSAGE"),
     Column("code", wide=True),
     Column("digest", wide=True),
-    Column("deployment", wide=True, show=lambda deployment: _deployed(deployment)),
+    Column("deployment", wide=True, show=lambda deployment: _describe_deployment(deployment)),
 )
 
 
@@ -47,21 +47,21 @@ def command(invocation: Invocation, /, target: str, limit: int, source: bool) ->
     The most recent group comes first. TARGET selects a service or method. `fdn trace show` opens a group's trace.
     """
     with connected(invocation) as client:
-        answer = ask_members(client, ListErrors(target=target, limit=limit))
-        for group in answer["groups"] if source else ():
+        reply = request_cluster_typed(client, ListErrors(target=target, limit=limit))
+        for group in reply["groups"] if source else ():
             group["source"] = _source(client, group)
-    note_missing(answer)
-    if len(answer["groups"]) == limit:
+    note_missing(reply)
+    if len(reply["groups"]) == limit:
         note(f"note: the first {limit} groups are shown; --limit shows more")
-    for group in answer["groups"]:
+    for group in reply["groups"]:
         group["place"] = f"{group['file'].rpartition('/')[2]}:{group['line']}" if group["file"] else None
-    if not source or invocation.is_json or not answer["groups"]:
-        invocation.emit(answer["groups"], *_COLUMNS)
+    if not source or invocation.is_json or not reply["groups"]:
+        invocation.emit(reply["groups"], *_COLUMNS)
         return
-    for group in answer["groups"]:
+    for group in reply["groups"]:
         where = f"{group['target']} on {', '.join(group['nodes'])}"
         echo(f"{group['type']}: {group['message']} (count {group['count']}, {where})")
-        echo(f"  deployment {_deployed(group.get('deployment'))}")
+        echo(f"  deployment {_describe_deployment(group.get('deployment'))}")
         if group["file"]:
             echo(f"  {group.get('module') or group['file']}:{group['line']} {group.get('digest', '')}".rstrip())
         for number, line in group["source"]:
@@ -76,16 +76,18 @@ def _source(client: "Client", group: dict[str, Any]) -> list[tuple[int, str]]:
     if not group.get("digest"):
         return alone
     try:
-        found = ask(client, GetSource(group["module"], group["digest"], wait_s=min(client.timeout / 4, 600.0))).rows
+        found = send_request(
+            client, GetSource(group["module"], group["digest"], wait_s=min(client.timeout / 4, 600.0))
+        ).rows
     except NotFound:  # the node has stopped since
         return alone
     lines = enumerate(found[0].text.split("\n"), 1) if found and found[0].is_exact else ()
     return [each for each in lines if abs(each[0] - group["line"]) <= _LINES_AROUND] or alone
 
 
-def _deployed(deployment: dict[str, Any] | None) -> str:
+def _describe_deployment(deployment: dict[str, Any] | None) -> str:
     """Describe a deployment in one line."""
     if deployment is None:
         return "unknown"
     replaced = f", replacing {deployment['replaced']}" if deployment["replaced"] else ""
-    return f"{deployment['code']} at {clock(deployment['at'])} on {deployment['node']}{replaced}".lstrip()
+    return f"{deployment['code']} at {format_clock(deployment['at'])} on {deployment['node']}{replaced}".lstrip()

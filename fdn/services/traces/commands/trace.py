@@ -7,9 +7,16 @@ from typing import Any, Final, Literal
 
 import click
 
+from fdn.cli.cluster_queries import (
+    echo,
+    format_clock,
+    format_milliseconds,
+    note_missing,
+    print_frames,
+    request_cluster_typed,
+)
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_members, clock, echo, milliseconds, note_missing, print_frames
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.errors import NotFound
@@ -17,11 +24,11 @@ from fdn.services.traces.requests import GetTrace, ListTraces
 
 __all__ = ("command",)
 
-_BAR: Final = 24  # the width of the timeline, in characters
+_TIMELINE_WIDTH: Final = 24  # the width of the timeline, in characters
 _LIST: Final = (
     Column("trace_id", "TRACE"),
-    Column("at", show=clock),
-    Column("duration_ms", "TOOK", show=milliseconds),
+    Column("at", show=format_clock),
+    Column("duration_ms", "TOOK", show=format_milliseconds),
     Column("target"),
     Column("causes", "CAUSE"),
     Column("nodes"),
@@ -31,8 +38,8 @@ _WATERFALL: Final = (
     Column("span"),
     Column("node"),
     Column("timeline"),
-    Column("duration_ms", "TOOK", show=milliseconds),
-    *(Column(f"{it}_ms", it.upper(), show=milliseconds) for it in ("transit", "queued", "waiting", "working")),
+    Column("duration_ms", "TOOK", show=format_milliseconds),
+    *(Column(f"{it}_ms", it.upper(), show=format_milliseconds) for it in ("transit", "queued", "waiting", "working")),
     Column("outcome"),
     Column("span_id", wide=True),
     Column("caller", wide=True),
@@ -47,6 +54,7 @@ def command() -> None:
 
 def _add_list(name: str, only: Literal["", "slow", "errors"], line: str) -> None:
     """Add a subcommand that lists kept traces, with `line` as its summary."""
+
     @examples(f"fdn trace {name}", f"fdn trace {name} orders --limit 5 --json")
     @command.command(name, help=f"{line}\n\nTARGET selects the traces that pass through a service or method.")
     @cluster_options
@@ -55,13 +63,13 @@ def _add_list(name: str, only: Literal["", "slow", "errors"], line: str) -> None
     @click.pass_obj
     def listing(invocation: Invocation, /, target: str, limit: int) -> None:
         with connected(invocation) as client:
-            answer = ask_members(client, ListTraces(only=only, target=target, limit=limit))
-        note_missing(answer)
-        if answer["skipped"]:
-            note(f"note: {answer['skipped']} symptoms were above the quota (traces.kept_per_method)")
-        if len(answer["traces"]) == limit:
+            reply = request_cluster_typed(client, ListTraces(only=only, target=target, limit=limit))
+        note_missing(reply)
+        if reply["skipped"]:
+            note(f"note: {reply['skipped']} symptoms were above the quota (traces.kept_per_method)")
+        if len(reply["traces"]) == limit:
             note(f"note: the first {limit} traces are shown; --limit shows more")
-        invocation.emit(answer["traces"], *_LIST)
+        invocation.emit(reply["traces"], *_LIST)
 
 
 _add_list("ls", "", "List all kept traces, the newest first.")
@@ -82,7 +90,7 @@ def show(invocation: Invocation, /, trace_id: str, also: tuple[str, ...]) -> Non
     with #. QUEUED is time in the mailbox, WAITING is time in further calls, and WORKING is the handler's own time.
     """
     with connected(invocation) as client:
-        trace = ask_members(client, GetTrace(trace_id=trace_id, records=bool(also)))
+        trace = request_cluster_typed(client, GetTrace(trace_id=trace_id, records=bool(also)))
     note_missing(trace)
     if also:
         _add_clusters(invocation, trace, also)
@@ -92,12 +100,12 @@ def show(invocation: Invocation, /, trace_id: str, also: tuple[str, ...]) -> Non
         invocation.emit(trace)
         return
     total_ms = trace["duration_ms"] or 1.0
-    echo(f"trace {trace['trace_id']} at {clock(trace['at'])}: {milliseconds(trace['duration_ms'])}", "")
+    echo(f"trace {trace['trace_id']} at {format_clock(trace['at'])}: {format_milliseconds(trace['duration_ms'])}", "")
     invocation.emit([_waterfall_row(span, total_ms) for span in trace["spans"]], *_WATERFALL)
     echo("", "critical path, the largest share first:")
     for hop in trace["critical_path"][:10]:
         own_ms = hop["critical_ms"]
-        echo(f"  {own_ms / total_ms:4.0%}  {milliseconds(own_ms):>9}  {hop['target']} on {hop['node']}")
+        echo(f"  {own_ms / total_ms:4.0%}  {format_milliseconds(own_ms):>9}  {hop['target']} on {hop['node']}")
     for failure in trace["failures"]:
         echo("", f"{failure['target']} on {failure['node']}: {failure['type']}: {failure['message']}")
         print_frames([failure] if failure["file"] else [])
@@ -112,19 +120,21 @@ def export(invocation: Invocation, /, trace_ids: tuple[str, ...]) -> None:
     """Print traces as OTLP/JSON. Without an ID, print the newest 100 kept traces."""
     from fdn.services.traces.otlp import to_otlp
 
-    told: set[str] = set()
+    reported: set[str] = set()
     with connected(invocation) as client:
-        traces = [ask_members(client, GetTrace(trace_id=each)) for each in trace_ids]
+        traces = [request_cluster_typed(client, GetTrace(trace_id=each)) for each in trace_ids]
         if not trace_ids:
-            kept = ask_members(client, ListTraces(limit=100))
-            note_missing(kept, told)
+            kept = request_cluster_typed(client, ListTraces(limit=100))
+            note_missing(kept, reported)
             if len(kept["traces"]) == 100:
                 note("note: the newest 100 traces are exported; name further traces by their ids")
             for row in kept["traces"]:
                 with contextlib.suppress(NotFound):  # a newer trace has replaced it
-                    traces.append(ask_members(client, GetTrace(trace_id=row["trace_id"], nodes=kept["answered"])))
+                    traces.append(
+                        request_cluster_typed(client, GetTrace(trace_id=row["trace_id"], nodes=kept["answered"]))
+                    )
     for trace in traces:
-        note_missing(trace, told)
+        note_missing(trace, reported)
     Printer(invocation.output if invocation.is_json else Output.JSON).emit(to_otlp(traces))
 
 
@@ -139,7 +149,7 @@ def _add_clusters(invocation: Invocation, trace: dict[str, Any], contexts: tuple
     for context in contexts:
         with connected(dataclasses.replace(invocation, context=context, join=(), env=env)) as client:
             try:
-                other = ask_members(client, GetTrace(trace_id=trace["trace_id"], records=True))
+                other = request_cluster_typed(client, GetTrace(trace_id=trace["trace_id"], records=True))
             except NotFound:
                 note(f"note: {context} has no span of this trace")
                 continue
@@ -155,12 +165,12 @@ def _add_clusters(invocation: Invocation, trace: dict[str, Any], contexts: tuple
 
 
 def _waterfall_row(span: Mapping[str, Any], total_ms: float) -> dict[str, Any]:
-    start = min(_BAR - 1, int(span["start_ms"] / total_ms * _BAR))
-    bar = ("#" if span["critical_ms"] else "-") * max(1, round(span["duration_ms"] / total_ms * _BAR))
+    start = min(_TIMELINE_WIDTH - 1, int(span["start_ms"] / total_ms * _TIMELINE_WIDTH))
+    bar = ("#" if span["critical_ms"] else "-") * max(1, round(span["duration_ms"] / total_ms * _TIMELINE_WIDTH))
     kind = "" if span["kind"] == "call" else f" ({span['kind']})"
     return {
         **span,
         "span": "  " * min(span["depth"], 20) + span["target"] + kind,
-        "timeline": f"|{' ' * start + bar:<{_BAR}.{_BAR}}|",
+        "timeline": f"|{' ' * start + bar:<{_TIMELINE_WIDTH}.{_TIMELINE_WIDTH}}|",
         "outcome": (span["error"]["type"] if span["error"] else "ok") + ("" if span["recorded"] else " (caller only)"),
     }

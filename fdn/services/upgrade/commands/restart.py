@@ -8,9 +8,9 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from fdn.cli.completing import complete_members
+from fdn.cli.completers import complete_members
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected, find_member, member_client, members_of
+from fdn.cli.connection import connected, find_member, member_client, members_of, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options, operator_name
 from fdn.cli.output import note
@@ -20,7 +20,7 @@ from fdn.services.upgrade.requests import CheckRestart, RestartNode
 __all__ = ("command",)
 
 _POLL_S: Final = 0.2
-_RETURN_S: Final = 120.0
+_RETURN_TIMEOUT_S: Final = 120.0
 
 
 @examples("fdn restart n2", "fdn restart n2 --dry-run", "fdn restart n2 --yes --why 'new settings' --timeout 5m")
@@ -46,20 +46,20 @@ def command(invocation: Invocation, /, why: str, force: bool, dry_run: bool, yes
             raise Conflict(f"node {name} is not running: its status is {member['status']}", hint="start it")
         with member_client(client, member) as own:
             try:
-                outlook = ask(own, CheckRestart())
+                outlook = send_request(own, CheckRestart())
             except NotFound:
                 raise VersionMismatch(
                     f"node {name} is too old to restart on request", hint="restart it by hand"
                 ) from None
             if not dry_run:
                 confirm(f"Node {name} will drain, stop and start again.", yes or not sys.stdin.isatty())
-                outlook = ask(own, RestartNode(why, operator_name(), force))
+                outlook = send_request(own, RestartNode(why, operator_name(), force))
         result = {"node": member["node"], "name": name, "way": outlook.way, "risks": list(outlook.risks)}
         if dry_run:
             invocation.emit(result)
             return
         note(f"node {name} restarts")
-        limit_s = invocation.timeout_s if has_timeout else _RETURN_S
+        limit_s = invocation.timeout_s if has_timeout else _RETURN_TIMEOUT_S
         while time.monotonic() < began_at + limit_s:
             time.sleep(_POLL_S)
             with contextlib.suppress(Error):

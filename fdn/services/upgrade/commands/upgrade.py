@@ -11,20 +11,20 @@ import click
 import msgspec
 
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected, versioned_members
-from fdn.cli.contexts import user_folder
+from fdn.cli.connection import connected, send_request, versioned_members
+from fdn.cli.context_store import user_folder
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
+from fdn.cli.member_versions import confirmed_version, listed_versions, upgrade_status
 from fdn.cli.options import Invocation, cluster_options, duration, stacked
 from fdn.cli.output import Column, note, printable
-from fdn.cli.versions import confirmed_version, listed_versions, upgrade_status
 from fdn.errors import Conflict, Error, NotFound
-from fdn.runtime.membership.view import FIRST_VERSION, rank
-from fdn.services.upgrade.commands.rolling.command_line import RestartCommand
-from fdn.services.upgrade.commands.rolling.driver import RestartLimits, RollingRestart
-from fdn.services.upgrade.commands.rolling.observer import ClusterObserver
-from fdn.services.upgrade.commands.rolling.record import RestartRecord, RestartRecordStore
-from fdn.services.upgrade.commands.rolling.restart_order import ClusterHealth
+from fdn.runtime.membership.view import FIRST_VERSION, version_key
+from fdn.services.upgrade.commands.rolling.cluster_health import ClusterHealth
+from fdn.services.upgrade.commands.rolling.cluster_observer import ClusterObserver
+from fdn.services.upgrade.commands.rolling.restart_command import RestartCommand
+from fdn.services.upgrade.commands.rolling.restart_record import RestartRecord, RestartRecordStore
+from fdn.services.upgrade.commands.rolling.rolling_restart import RestartLimits, RollingRestart
 
 __all__ = ("command",)
 
@@ -48,7 +48,7 @@ def _version(text: str) -> str:
     return text and ".".join(numbers + ["0"] * (3 - len(numbers)))
 
 
-def _selection(command: _Command) -> _Command:
+def _selection_options(command: _Command) -> _Command:
     """Add the options that select the nodes and the restart command, for `plan` and `run`."""
     return stacked(
         command,
@@ -71,12 +71,12 @@ def command() -> None:
 
 @examples("fdn upgrade plan", "fdn upgrade plan --stateless -o wide -- ssh {host} systemctl restart shop")
 @command.command("plan")
-@_selection
+@_selection_options
 def plan(invocation: Invocation, /, patterns: Sequence[str], stateless: bool, to: str, words: Sequence[str]) -> None:
     """Show the order of the restarts, what each would wait for, and what it would interrupt. It changes nothing."""
     with ClusterObserver(invocation) as observer:
         health = observer.health()
-        names = _chosen(observer, health, patterns, stateless, to)
+        names = _select_nodes(observer, health, patterns, stateless, to)
     invocation.emit(_steps(health, names, RestartCommand(words) if words else None), *_PLAN)
 
 
@@ -98,7 +98,7 @@ def plan(invocation: Invocation, /, patterns: Sequence[str], stateless: bool, to
 @click.option("--ignore", multiple=True, metavar="ID", help="A regression that does not halt the run: id or kind.")
 @click.option("--force", is_flag=True, help="Restart also a node that holds the only copy of consensus in memory.")
 @click.option("--yes", is_flag=True, help="Do not ask on a terminal.")
-@_selection
+@_selection_options
 def run(invocation: Invocation, /, words: Sequence[str], resume: bool, again: bool, **given: Any) -> int:
     """Restart the nodes one at a time, and halt when the cluster gets worse.
 
@@ -112,15 +112,15 @@ def run(invocation: Invocation, /, words: Sequence[str], resume: bool, again: bo
     restart = RestartCommand(words) if words else None
     with ClusterObserver(invocation) as observer:
         store, health = _store(invocation, observer), observer.health()
-        record = _record(_former(store, health), observer, health, resume, again, given)
-        left = [name for name in record.nodes if name not in record.done and name in health.members]
-        steps = _steps(health, left, restart)
-        _refuse_unfit(observer, health, left, has_command=restart is not None, force=given["force"])
+        record = _record_to_run(_unfinished_run(store, health), observer, health, resume, again, given)
+        remaining = [name for name in record.nodes if name not in record.done and name in health.members]
+        steps = _steps(health, remaining, restart)
+        _preflight_check(observer, health, remaining, has_command=restart is not None, force=given["force"])
         for step in steps:
             if step["interrupts"]:
                 note(printable(f"warning: the restart of {step['node']} interrupts {', '.join(step['interrupts'])}"))
-        if left:
-            confirm(f"Restart {', '.join(left)}, one at a time?", given["yes"] or not sys.stdin.isatty())
+        if remaining:
+            confirm(f"Restart {', '.join(remaining)}, one at a time?", given["yes"] or not sys.stdin.isatty())
         limits = RestartLimits(given["wait"], given["watch"], given["grace"], given["ignore"])
         RollingRestart(observer, store, record, restart, limits).run()
     invocation.emit(_progress(record))
@@ -167,7 +167,7 @@ def confirm_upgrade(invocation: Invocation, /, yes: bool, force: bool) -> None:
             )
         if found["state"] == "unconfirmed":
             confirm(f"After the confirmation, fdn {found['confirmed']} cannot read the nodes' data.", yes)
-        found |= {"state": "confirmed", "confirmed": ask(client, "fdn.upgrade.confirm", {"force": force})}
+        found |= {"state": "confirmed", "confirmed": send_request(client, "fdn.upgrade.confirm", {"force": force})}
     _emit(invocation, found)
 
 
@@ -175,7 +175,7 @@ def _store(invocation: Invocation, observer: ClusterObserver) -> RestartRecordSt
     return RestartRecordStore(observer, user_folder(invocation.env, "XDG_CONFIG_HOME", ".config"))
 
 
-def _former(store: RestartRecordStore, health: ClusterHealth) -> RestartRecord | None:
+def _unfinished_run(store: RestartRecordStore, health: ClusterHealth) -> RestartRecord | None:
     """Return the unfinished run, or None.
 
     Without a majority, the record cannot be read. Only nodes that are down can then restart.
@@ -191,8 +191,8 @@ def _former(store: RestartRecordStore, health: ClusterHealth) -> RestartRecord |
     return found if found is not None and found.state != "done" else None
 
 
-def _record(
-    former: RestartRecord | None,
+def _record_to_run(
+    unfinished: RestartRecord | None,
     observer: ClusterObserver,
     health: ClusterHealth,
     resume: bool,
@@ -201,23 +201,23 @@ def _record(
 ) -> RestartRecord:
     """Return the record to run: the unfinished one with `resume`, or else a new one with the current baseline."""
     if resume:
-        if former is None:
+        if unfinished is None:
             raise NotFound("no unfinished run is known", hint="omit --resume; `fdn upgrade status` shows the last run")
-        former.to = given["to"] or former.to
-        return former
-    if former is not None and not again:
-        count = f"{len(former.done)} of {len(former.nodes)} nodes are done"
+        unfinished.to = given["to"] or unfinished.to
+        return unfinished
+    if unfinished is not None and not again:
+        count = f"{len(unfinished.done)} of {len(unfinished.nodes)} nodes are done"
         raise Conflict(
-            f"the last run is unfinished: {former.reason or count}",
+            f"the last run is unfinished: {unfinished.reason or count}",
             hint="pass --resume to continue it, or --again to begin anew",
         )
-    first = former.current if former is not None and former.current in health.members else ""
-    names = _chosen(observer, health, given["patterns"], given["stateless"], given["to"], first)
+    first = unfinished.current if unfinished is not None and unfinished.current in health.members else ""
+    names = _select_nodes(observer, health, given["patterns"], given["stateless"], given["to"], first)
     baseline = msgspec.structs.replace(health.baseline(), client_services=observer.client_services())
     return RestartRecord(names, baseline, to=given["to"])
 
 
-def _chosen(
+def _select_nodes(
     observer: ClusterObserver,
     health: ClusterHealth,
     patterns: Sequence[str],
@@ -226,7 +226,7 @@ def _chosen(
     first: str = "",
 ) -> list[str]:
     """Return the selected nodes in restart order. A node that is down counts if it is `first`, or named in full."""
-    if to and rank(to) < rank(confirmed := confirmed_version(observer.use(versioned_members))):
+    if to and version_key(to) < version_key(confirmed := confirmed_version(observer.with_client(versioned_members))):
         raise Conflict(f"fdn {to} cannot read stores that are confirmed for {confirmed}", hint="restore a backup")
     patterns = [it.strip() for pattern in patterns for it in pattern.split(",") if it.strip()]
     members = [it for it in health.members.values() if it.is_running or it.name in (first, *patterns)]
@@ -236,7 +236,7 @@ def _chosen(
     members = [it for it in members if not patterns or any(fnmatch.fnmatch(it.name, each) for each in patterns)]
     if stateless and not (members := [it for it in members if it.role == "stateless" or it.name == first]):
         raise NotFound("no such member is stateless", hint="`fdn members -o wide` shows the roles")
-    names = health.in_order([it.name for it in members if not (it.is_running and to and it.version == to)])
+    names = health.restart_order([it.name for it in members if not (it.is_running and to and it.version == to)])
     return sorted(names, key=lambda name: name != first)
 
 
@@ -255,7 +255,7 @@ def _steps(health: ClusterHealth, names: Sequence[str], restart: RestartCommand 
     ]
 
 
-def _refuse_unfit(
+def _preflight_check(
     observer: ClusterObserver, health: ClusterHealth, names: Sequence[str], *, has_command: bool, force: bool
 ) -> None:
     """Raise before the first restart if a later one would fail, or would lose data."""
@@ -266,7 +266,7 @@ def _refuse_unfit(
                 hint="start another member first, or pass --force to lose its keys, queues and tasks",
             )
         try:
-            can_restart = has_command or observer.ask_member(name, "fdn.restart.check", {})["way"]
+            can_restart = has_command or observer.request_member(name, "fdn.restart.check", {})["way"]
         except NotFound:
             can_restart = False
         if not can_restart:

@@ -1,8 +1,8 @@
 """`node.notes` and `client.notes`."""
 
-from fdn.handle import Handle
-from fdn.port import Port
 from fdn.services.notes.requests import ListNotes, SetNote
+from fdn.system_requests.handle import Handle
+from fdn.system_requests.typed import Port
 
 __all__ = ("Notes",)
 
@@ -15,8 +15,8 @@ class Notes(Handle):
 
     async def set(self, text: str) -> None:
         """Replace the note of this node, or of a client's connected node."""
-        await self._port.ask(SetNote(text))
+        await self._port.send_request(SetNote(text))
 
     async def all(self) -> dict[str, str]:
         """Return the note of each member, by name."""
-        return await self._port.ask(ListNotes())
+        return await self._port.send_request(ListNotes())

@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, target_options
 from fdn.services.notes.requests import SetNote
@@ -18,4 +18,4 @@ __all__ = ("command",)
 def command(invocation: Invocation, /, text: str) -> None:
     """Set the note of a node."""
     with connected(invocation) as client:
-        ask(client, SetNote(text))
+        send_request(client, SetNote(text))

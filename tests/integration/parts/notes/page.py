@@ -2,15 +2,15 @@
 
 from typing import Any, Final
 
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, request_typed
 from fdn.services.notes.requests import ListNotes
 
 __all__ = ("ACTIONS", "FEEDS")
 
 
-async def notes(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+async def notes(ask: SystemRequester, parameters: Parameters) -> dict[str, Any]:
     """The note of each member."""
-    return {"notes": {name: {"text": text} for name, text in (await ask_typed(ask, ListNotes())).items()}}
+    return {"notes": {name: {"text": text} for name, text in (await request_typed(ask, ListNotes())).items()}}
 
 
 FEEDS: Final = {"notes": notes}

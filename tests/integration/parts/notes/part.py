@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from fdn.runtime.control.responding import answers
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.parts.part import Part
 from fdn.services.notes.requests import ListNotes, SetNote
 from fdn.transports.offload import offload
@@ -24,18 +24,18 @@ class NotesPart(Part):
 
     _text, _writes, _unsaved = "", 0, 0
 
-    @answers(SetNote)
+    @responds_to(SetNote)
     async def _set(self, request: SetNote) -> None:
         self.publish_record(request.text.encode())
         self._text, self._writes, self._unsaved = request.text, self._writes + 1, 1
 
-    @answers(ListNotes)
+    @responds_to(ListNotes)
     async def _list(self, request: ListNotes) -> dict[str, str]:
         view = self.kernel.view()
         notes = {view.members[node].name: note.decode(errors="replace") for node, note in self.records(view).items()}
         return notes | {self.kernel.identity.name: self._text} if self._writes else notes
 
-    async def answer_http(self, route: str, request: Any) -> dict[str, str]:
+    async def handle_http(self, route: str, request: Any) -> dict[str, str]:
         return await self._list(ListNotes())
 
     def stats(self) -> NotesStats:

@@ -1,22 +1,31 @@
 import msgspec
 import pytest
 
-from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
+from fdn.consensus.claims import (
+    AddClaim,
+    Claim,
+    ClaimKind,
+    ClaimOperation,
+    PushItem,
+    RemoveClaim,
+    ResizeSemaphore,
+    SetClaimValue,
+)
 
 
 @pytest.mark.parametrize(
     "operation",
     [
-        Enter(ClaimKind.LOCK, "a", shared=True, value=b"v"),
-        Leave(ClaimKind.QUEUE, "a", 7, done=False),
-        Tell(ClaimKind.ELECTION, "a", 7, b"v"),
-        Push("a", b"v"),
-        Resize("a", 3),
+        AddClaim(ClaimKind.LOCK, "a", shared=True, value=b"v"),
+        RemoveClaim(ClaimKind.QUEUE, "a", 7, done=False),
+        SetClaimValue(ClaimKind.ELECTION, "a", 7, b"v"),
+        PushItem("a", b"v"),
+        ResizeSemaphore("a", 3),
     ],
 )
-def test_operations_and_claims_survive_the_log(operation: LineOperation):
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(operation), type=LineOperation) == operation
+def test_operations_and_claims_survive_the_log(operation: ClaimOperation):
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(operation), type=ClaimOperation) == operation
 
 
-def test_a_claim_says_what_it_is():
+def test_a_claim_describes_itself():
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(Claim(7, 3)))[:4] == ["Claim/1", 7, 3, 0]

@@ -4,7 +4,7 @@ from fdn.consensus.claims import Claim, ClaimKind, ClaimQueue, Item
 def line(kind: ClaimKind, *waiting: Claim, size: int = 0) -> ClaimQueue:
     made = ClaimQueue(kind, "x", size)
     for claim in waiting:
-        made.join(claim)
+        made.enqueue(claim)
     return made
 
 
@@ -20,7 +20,7 @@ def test_a_lock_lets_in_one():
     assert admitted(lock) == [2]
 
 
-def test_those_who_share_hold_together_with_one_token():
+def test_shared_claims_hold_together_with_one_token():
     lock = line(
         ClaimKind.LOCK, Claim(1, 9, shared=True), Claim(2, 9, shared=True), Claim(3, 9), Claim(4, 9, shared=True)
     )
@@ -34,11 +34,11 @@ def test_those_who_share_hold_together_with_one_token():
     assert admitted(lock) == [4]
 
 
-def test_who_is_overtaken_gets_a_larger_token_all_the_same():
+def test_an_overtaken_claim_still_gets_a_larger_token():
     lock = line(ClaimKind.LOCK, Claim(1, 9))
     lock.admit(1)
-    lock.join(Claim(2, 9, shared=True))
-    lock.join(Claim(3, 9, first=True))
+    lock.enqueue(Claim(2, 9, shared=True))
+    lock.enqueue(Claim(3, 9, first=True))
     lock.remove(lock.holders[0])
     assert [claim.token for claim in lock.admit(4)] == [3]
     lock.remove(lock.holders[0])
@@ -56,7 +56,7 @@ def test_a_barrier_lets_in_all_at_once_and_the_next_ones_when_these_have_left():
     barrier = line(ClaimKind.BARRIER, Claim(1, 9), size=2)
     assert admitted(barrier) == []
     for number in (2, 3, 4):
-        barrier.join(Claim(number, 9))
+        barrier.enqueue(Claim(number, 9))
     assert admitted(barrier, 50) == [1, 2]
     assert {holder.token for holder in barrier.holders} == {50}
     barrier.remove(barrier.holders[0])
@@ -72,5 +72,5 @@ def test_an_item_that_comes_back_is_the_next_one_again():
     assert (first.item, second.item) == (Item(1, b"a", 1), Item(2, b"b", 1))
     queue.remove(second)
     queue.remove(first, done=True)
-    queue.join(Claim(8, 9))
+    queue.enqueue(Claim(8, 9))
     assert [claim.item for claim in queue.admit(8)] == [Item(2, b"b", 2)]

@@ -5,17 +5,17 @@ import msgspec
 import pytest
 
 from fdn.consensus.claims import (
+    AddClaim,
     Claim,
     ClaimKind,
+    ClaimOperation,
     ClaimQueue,
     ClaimRefused,
     ClaimTable,
-    Enter,
-    Leave,
-    LineOperation,
-    Push,
-    Resize,
-    Tell,
+    PushItem,
+    RemoveClaim,
+    ResizeSemaphore,
+    SetClaimValue,
 )
 
 
@@ -26,14 +26,16 @@ class Log:
         self.index = 0
         self.told: list[tuple[str, list[int]]] = []
         bounds = {"bytes_max": 1 << 20, "value_bytes_max": 1000, "name_bytes_max": 100} | limits
-        self.lines = ClaimTable(**bounds, on_line=lambda line, settled: self.told.append((line.name, list(settled))))
+        self.lines = ClaimTable(
+            **bounds, on_queue_changed=lambda line, settled: self.told.append((line.name, list(settled)))
+        )
 
-    def do(self, operation: LineOperation, session: int = 1) -> Claim | int | None:
+    def do(self, operation: ClaimOperation, session: int = 1) -> Claim | int | None:
         self.index += 1
-        return self.lines.carry_out(operation, self.index, session)
+        return self.lines.apply(operation, self.index, session)
 
     def enter(self, kind: ClaimKind, session: int = 1, **more: object) -> Claim:
-        claim = self.do(Enter(kind, "x", **more), session)  # type: ignore[arg-type]
+        claim = self.do(AddClaim(kind, "x", **more), session)  # type: ignore[arg-type]
         assert isinstance(claim, Claim)
         return claim
 
@@ -57,18 +59,18 @@ def test_locks_go_round_in_the_order_of_requests(log: Log):
     claims = [log.enter(ClaimKind.LOCK, session) for session in (1, 2, 3)]
     assert [claim.token for claim in claims] == [1, 0, 0]
     log.told.clear()
-    log.do(Leave(ClaimKind.LOCK, "x", 1))
+    log.do(RemoveClaim(ClaimKind.LOCK, "x", 1))
     assert log.told == [("x", [1, 2])], "only the next in line is woken"
     assert log.lines.holds(ClaimKind.LOCK, "x", 2)
     assert not log.lines.holds(ClaimKind.LOCK, "x", 1)
     assert not log.lines.holds(ClaimKind.ELECTION, "x", 2)
 
 
-def test_nobody_releases_what_has_become_somebody_elses(log: Log):
+def test_a_former_holder_cannot_release_the_claim_of_a_new_holder(log: Log):
     old = log.enter(ClaimKind.LOCK, 1)
     new = log.enter(ClaimKind.LOCK, 2)
     log.end(1)
-    assert log.do(Leave(ClaimKind.LOCK, "x", old.number)) is None
+    assert log.do(RemoveClaim(ClaimKind.LOCK, "x", old.number)) is None
     assert log.token(new, ClaimKind.LOCK) == new.number
 
 
@@ -84,9 +86,9 @@ def test_no_lock_is_granted_to_a_session_that_has_ended(log: Log):
 def test_a_wait_that_is_given_up_leaves_nothing_behind(log: Log):
     held = log.enter(ClaimKind.LOCK, 1)
     waits = log.enter(ClaimKind.LOCK, 2)
-    assert log.do(Enter(ClaimKind.LOCK, "x", waits=False), 3) is None
-    log.do(Leave(ClaimKind.LOCK, "x", waits.number))
-    log.do(Leave(ClaimKind.LOCK, "x", held.number))
+    assert log.do(AddClaim(ClaimKind.LOCK, "x", waits=False), 3) is None
+    log.do(RemoveClaim(ClaimKind.LOCK, "x", waits.number))
+    log.do(RemoveClaim(ClaimKind.LOCK, "x", held.number))
     assert (len(log.lines), log.lines.size) == (0, 0)
 
 
@@ -102,30 +104,30 @@ def test_a_lock_whose_holder_fell_silent_may_be_delayed(log: Log):
 
 def test_a_semaphore_is_resized_and_nobody_loses_what_he_holds(log: Log):
     holders = [log.enter(ClaimKind.SEMAPHORE, size=3) for _ in range(3)]
-    assert log.do(Resize("x", 1)) == 1
+    assert log.do(ResizeSemaphore("x", 1)) == 1
     waits = log.enter(ClaimKind.SEMAPHORE, size=3)  # what was said with Resize counts
     for holder in holders:
         assert log.token(waits, ClaimKind.SEMAPHORE) == 0
-        log.do(Leave(ClaimKind.SEMAPHORE, "x", holder.number))
+        log.do(RemoveClaim(ClaimKind.SEMAPHORE, "x", holder.number))
     assert log.token(waits, ClaimKind.SEMAPHORE) == waits.number
-    log.do(Leave(ClaimKind.SEMAPHORE, "x", waits.number))
+    log.do(RemoveClaim(ClaimKind.SEMAPHORE, "x", waits.number))
     line = log.lines.get(ClaimKind.SEMAPHORE, "x")
     assert line is not None
     assert line.size == 1, "the size stays when nobody is there"
-    log.do(Resize("x", 0))
+    log.do(ResizeSemaphore("x", 0))
     assert len(log.lines) == 0
 
 
-def test_what_would_wait_for_ever_is_refused(log: Log):
+def test_a_claim_that_would_wait_forever_is_refused(log: Log):
     log.enter(ClaimKind.SEMAPHORE, size=3, permits=3)
     log.enter(ClaimKind.SEMAPHORE, size=3, permits=2)
     for operation in (
-        Resize("x", 1),
-        Resize("x", -1),
-        Enter(ClaimKind.SEMAPHORE, "x", size=3, permits=4),
-        Enter(ClaimKind.SEMAPHORE, "x", size=4),
-        Enter(ClaimKind.SEMAPHORE, "y", size=0),
-        Enter(ClaimKind.BARRIER, "y"),
+        ResizeSemaphore("x", 1),
+        ResizeSemaphore("x", -1),
+        AddClaim(ClaimKind.SEMAPHORE, "x", size=3, permits=4),
+        AddClaim(ClaimKind.SEMAPHORE, "x", size=4),
+        AddClaim(ClaimKind.SEMAPHORE, "y", size=0),
+        AddClaim(ClaimKind.BARRIER, "y"),
     ):
         with pytest.raises(ClaimRefused) as caught:
             log.do(operation)
@@ -148,8 +150,8 @@ def test_a_party_that_comes_again_is_counted_once(log: Log):
 
 
 def test_an_item_whose_holder_fell_silent_is_handed_out_again(log: Log):
-    assert log.do(Push("x", b"one")) == 1
-    log.do(Push("x", b"two"))
+    assert log.do(PushItem("x", b"one")) == 1
+    log.do(PushItem("x", b"two"))
     first, second = log.enter(ClaimKind.QUEUE, 1), log.enter(ClaimKind.QUEUE, 2)
     assert [it.item and it.item.value for it in (first, second)] == [b"one", b"two"]
     third = log.enter(ClaimKind.QUEUE, 3)
@@ -160,38 +162,38 @@ def test_an_item_whose_holder_fell_silent_is_handed_out_again(log: Log):
     assert found is not None
     assert found.item is not None
     assert (found.item.value, found.item.attempt) == (b"one", 2)
-    log.do(Leave(ClaimKind.QUEUE, "x", second.number))
-    log.do(Leave(ClaimKind.QUEUE, "x", third.number))
+    log.do(RemoveClaim(ClaimKind.QUEUE, "x", second.number))
+    log.do(RemoveClaim(ClaimKind.QUEUE, "x", third.number))
     assert (len(log.lines), log.lines.size) == (0, 0)
 
 
 def test_a_leader_proclaims(log: Log):
     leader = log.enter(ClaimKind.ELECTION, value=b"here")
-    told = log.do(Tell(ClaimKind.ELECTION, "x", leader.number, b"there"))
+    told = log.do(SetClaimValue(ClaimKind.ELECTION, "x", leader.number, b"there"))
     assert isinstance(told, Claim)
     assert (told.value, told.token) == (b"there", leader.token)
-    assert log.do(Tell(ClaimKind.ELECTION, "x", 99, b"")) is None
+    assert log.do(SetClaimValue(ClaimKind.ELECTION, "x", 99, b"")) is None
 
 
 def test_limits():
     log = Log(bytes_max=250, value_bytes_max=100)
     for operation in (
-        Push("", b""),
-        Push("x" * 101, b""),
-        Push("x", bytes(101)),
-        Enter(ClaimKind.LOCK, "x", value=bytes(101)),
+        PushItem("", b""),
+        PushItem("x" * 101, b""),
+        PushItem("x", bytes(101)),
+        AddClaim(ClaimKind.LOCK, "x", value=bytes(101)),
     ):
         with pytest.raises(ClaimRefused) as caught:
             log.do(operation)
         assert caught.value.is_limit
-    log.do(Push("x", bytes(100)))
+    log.do(PushItem("x", bytes(100)))
     with pytest.raises(ClaimRefused, match="exceed 250"):
-        log.do(Push("x", b""))
+        log.do(PushItem("x", b""))
 
 
 def check(lines: ClaimTable, alive: set[int]) -> None:
     for line in lines:
-        assert not line.is_over
+        assert not line.is_unused
         for claim in line.claims():
             assert claim.session in alive, "who has ended holds nothing and waits for nothing"
         assert all(holder.token for holder in line.holders)
@@ -212,7 +214,7 @@ def check(lines: ClaimTable, alive: set[int]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_happens_the_rules_hold(seed: int):
+def test_the_invariants_hold_under_any_operations(seed: int):
     chance = random.Random(seed)
     log = Log()
     alive = {1, 2, 3, 4}
@@ -232,15 +234,15 @@ def test_whatever_happens_the_rules_hold(seed: int):
                 claim = chance.choice(line.claims())
                 finished = chance.random() < 0.5
                 done += finished and claim.item is not None
-                log.do(Leave(kind, "x", claim.number, finished))
+                log.do(RemoveClaim(kind, "x", claim.number, finished))
             case 2 if line is not None and line.holders:
-                log.do(Leave(kind, "x", line.holders[0].number, done=False))
+                log.do(RemoveClaim(kind, "x", line.holders[0].number, done=False))
             case 3 | 4:
-                log.do(Push("x", b"v"))
+                log.do(PushItem("x", b"v"))
                 pushed += 1
             case _:
                 size = 3 if kind in (ClaimKind.BARRIER, ClaimKind.SEMAPHORE) else 0
-                wanted = Enter(
+                wanted = AddClaim(
                     kind,
                     "x",
                     size,
@@ -269,44 +271,44 @@ def test_whatever_happens_the_rules_hold(seed: int):
     assert (list(other), other.size) == (list(log.lines), log.lines.size)
 
 
-def test_names_take_room_too():
+def test_names_count_toward_the_byte_limit():
     log = Log(bytes_max=1000)
     for number in range(8):
-        log.do(Resize(f"{number:050}", 1))
+        log.do(ResizeSemaphore(f"{number:050}", 1))
     with pytest.raises(ClaimRefused, match="exceed 1000"):
-        log.do(Resize("one more" * 10, 1))
+        log.do(ResizeSemaphore("one more" * 10, 1))
     for line in list(log.lines):
-        log.do(Resize(line.name, 0))
+        log.do(ResizeSemaphore(line.name, 0))
     assert (len(log.lines), log.lines.size) == (0, 0)
 
 
-def test_who_does_not_wait_at_a_barrier_leaves_his_old_place_too(log: Log):
+def test_a_participant_that_does_not_wait_at_a_barrier_also_leaves_its_old_place(log: Log):
     log.enter(ClaimKind.BARRIER, size=2, party="a")
-    assert log.do(Enter(ClaimKind.BARRIER, "x", 2, party="a", waits=False), 2) is None
+    assert log.do(AddClaim(ClaimKind.BARRIER, "x", 2, party="a", waits=False), 2) is None
     assert (len(log.lines), log.lines.size) == (0, 0)
 
 
-def test_nothing_is_told_of_what_was_lost(log: Log):
+def test_a_lost_claim_cannot_announce_a_value(log: Log):
     claim = log.enter(ClaimKind.LOCK, 1)
     log.end(1, heir=9)
-    assert log.do(Tell(ClaimKind.LOCK, "x", claim.number, b"still here")) is None
+    assert log.do(SetClaimValue(ClaimKind.LOCK, "x", claim.number, b"still here")) is None
 
 
-def test_a_size_that_was_taken_back_is_what_those_who_come_say(log: Log):
+def test_after_a_resize_is_undone_new_claims_set_the_size(log: Log):
     log.enter(ClaimKind.SEMAPHORE, size=2)
-    log.do(Resize("x", 5))
+    log.do(ResizeSemaphore("x", 5))
     log.enter(ClaimKind.SEMAPHORE, size=2)
     log.enter(ClaimKind.SEMAPHORE, size=2)
-    assert log.do(Resize("x", 0)) == 2
+    assert log.do(ResizeSemaphore("x", 0)) == 2
     assert log.enter(ClaimKind.SEMAPHORE, size=2).token == 0
-    log.do(Resize("x", 5))
-    log.do(Leave(ClaimKind.SEMAPHORE, "x", 1))
+    log.do(ResizeSemaphore("x", 5))
+    log.do(RemoveClaim(ClaimKind.SEMAPHORE, "x", 1))
     log.enter(ClaimKind.SEMAPHORE, size=2, permits=5)
     with pytest.raises(ClaimRefused, match="needs 5 permits"):
-        log.do(Resize("x", 0))
+        log.do(ResizeSemaphore("x", 0))
 
 
-def test_who_asks_again_has_the_claim_that_he_made(log: Log):
+def test_a_retried_request_gets_its_original_claim(log: Log):
     made = [log.enter(ClaimKind.LOCK, 1, asked_ms=when) for when in (7, 8)]
     assert [log.enter(ClaimKind.LOCK, 1, asked_ms=when, again=True) for when in (7, 8)] == made
     assert log.enter(ClaimKind.LOCK, 2, asked_ms=8, again=True).number == 5, "another's is not his"

@@ -7,13 +7,13 @@ from fdn.consensus.machine import (
     Command,
     Compare,
     Delete,
-    Do,
     ExpireSessions,
     Get,
     OpenSession,
     Operator,
     Property,
     Put,
+    SessionCommand,
     Txn,
     decode_command,
     encode_command,
@@ -23,7 +23,7 @@ COMMANDS: list[Command] = [
     OpenSession("billing", 10.0),
     CloseSession(LogIndex(7)),
     ExpireSessions((LogIndex(7), LogIndex(9))),
-    Do(
+    SessionCommand(
         LogIndex(7),
         3,
         2,
@@ -40,14 +40,14 @@ COMMANDS: list[Command] = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
-def test_they_come_back_as_they_were(command: Command):
+def test_commands_round_trip(command: Command):
     assert decode_command(encode_command(command)) == command
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\xc1", b"\x90", b"\x92\xa6Nobody\x01", b"\x91\xadOpenSession/9", b"\x91" * 2000]
 )
-def test_what_is_none_is_refused(data: bytes):
+def test_a_malformed_command_is_refused(data: bytes):
     with pytest.raises(RemoteProtocolError, match="are not a valid command"):
         decode_command(data)
 

@@ -19,7 +19,7 @@ def test_changes_from_a_revision_on():
     assert history.since(10) == []
 
 
-def test_the_oldest_go_and_whoever_wants_them_is_told():
+def test_the_oldest_changes_are_dropped_and_their_readers_are_notified():
     history = History(3)
     history.add([change(1)])
     history.add([change(2), change(2), change(2)])
@@ -57,17 +57,17 @@ class Writer:
 
     def __init__(self, history: History) -> None:
         self.history = history
-        self.rows: dict[str, KeyValue] = {}
+        self.entries: dict[str, KeyValue] = {}
         self.revision = 0
 
     def write(self, **sizes: int | None) -> int:
         self.revision += 1
         changes = []
         for key, size in sizes.items():
-            before = self.rows.pop(key, None)
+            before = self.entries.pop(key, None)
             if size is not None:
-                self.rows[key] = KeyValue(key, bytes(size), 1, self.revision, 1)
-            changes.append(KeyChange(self.revision, key, self.rows.get(key), before))
+                self.entries[key] = KeyValue(key, bytes(size), 1, self.revision, 1)
+            changes.append(KeyChange(self.revision, key, self.entries.get(key), before))
         self.history.add(changes)
         return self.revision
 

@@ -7,11 +7,11 @@ A, B = LogIndex(5), LogIndex(9)
 
 def leading(now: float = 100.0) -> Leases:
     leases = Leases()
-    leases.lead([MachineSession(A, "a", 10.0), MachineSession(B, "b", 3.0)], now)
+    leases.become_leader([MachineSession(A, "a", 10.0), MachineSession(B, "b", 3.0)], now)
     return leases
 
 
-def test_who_is_silent_expires_once():
+def test_a_silent_session_expires_once():
     leases = leading()
     assert leases.next_deadline() == 103.0
     assert leases.expired(102.9) == ()
@@ -20,20 +20,20 @@ def test_who_is_silent_expires_once():
     assert leases.expired(200.0) == (A,)
 
 
-def test_who_is_heard_goes_on():
+def test_a_renewed_session_continues():
     leases = leading()
     assert leases.renew(B, 102.0)
     assert leases.expired(104.0) == ()
     assert leases.expired(105.0) == (B,)
-    assert leases.left_s(A, 105.0) == 5.0
-    assert leases.left_s(LogIndex(77), 105.0) is None
+    assert leases.remaining_s(A, 105.0) == 5.0
+    assert leases.remaining_s(LogIndex(77), 105.0) is None
 
 
-def test_a_session_whose_end_is_on_its_way_is_not_renewed():
+def test_a_session_whose_expiry_is_in_flight_is_not_renewed():
     leases = leading()
     assert leases.expired(103.0) == (B,)
     assert not leases.renew(B, 103.0)
-    leases.undone([B, A], 104.0)
+    leases.retry_expiry([B, A], 104.0)
     assert leases.renew(B, 104.0)
     assert leases.expired(104.5) == ()
 
@@ -41,17 +41,17 @@ def test_a_session_whose_end_is_on_its_way_is_not_renewed():
 def test_an_expiry_that_came_to_nothing_is_tried_again():
     leases = leading()
     leases.expired(103.0)
-    leases.undone([B], 104.0)
+    leases.retry_expiry([B], 104.0)
     assert leases.expired(104.0) == (B,)
 
 
 def test_a_new_leader_gives_everybody_the_whole_time():
     leases = leading()
     leases.expired(103.0)
-    leases.follow()
+    leases.become_follower()
     assert leases.next_deadline() is None
     assert not leases.renew(A, 103.0), "who does not lead renews nothing"
-    leases.lead([MachineSession(A, "a", 10.0), MachineSession(B, "b", 3.0)], 110.0)
+    leases.become_leader([MachineSession(A, "a", 10.0), MachineSession(B, "b", 3.0)], 110.0)
     assert leases.expired(112.9) == ()
     assert leases.renew(B, 112.9)
 
@@ -59,7 +59,7 @@ def test_a_new_leader_gives_everybody_the_whole_time():
 def test_a_clock_does_not_shorten_what_was_given():
     leases = leading()
     leases.renew(A, 90.0)
-    assert leases.left_s(A, 100.0) == 10.0
+    assert leases.remaining_s(A, 100.0) == 10.0
 
 
 def test_sessions_that_come_and_go():

@@ -3,7 +3,7 @@ import random
 import blake3
 import pytest
 
-from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Push
+from fdn.consensus.claims import AddClaim, Claim, ClaimKind, ClaimOperation, PushItem, RemoveClaim
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.machine import (
@@ -12,7 +12,6 @@ from fdn.consensus.machine import (
     Command,
     Compare,
     Delete,
-    Do,
     ExpireSessions,
     Failure,
     FailureCode,
@@ -27,6 +26,7 @@ from fdn.consensus.machine import (
     Property,
     Put,
     Result,
+    SessionCommand,
     Txn,
     TxnResult,
     encode_command,
@@ -48,8 +48,8 @@ def machine() -> Machine:
     return made
 
 
-def put(key: str, value: bytes, sequence: int, session: int = 2, **more: bool) -> Do:
-    return Do(LogIndex(session), sequence, sequence - 1, Txn(then=(Put(key, value, **more),)))
+def put(key: str, value: bytes, sequence: int, session: int = 2, **more: bool) -> SessionCommand:
+    return SessionCommand(LogIndex(session), sequence, sequence - 1, Txn(then=(Put(key, value, **more),)))
 
 
 def test_a_request_is_carried_out_once(machine: Machine):
@@ -84,7 +84,7 @@ def test_a_session_ends_with_what_is_ephemeral_of_it(machine: Machine):
     assert [(change.key, change.now) for change in machine.history.since(6)] == [("mine", None), ("theirs", None)]
 
 
-def test_whoever_wants_to_know_hears_of_sessions():
+def test_observers_are_notified_of_sessions():
     heard: list[tuple[int, float | None]] = []
     machine = Machine(MachineLimits(), on_session=lambda number, ttl_s: heard.append((number, ttl_s)))
     apply(machine, OpenSession("me", 10.0))
@@ -95,14 +95,14 @@ def test_whoever_wants_to_know_hears_of_sessions():
 
 
 def test_a_refused_request_stays_refused(machine: Machine):
-    too_large = Do(LogIndex(2), 1, 0, Txn(then=(Put("k", bytes(2 * 1024 * 1024)),)))
+    too_large = SessionCommand(LogIndex(2), 1, 0, Txn(then=(Put("k", bytes(2 * 1024 * 1024)),)))
     told = apply(machine, too_large)
     assert isinstance(told, Failure)
     assert apply(machine, too_large) == told
     assert machine.size == 0
 
 
-def test_what_no_version_knows_changes_nothing(machine: Machine):
+def test_a_command_unknown_to_every_version_changes_nothing(machine: Machine):
     told = machine.apply(Entry(LogIndex(3), Term(1), EntryKind.COMMAND, b"\xc1"))
     assert isinstance(told, Failure)
     assert told.code is FailureCode.MALFORMED
@@ -114,16 +114,18 @@ def test_entries_come_in_order(machine: Machine):
             machine.apply(Entry(LogIndex(index), Term(1), EntryKind.EMPTY))
 
 
-def test_who_lost_a_lock_writes_nothing_that_it_protects(machine: Machine):
+def test_a_former_lock_holder_cannot_write_protected_keys(machine: Machine):
     apply(machine, OpenSession("other", 5.0))
-    old = apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.LOCK, "x")))
-    new = apply(machine, Do(LogIndex(3), 1, 0, Enter(ClaimKind.LOCK, "x")))
+    old = apply(machine, SessionCommand(LogIndex(2), 1, 0, AddClaim(ClaimKind.LOCK, "x")))
+    new = apply(machine, SessionCommand(LogIndex(3), 1, 0, AddClaim(ClaimKind.LOCK, "x")))
     assert isinstance(old, Claim)
     assert isinstance(new, Claim)
 
     def write(token: int, session: int, sequence: int) -> Result:
         guard = Guard(ClaimKind.LOCK, "x", token)
-        return apply(machine, Do(LogIndex(session), sequence, 0, Txn(then=(Put("k", b"v"),), guards=(guard,))))
+        return apply(
+            machine, SessionCommand(LogIndex(session), sequence, 0, Txn(then=(Put("k", b"v"),), guards=(guard,)))
+        )
 
     assert isinstance(write(old.token, 2, 2), TxnResult)
     apply(machine, ExpireSessions((LogIndex(2),)))
@@ -139,41 +141,41 @@ def test_a_lock_delay_is_a_session_that_nobody_renews():
     machine = Machine(MachineLimits(), on_session=lambda number, ttl_s: heard.append((number, ttl_s)))
     apply(machine, OpenSession("one", 10.0, 15.0))
     apply(machine, OpenSession("two", 10.0))
-    apply(machine, Do(LogIndex(1), 1, 0, Enter(ClaimKind.LOCK, "x")))
-    apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.LOCK, "x")))
+    apply(machine, SessionCommand(LogIndex(1), 1, 0, AddClaim(ClaimKind.LOCK, "x")))
+    apply(machine, SessionCommand(LogIndex(2), 1, 0, AddClaim(ClaimKind.LOCK, "x")))
     apply(machine, ExpireSessions((LogIndex(1),)))
     assert heard[-2:] == [(1, None), (5, 15.0)]
-    assert not machine.lines.holds(ClaimKind.LOCK, "x", 3)
+    assert not machine.wait_queues.holds(ClaimKind.LOCK, "x", 3)
     for handle in range(-9, 9):
-        found = machine.sessions.of(handle)
+        found = machine.sessions.by_handle(handle)
         assert found is None or found.number == 2, "who guesses its handle could keep the lock for ever"
     machine.load(list(machine.dump()))
     apply(machine, CloseSession(5))
-    assert not machine.lines.holds(ClaimKind.LOCK, "x", 4)
+    assert not machine.wait_queues.holds(ClaimKind.LOCK, "x", 4)
     apply(machine, ExpireSessions((LogIndex(5),)))
-    assert machine.lines.holds(ClaimKind.LOCK, "x", 4)
+    assert machine.wait_queues.holds(ClaimKind.LOCK, "x", 4)
     assert [session.number for session in machine.sessions] == [2]
     for delay_s in (-1.0, 1e9):
         assert isinstance(apply(machine, OpenSession("three", 10.0, delay_s)), Failure)
 
 
-def test_a_claim_may_belong_to_another_session_than_that_which_asks(machine: Machine):
+def test_a_claim_may_belong_to_another_session_than_the_requesting_one(machine: Machine):
     apply(machine, OpenSession("lease", 5.0))
-    claim = apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.LOCK, "x", session=3)))
+    claim = apply(machine, SessionCommand(LogIndex(2), 1, 0, AddClaim(ClaimKind.LOCK, "x", session=3)))
     assert isinstance(claim, Claim)
     assert claim.session == 3
     apply(machine, ExpireSessions((LogIndex(3),)))
-    assert len(machine.lines) == 0
-    told = apply(machine, Do(LogIndex(2), 2, 0, Enter(ClaimKind.LOCK, "x", session=3)))
+    assert len(machine.wait_queues) == 0
+    told = apply(machine, SessionCommand(LogIndex(2), 2, 0, AddClaim(ClaimKind.LOCK, "x", session=3)))
     assert isinstance(told, Failure)
     assert told.code is FailureCode.FENCED
 
 
-def test_what_contradicts_others_is_a_conflict(machine: Machine):
-    apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.SEMAPHORE, "x", 2)))
-    wanted: tuple[Operation, ...] = (Enter(ClaimKind.SEMAPHORE, "x", 3), Txn(then=(Put("k", b""), Add("k"))))
+def test_an_operation_that_contradicts_the_state_is_a_conflict(machine: Machine):
+    apply(machine, SessionCommand(LogIndex(2), 1, 0, AddClaim(ClaimKind.SEMAPHORE, "x", 2)))
+    wanted: tuple[Operation, ...] = (AddClaim(ClaimKind.SEMAPHORE, "x", 3), Txn(then=(Put("k", b""), Add("k"))))
     for sequence, operation in enumerate(wanted, 2):
-        told = apply(machine, Do(LogIndex(2), sequence, 0, operation))
+        told = apply(machine, SessionCommand(LogIndex(2), sequence, 0, operation))
         assert isinstance(told, Failure)
         assert told.code is FailureCode.CONFLICT
 
@@ -199,13 +201,13 @@ def storm(seed: int, length: int) -> list[Command | None]:
                 sequences[session] += 1
                 kind = chance.choice([ClaimKind.LOCK, ClaimKind.QUEUE, ClaimKind.SEMAPHORE])
                 claimed = chance.randrange(1, len(commands) + 1)
-                lines: list[LineOperation | Txn] = [
-                    Enter(kind, "x", 2),
-                    Leave(kind, "x", claimed, done=chance.random() < 0.5),
-                    Push("x", b"item"),
+                lines: list[ClaimOperation | Txn] = [
+                    AddClaim(kind, "x", 2),
+                    RemoveClaim(kind, "x", claimed, done=chance.random() < 0.5),
+                    PushItem("x", b"item"),
                     Txn(then=(Add("count"),), guards=(Guard(kind, "x", claimed),)),
                 ]
-                commands.append(Do(LogIndex(session), sequences[session], 0, chance.choice(lines)))
+                commands.append(SessionCommand(LogIndex(session), sequences[session], 0, chance.choice(lines)))
             case _:
                 sequences[session] += 1
                 key = chance.choice(keys)
@@ -219,7 +221,7 @@ def storm(seed: int, length: int) -> list[Command | None]:
                 then = tuple(chance.sample(operations, 2))
                 operation = Txn(when[: chance.randrange(2)], then, (Get(key),))
                 acknowledged = max(0, sequences[session] - chance.randrange(1, 4))
-                commands.append(Do(LogIndex(session), sequences[session], acknowledged, operation))
+                commands.append(SessionCommand(LogIndex(session), sequences[session], acknowledged, operation))
     return commands
 
 
@@ -228,7 +230,7 @@ def digest(machine: Machine) -> str:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_who_has_applied_the_same_holds_the_same(seed: int):
+def test_machines_that_apply_the_same_commands_hold_the_same_state(seed: int):
     commands = storm(seed, 150)
     one, other = Machine(MachineLimits()), Machine(MachineLimits(), changes_max=5)
     answers = [apply(one, command) for command in commands]
@@ -272,13 +274,13 @@ def test_a_snapshot_that_is_none_is_refused(machine: Machine, damage: str):
         Machine(MachineLimits()).load([pieces[damage]])
 
 
-def test_answers_to_small_requests_do_not_fill_the_state():
+def test_results_of_small_requests_do_not_fill_the_state():
     machine = Machine(MachineLimits(answers_bytes_max=25_000))
     apply(machine, OpenSession("me", 10.0))
-    apply(machine, Do(1, 1, 0, Txn(then=(Put("k", bytes(10_000)),))))
+    apply(machine, SessionCommand(1, 1, 0, Txn(then=(Put("k", bytes(10_000)),))))
 
     def read(sequence: int, acknowledged: int = 0) -> Result:
-        return apply(machine, Do(1, sequence, acknowledged, Txn(then=(Get("k"),))))
+        return apply(machine, SessionCommand(1, sequence, acknowledged, Txn(then=(Get("k"),))))
 
     answers = [read(sequence) for sequence in range(2, 6)]
     assert all(isinstance(answer, TxnResult) for answer in answers)
@@ -292,4 +294,4 @@ def test_answers_to_small_requests_do_not_fill_the_state():
     later = read(6, acknowledged=5)
     assert read(6) == later, "there is room again"
     apply(machine, CloseSession(1))
-    assert machine.sessions._kept_bytes == 0
+    assert machine.sessions._cached_bytes == 0

@@ -1,14 +1,14 @@
 import pytest
 
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine import Do, Failure, FailureCode, MachineLimits, OpenSession, Txn
+from fdn.consensus.machine import Failure, FailureCode, MachineLimits, OpenSession, SessionCommand, Txn
 from fdn.consensus.machine.sessions import HANDLE_BITS, MachineSessions
 
 LIMITS = MachineLimits(sessions_max=2, window_max=3, ttl_max_s=60.0)
 
 
-def do(sequence: int, acknowledged: int = 0, session: int = 5) -> Do:
-    return Do(LogIndex(session), sequence, acknowledged, Txn())
+def do(sequence: int, acknowledged: int = 0, session: int = 5) -> SessionCommand:
+    return SessionCommand(LogIndex(session), sequence, acknowledged, Txn())
 
 
 @pytest.fixture
@@ -18,43 +18,43 @@ def sessions() -> MachineSessions:
     return made
 
 
-def answer(sessions: MachineSessions, command: Do, value: int) -> None:
-    session, _ = sessions.before(command)
+def answer(sessions: MachineSessions, command: SessionCommand, value: int) -> None:
+    session, _ = sessions.admit(command)
     assert session is not None
     session.answers[command.sequence] = value
 
 
-def test_the_same_request_has_the_same_answer(sessions: MachineSessions):
+def test_a_duplicate_request_gets_the_same_result(sessions: MachineSessions):
     answer(sessions, do(1), 11)
-    assert sessions.before(do(1)) == (None, 11)
+    assert sessions.admit(do(1)) == (None, 11)
     answer(sessions, do(2), 12)
-    assert sessions.before(do(1)) == (None, 11)
+    assert sessions.admit(do(1)) == (None, 11)
 
 
 def test_requests_may_come_out_of_order(sessions: MachineSessions):
     answer(sessions, do(2), 12)
     answer(sessions, do(1), 11)
-    assert sessions.before(do(2)) == (None, 12)
+    assert sessions.admit(do(2)) == (None, 12)
 
 
-def test_what_is_acknowledged_is_forgotten_and_not_done_again(sessions: MachineSessions):
+def test_an_acknowledged_request_is_forgotten_and_not_run_again(sessions: MachineSessions):
     answer(sessions, do(1), 11)
     answer(sessions, do(2, acknowledged=1), 12)
-    session, told = sessions.before(do(1))
+    session, told = sessions.admit(do(1))
     assert session is None
     assert isinstance(told, Failure)
     assert told.code is FailureCode.ANSWERED
 
 
-def test_nobody_acknowledges_what_he_asks_for(sessions: MachineSessions):
+def test_a_request_cannot_acknowledge_itself(sessions: MachineSessions):
     answer(sessions, do(1, acknowledged=99), 11)
-    assert sessions.before(do(1, acknowledged=99)) == (None, 11)
+    assert sessions.admit(do(1, acknowledged=99)) == (None, 11)
 
 
-def test_answers_are_bounded(sessions: MachineSessions):
+def test_stored_results_are_bounded(sessions: MachineSessions):
     for sequence in (1, 2, 3):
         answer(sessions, do(sequence), sequence)
-    _, told = sessions.before(do(4))
+    _, told = sessions.admit(do(4))
     assert isinstance(told, Failure)
     assert told.code is FailureCode.TOO_MUCH
     answer(sessions, do(4, acknowledged=1), 4)
@@ -63,7 +63,7 @@ def test_answers_are_bounded(sessions: MachineSessions):
 def test_a_session_that_has_ended(sessions: MachineSessions):
     assert sessions.close(LogIndex(5))
     assert not sessions.close(LogIndex(5))
-    _, told = sessions.before(do(1))
+    _, told = sessions.admit(do(1))
     assert isinstance(told, Failure)
     assert told.code is FailureCode.NO_SESSION
 
@@ -88,17 +88,17 @@ def test_a_session_with_a_handle_goes_by_that_alone():
     assert sessions.open(LogIndex(5), OpenSession("me", 10.0, handle=handle)) == handle
     assert sessions.open(LogIndex(6), OpenSession("me", 10.0, handle=handle)) == handle, "asked for twice"
     assert [it.number for it in sessions] == [5]
-    stranger, answer = sessions.before(Do(5, 1, 0, Txn()))
+    stranger, answer = sessions.admit(SessionCommand(5, 1, 0, Txn()))
     assert stranger is None
     assert isinstance(answer, Failure)
-    session, _ = sessions.before(Do(handle, 1, 0, Txn()))
+    session, _ = sessions.admit(SessionCommand(handle, 1, 0, Txn()))
     assert session is not None
     assert session.number == 5
     sessions.load(list(sessions))
-    assert sessions.of(5) is None
-    assert sessions.of(handle) is session
+    assert sessions.by_handle(5) is None
+    assert sessions.by_handle(handle) is session
     sessions.close(LogIndex(5))
-    assert sessions.of(handle) is None
+    assert sessions.by_handle(handle) is None
 
 
 def test_a_handle_that_could_be_the_number_of_another_is_refused():

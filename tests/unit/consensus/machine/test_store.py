@@ -16,7 +16,7 @@ from fdn.consensus.machine import (
     Txn,
     TxnResult,
 )
-from fdn.consensus.machine.store import Store, TooMuch
+from fdn.consensus.machine.kv_store import KeyValueStore, TooMuch
 
 EQUAL, UNEQUAL, LESS, GREATER = Operator
 
@@ -25,7 +25,7 @@ class Kept:
     """A store, and its revision."""
 
     def __init__(self, limits: MachineLimits | None = None) -> None:
-        self.store = Store(limits or MachineLimits())
+        self.store = KeyValueStore(limits or MachineLimits())
         self.revision = 0
         self.changes: list[KeyChange] = []
 
@@ -35,7 +35,7 @@ class Kept:
     def txn(self, txn: Txn, session: int = 0) -> TxnResult:
         self.revision += 1
         self.store.check(txn)
-        result, self.changes = self.store.carry_out(txn, self.revision, session)
+        result, self.changes = self.store.apply(txn, self.revision, session)
         return result
 
     def keys(self, prefix: str = "", **more: object) -> list[str]:
@@ -118,7 +118,7 @@ def test_a_transaction_sees_what_it_does_and_changes_each_key_once():
     assert change.now == KeyValue("a", b"2", 1, 1, 2)
 
 
-def test_what_is_ephemeral_goes_with_its_session_and_whoever_puts_it_last_owns_it():
+def test_an_ephemeral_key_belongs_to_its_last_writer_and_ends_with_that_session():
     kept = Kept()
     kept.do(Put("a", b"", ephemeral=True), Put("b", b"", ephemeral=True), Put("c", b""), session=7)
     kept.do(Put("b", b"taken over", ephemeral=True), session=8)
@@ -150,7 +150,7 @@ def test_limits_are_checked_before_anything_is_done(txn: Txn, says: str):
     assert (len(kept.store), kept.store.size) == (0, 0)
 
 
-def test_its_size_is_that_of_what_it_holds():
+def test_the_store_size_matches_its_contents():
     kept = Kept()
     kept.do(Put("key", bytes(100)), Put("ü", bytes(10), ephemeral=True), session=4)
     assert kept.store.size == 3 + 100 + 2 + 10
@@ -161,7 +161,7 @@ def test_its_size_is_that_of_what_it_holds():
     assert (kept.store.size, len(kept.store)) == (0, 0)
 
 
-def test_it_can_be_taken_over_as_a_whole():
+def test_a_store_can_be_dumped_and_loaded_whole():
     kept, other = Kept(), Kept()
     kept.do(Put("b", b"1", ephemeral=True), Put("a", b"2"), session=4)
     other.do(Put("z", b"gone"))

@@ -13,7 +13,6 @@ import msgspec
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import (
     Apply,
-    Changed,
     ChangeMembers,
     ChunkRead,
     Compact,
@@ -37,6 +36,7 @@ from fdn.consensus.raft import (
     RequestResult,
     Restore,
     Restored,
+    RoleChanged,
     Send,
     Snapshot,
     SnapshotTaken,
@@ -145,7 +145,7 @@ class Node:
         self.is_up = True
         self.machine = Machine(disk.files.get(disk.snapshot.index, b""), disk.snapshot.index)
         durable = Durable(disk.snapshot, tuple(disk.entries), disk.term, disk.voted_for, floor=self.floor)
-        self.raft = Raft(self.name, durable, self.settings, self.cluster.chance, self.now)
+        self.raft = Raft(self.name, durable, self.settings, self.cluster.rng, self.now)
         self.seen = self.raft.status()
 
     @property
@@ -156,8 +156,8 @@ class Node:
     def role(self) -> RaftRole:
         return self.raft.status().role
 
-    def changes(self) -> list[Changed]:
-        return [it for it in self.log if isinstance(it, Changed)]
+    def changes(self) -> list[RoleChanged]:
+        return [it for it in self.log if isinstance(it, RoleChanged)]
 
 
 @dataclasses.dataclass(slots=True)
@@ -180,7 +180,7 @@ class Cluster:
         own: Mapping[NodeId, RaftSettings] | None = None,
         witnesses: Iterable[str] = (),
     ):
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.now = 100.0
         self.letters: list[Letter] = []
         self.answers: dict[int, RequestResult | int] = {}  # by request: an answer, or the index at which it was applied
@@ -242,7 +242,7 @@ class Cluster:
             case Compact():
                 node.disk.snapshot = effect.snapshot
                 node.disk.entries = [it for it in node.disk.entries if it.index > effect.snapshot.index]
-            case Changed():
+            case RoleChanged():
                 if effect.role is RaftRole.LEADER:
                     self._check_leader(node, effect)
 
@@ -257,7 +257,7 @@ class Cluster:
 
     # -- the properties
 
-    def _check_leader(self, node: Node, changed: Changed) -> None:
+    def _check_leader(self, node: Node, changed: RoleChanged) -> None:
         known = self._leaders.setdefault(changed.term, node.name)
         assert known == node.name, f"election safety: {known} and {node.name} in term {changed.term}"
         status = node.raft.status()

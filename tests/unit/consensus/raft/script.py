@@ -18,7 +18,6 @@ from typing import Any
 
 from fdn.consensus.raft import (
     Apply,
-    Changed,
     Compact,
     Configuration,
     ConnectionLost,
@@ -30,6 +29,7 @@ from fdn.consensus.raft import (
     RaftSettings,
     RequestResult,
     Restore,
+    RoleChanged,
     Send,
     Snapshot,
     StoreChunk,
@@ -207,7 +207,7 @@ def _effect(effect: Effect) -> str:
         case RequestResult(request, outcome, refusal, _, index):
             why = f", {refusal.value}" if refusal else f" at {index}"
             return f" answers {request}: {outcome.value}{why}"
-        case Changed(role, term, leader, cause):
+        case RoleChanged(role, term, leader, cause):
             return f": {role.value} in term {term}{f' under {leader}' if leader else ''}, {cause.value}"
         case _:
             return ""

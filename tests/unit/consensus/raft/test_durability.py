@@ -31,7 +31,7 @@ def test_a_token_speaks_for_all_before_it_and_an_unknown_one_for_nothing_more():
     assert it.hold(accepted(3), log=True)
 
 
-def test_a_finished_write_says_nothing_about_entries_that_were_replaced_meanwhile():
+def test_a_finished_write_does_not_cover_entries_that_were_replaced_meanwhile():
     it = Durability(I(4))
     old = it.issue(I(6), vote=False)
     it.on_truncate(I(5))

@@ -49,10 +49,10 @@ def test_a_rank_past_the_voters_is_the_last():
 
 def test_a_leader_is_fresh_for_one_timeout():
     it = timer()
-    assert not it.is_fresh(0.0)
+    assert not it.has_recent_leader(0.0)
     it.on_leader(1.0, 3)
-    assert it.is_fresh(1.0 + T * 0.99)
-    assert not it.is_fresh(1.0 + T)
+    assert it.has_recent_leader(1.0 + T * 0.99)
+    assert not it.has_recent_leader(1.0 + T)
 
 
 def test_a_lost_connection_brings_the_turn_forward_and_never_back():
@@ -67,7 +67,7 @@ def test_a_lost_connection_brings_the_turn_forward_and_never_back():
     assert it.deadline == before
 
 
-def test_asking_again_backs_off_up_to_the_timeout_and_begins_anew_with_a_leader():
+def test_election_retries_back_off_up_to_the_timeout_and_reset_with_a_leader():
     it = timer()
     waits = []
     for _ in range(40):
@@ -81,7 +81,7 @@ def test_asking_again_backs_off_up_to_the_timeout_and_begins_anew_with_a_leader(
     assert it.deadline < 0.02
 
 
-def test_after_a_split_vote_two_ask_again_further_apart_than_an_election_takes():
+def test_after_a_split_vote_two_candidates_retry_further_apart_than_an_election_takes():
     took, apart = 0.03, []
     for seed in range(200):
         one, other = timer(2 * seed), timer(2 * seed + 1)
@@ -92,24 +92,24 @@ def test_after_a_split_vote_two_ask_again_further_apart_than_an_election_takes()
     assert sum(apart) > 0.7 * len(apart)
 
 
-def test_where_elections_are_quick_it_asks_again_at_once():
+def test_a_candidate_retries_at_once_where_elections_are_quick():
     it = timer()
     it.on_split(1.0, 0.0005)
     assert it.deadline <= 1.0 + SETTINGS.stagger_s
 
 
-def test_giving_way_takes_a_turn_or_two_and_never_hastens_a_question():
+def test_yielding_takes_a_turn_or_two_and_never_hastens_a_vote_request():
     it = timer()
     it.deadline = 5.0
-    it.give_way(5.0, has_asked=False)
+    it.yield_to_other(5.0, has_sent_pre_vote=False)
     assert 5.0 + SETTINGS.stagger_s <= it.deadline < 5.0 + 2 * SETTINGS.stagger_s
     it.deadline = 6.0
-    it.give_way(5.0, has_asked=False)
-    assert (it.deadline, it.gives_way_until) == (6.0, -math.inf)
+    it.yield_to_other(5.0, has_sent_pre_vote=False)
+    assert (it.deadline, it.yields_until) == (6.0, -math.inf)
 
 
-def test_whoever_has_asked_campaigns_when_it_has_given_way():
+def test_a_node_that_has_requested_votes_campaigns_after_yielding():
     it = timer()
     it.deadline = 6.0
-    it.give_way(5.0, has_asked=True)
-    assert 5.0 + SETTINGS.stagger_s <= it.gives_way_until == it.deadline < 5.0 + 2 * SETTINGS.stagger_s
+    it.yield_to_other(5.0, has_sent_pre_vote=True)
+    assert 5.0 + SETTINGS.stagger_s <= it.yields_until == it.deadline < 5.0 + 2 * SETTINGS.stagger_s

@@ -50,7 +50,7 @@ def test_an_append_that_follows_is_taken():
     assert terms(cluster) == [1, 1, 9, 9]
 
 
-def test_its_answer_leaves_when_the_entries_are_on_the_disk():
+def test_a_follower_replies_once_the_entries_are_on_disk():
     cluster = follower()
     assert give(cluster, append((0, 0), 9), sync=False) is None
     assert give(cluster, append((1, 9), 9), sync=False) is None
@@ -60,7 +60,7 @@ def test_its_answer_leaves_when_the_entries_are_on_the_disk():
     assert [it.match_index for it in replies(cluster)] == [1, 2]
 
 
-def test_a_repeated_append_is_answered_no_sooner():
+def test_a_duplicate_append_gets_its_reply_no_sooner():
     cluster = follower()
     give(cluster, append((0, 0), 9), sync=False)
     assert give(cluster, append((0, 0), 9), sync=False) is None
@@ -89,12 +89,12 @@ def test_a_conflict_truncates_from_there():
         ([4, 4], (2, 3), (0, 0)),
     ],
 )
-def test_a_rejection_hints_at_where_to_look(log, prev, hint):
+def test_a_rejection_hints_at_where_to_resume(log, prev, hint):
     cluster = follower(*log)
     assert give(cluster, append(prev)) == AppendEntriesReply(T(9), I(0), True, I(prev[0]), I(hint[0]), T(hint[1]))
 
 
-def test_what_is_compacted_away_matches():
+def test_compacted_entries_count_as_matching():
     cluster = Cluster("abc", settings=RaftSettings(snapshot_after_entries=3, trailing_entries=0))
     give(cluster, append((0, 0), 1, 1, 1, commit=3))
     cluster.serve("b")
@@ -127,7 +127,7 @@ def test_a_heartbeat_commits_what_we_hold():
     assert cluster["b"].status().commit_index == 2
 
 
-def test_what_is_committed_is_applied_though_our_own_disk_is_still_at_it():
+def test_committed_entries_are_applied_before_the_local_write_finishes():
     cluster = follower()
     effects = cluster.give("b", Received(A, append((0, 0), 9, 9, commit=2)))
     assert any(isinstance(it, Apply) for it in effects)
@@ -148,7 +148,7 @@ def test_a_pending_write_that_is_overwritten_vouches_for_nothing():
 
 
 @pytest.mark.parametrize("kept", [0, 1, 2])
-def test_a_crash_keeps_what_was_answered_for(kept: int):
+def test_a_crash_keeps_acknowledged_entries(kept: int):
     cluster = follower()
     give(cluster, append((0, 0), 9))
     give(cluster, append((1, 9), 9), sync=False)

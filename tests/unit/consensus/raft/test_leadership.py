@@ -107,7 +107,7 @@ def test_figure_8_with_an_entry_of_its_own_term_all_before_are_committed_along()
     assert cluster.leader() in ("b", "c")
 
 
-def test_proposals_are_answered_where_they_were_made_when_they_are_applied():
+def test_proposals_are_resolved_at_their_origin_when_they_are_applied():
     cluster = led()
     request = cluster.propose("a")
     assert request not in cluster.answers
@@ -121,7 +121,7 @@ def test_a_follower_refuses_and_names_the_leader():
     assert (answer.outcome, answer.refusal, answer.leader) == (RequestOutcome.REFUSED, Refusal.NOT_LEADER, A)
 
 
-def test_what_a_fallen_leader_cannot_know_it_calls_unknown():
+def test_a_deposed_leader_reports_undecided_proposals_as_unknown():
     cluster = led()
     cluster.isolate("a")
     request = cluster.propose("a")
@@ -130,7 +130,7 @@ def test_what_a_fallen_leader_cannot_know_it_calls_unknown():
     assert (answer.outcome, answer.refusal) == (RequestOutcome.UNKNOWN, Refusal.NOT_LEADER)
 
 
-def test_but_what_was_committed_is_answered_though_its_own_disk_is_still_at_it():
+def test_a_committed_proposal_is_resolved_before_the_local_write_finishes():
     cluster = led()
     request = cluster.propose("a")
     for name in "bc":
@@ -182,7 +182,7 @@ def test_a_proposal_that_is_too_large_is_refused_alone():
     assert cluster.answer(cluster.propose("a", bytes(11))).refusal is Refusal.TOO_LARGE
 
 
-def test_committed_entries_are_handed_over_a_piece_at_a_time_and_whole():
+def test_committed_entries_are_handed_over_in_batches_and_whole():
     cluster = Cluster("abc", settings=dataclasses.replace(SETTINGS, apply_bytes_max=100))
     for name in "abc":
         seed_log(cluster, name, [1] * 500)
@@ -206,7 +206,7 @@ def outcome(cluster: Cluster, request: int) -> tuple[RequestOutcome, Refusal | N
     return answer.outcome, answer.refusal
 
 
-def test_a_read_at_the_leader_waits_for_a_majority_to_answer_a_round_begun_after_it():
+def test_a_read_at_the_leader_waits_for_a_majority_to_confirm_a_round_begun_after_it():
     cluster = led()
     cluster.elapse(0.06)
     old = max(
@@ -255,7 +255,7 @@ def test_a_deposed_leader_serves_no_read():
     assert outcome(cluster, request) == (RequestOutcome.REFUSED, Refusal.NOT_LEADER)
 
 
-def test_a_read_at_a_follower_asks_the_leader_and_waits_until_it_has_applied():
+def test_a_read_at_a_follower_queries_the_leader_and_waits_until_it_has_applied():
     cluster = led()
     write = cluster.propose("a")
     cluster.settle(drop=lambda it: it.receiver == "b" and is_append(it))
@@ -267,7 +267,7 @@ def test_a_read_at_a_follower_asks_the_leader_and_waits_until_it_has_applied():
     assert cluster.answer(request).index == 2
 
 
-def test_a_follower_whose_leader_does_not_answer_says_so():
+def test_a_follower_reports_a_leader_that_does_not_reply():
     cluster = led()
     cluster.cut.add((B, A))
     request = cluster.read("b")
@@ -312,7 +312,7 @@ def test_a_lease_ends_before_the_promises_do():
     assert cluster.read("a", lease=True) not in cluster.answers
 
 
-def test_promises_are_asked_for_only_while_somebody_reads_under_a_lease():
+def test_promises_are_requested_only_while_lease_reads_are_in_use():
     """They would delay the next election for nothing."""
     cluster = led(**LEASES, lease_idle_s=1.0)
     sent = [it.message for it in cluster.give("a", Read(99, False)) if isinstance(it, Send)]
@@ -336,7 +336,7 @@ def test_a_clock_that_jumped_voids_the_lease_until_the_next_round():
     assert cluster.answer(cluster.read("a", lease=True)).outcome is RequestOutcome.DONE
 
 
-def test_who_was_told_to_take_over_ends_the_lease_for_the_rest_of_the_term():
+def test_a_leadership_transfer_ends_the_lease_for_the_rest_of_the_term():
     cluster = led(**LEASES)
     under_lease(cluster)
     transfer = cluster.transfer("a", "b")
@@ -384,7 +384,7 @@ def test_without_a_name_the_furthest_that_is_heard():
     assert cluster.leader() in ("b", "c")
 
 
-def test_it_times_out_and_proposals_are_taken_again():
+def test_a_transfer_times_out_and_proposals_are_accepted_again():
     cluster = led()
     cluster.isolate("c")
     cluster.propose("a")
@@ -433,7 +433,7 @@ def test_a_vote_of_a_higher_term_ends_it():
     assert cluster.answer(transfer).outcome in (RequestOutcome.UNKNOWN, RequestOutcome.DONE)
 
 
-def test_a_learner_does_not_campaign_when_told_to():
+def test_a_learner_ignores_a_request_to_campaign():
     cluster = led()
     cluster.add("d")
     cluster.change("a", "abc", "d")
@@ -442,7 +442,7 @@ def test_a_learner_does_not_campaign_when_told_to():
     assert cluster["d"].status().role is RaftRole.FOLLOWER
 
 
-def test_a_leadership_says_why_it_ends():
+def test_a_leader_reports_why_its_leadership_ends():
     cluster = led()
     leadership = cluster["a"]._leadership
     assert isinstance(leadership, Leadership)

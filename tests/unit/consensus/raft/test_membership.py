@@ -18,7 +18,7 @@ from fdn.consensus.raft import (
     RequestOutcome,
 )
 from fdn.consensus.raft.configuration import MEMBERS_MAX, decode
-from fdn.consensus.raft.membership import MemberChange, flaw_of_change
+from fdn.consensus.raft.membership import MemberChange, change_validation_error
 from fdn.consensus.raft.messages import AppendEntries, TimeoutNow
 from tests.unit.consensus.raft.driver import SETTINGS, Cluster, Letter, nid
 
@@ -64,13 +64,13 @@ def test_a_newcomer_catches_up_in_rounds_until_one_is_short_enough():
     assert not it.is_catching_up
 
 
-def test_on_a_quiet_log_whoever_holds_all_has_caught_up_however_long_it_took():
+def test_on_a_quiet_log_a_member_with_all_entries_has_caught_up_however_long_it_took():
     it = MemberChange(change("abcd"), frozenset({D}), I(100), 0.0, 60.0)
     it.on_match(D, I(100), I(100), 5.0, 0.25)
     assert not it.is_catching_up
 
 
-def test_matches_of_others_say_nothing_about_it():
+def test_matches_of_other_members_do_not_end_a_catch_up():
     it = MemberChange(change("abcd"), frozenset({D}), I(100), 0.0, 60.0)
     it.on_match(B, I(100), I(100), 0.1, 0.25)
     assert it.is_catching_up
@@ -86,7 +86,7 @@ def test_matches_of_others_say_nothing_about_it():
     ],
 )
 def test_absurd_wishes_are_refused(wanted: ChangeMembers, why: str):
-    assert why in (flaw_of_change(Configuration((A,)), wanted) or "")
+    assert why in (change_validation_error(Configuration((A,)), wanted) or "")
     cluster = led()
     cluster.give("a", msgspec.structs.replace(wanted, request=99))
     assert cluster.answer(99).refusal is Refusal.INVALID
@@ -140,7 +140,7 @@ def test_a_joint_entry_needs_both_majorities():
     assert cluster["a"].status().configuration == Configuration((A, D, nid("e")))
 
 
-def test_it_is_left_when_it_is_committed_not_when_something_before_it_is():
+def test_a_joint_configuration_is_left_only_when_its_own_entry_is_committed():
     cluster = led()
     cluster.propose("a")
     cluster.sync("a")
@@ -180,7 +180,7 @@ def test_a_new_leader_leaves_a_joint_configuration_by_itself():
     assert request not in cluster.answers  # it died with its leader's process
 
 
-def test_a_second_change_is_refused_while_one_is_under_way():
+def test_a_second_change_is_refused_while_one_is_in_progress():
     cluster = led()
     cluster.change("a", "ab")
     assert cluster.answer(cluster.change("a", "bc")).refusal is Refusal.CHANGE_UNDER_WAY
@@ -199,7 +199,7 @@ def test_none_before_the_leader_has_committed_in_its_term():
     assert cluster.answer(cluster.change("a", "ab")).refusal is Refusal.CHANGE_UNDER_WAY
 
 
-def test_what_is_so_already_is_done():
+def test_a_change_to_the_current_configuration_is_done_at_once():
     cluster = led()
     assert cluster.answer(cluster.change("a", "abc")).outcome is RequestOutcome.DONE
     assert configurations(cluster) == []
@@ -288,7 +288,7 @@ def test_a_leader_that_alone_holds_its_removal_is_elected_again_and_hands_over(b
     assert cluster["a"].next_deadline() is None or learners
 
 
-def test_who_was_removed_learns_so_and_campaigns_no_more():
+def test_a_removed_member_learns_of_its_removal_and_stops_campaigning():
     cluster = led()
     cluster.change("a", "ab")
     cluster.elapse(0.1)
@@ -298,7 +298,7 @@ def test_who_was_removed_learns_so_and_campaigns_no_more():
     assert cluster["c"].next_deadline() is None
 
 
-def test_who_was_removed_and_does_not_know_disturbs_nobody():
+def test_a_member_unaware_of_its_removal_does_not_disrupt_the_cluster():
     cluster = led()
     cluster.isolate("c")
     cluster.change("a", "ab")

@@ -102,7 +102,7 @@ def test_absurd_messages_are_refused(message, why: str):
         decode(encode(message))
 
 
-def test_a_configuration_entry_is_read_at_the_door():
+def test_a_configuration_entry_is_validated_on_decoding():
     data = configuration.encode(Configuration((NodeId("a"),)))
     message = AppendEntries(T(1), I(0), T(0), I(0), (Entry(I(1), T(1), EntryKind.CONFIGURATION, data),))
     assert decode(encode(message)) == message

@@ -48,13 +48,13 @@ def test_or_of_bytes_and_one_append_may_be_larger_than_the_window():
     assert not it.is_full(SETTINGS)
 
 
-def test_an_old_acceptance_is_no_news():
+def test_a_stale_acceptance_changes_nothing():
     it = replicating()
     assert not it.on_accepted(I(4))
     assert it.match_index == 5
 
 
-def test_stale_rejections_are_told_from_others():
+def test_stale_rejections_are_distinguished_from_current_ones():
     it = replicating()
     assert it.is_stale_rejection(I(5))
     assert not it.is_stale_rejection(I(6))

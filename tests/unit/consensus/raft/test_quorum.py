@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
-from fdn.consensus.raft.quorum import VoteResult, agreed, vote_result
+from fdn.consensus.raft.quorum import VoteResult, quorum_value, vote_result
 
 NODES = [NodeId(it) for it in "abcdefg"]
 halves = st.lists(st.sampled_from(NODES), unique=True, min_size=1).map(tuple)
@@ -28,7 +28,7 @@ def test_agreed_is_the_greatest_value_of_any_quorum(voters, leaving, values):
     configuration = Configuration(voters, (), leaving)
     value = dict(zip(NODES, values, strict=True))
     slow = max(min(value[it] for it in quorum) for quorum in subsets(NODES) if is_quorum(configuration, quorum))
-    assert agreed(configuration, value.__getitem__) == slow
+    assert quorum_value(configuration, value.__getitem__) == slow
 
 
 @given(halves, outgoing, st.dictionaries(st.sampled_from(NODES), st.booleans()))
@@ -53,7 +53,7 @@ def test_any_two_quorums_meet(size: int):
     assert all(one & other for one in quorums for other in quorums)
 
 
-def test_a_joint_quorum_meets_those_of_both_sides():
+def test_a_joint_quorum_intersects_the_quorums_of_both_configurations():
     old, new = Configuration(tuple(NODES[:3])), Configuration(tuple(NODES[2:7]))
     joint = Configuration(new.voters, (), old.voters)
     for quorum in subsets(NODES):

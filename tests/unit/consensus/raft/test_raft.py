@@ -8,7 +8,6 @@ import pytest
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft import (
     Cause,
-    Changed,
     ClockJumped,
     ConnectionLost,
     Durable,
@@ -22,6 +21,7 @@ from fdn.consensus.raft import (
     Received,
     Refusal,
     RequestOutcome,
+    RoleChanged,
     Send,
     Snapshot,
     Tick,
@@ -125,7 +125,7 @@ def test_a_candidate_that_hears_the_leader_of_its_term_concedes(role: RaftRole):
     assert cluster["a"].status().history[-1].cause is Cause.LEADER_HEARD
 
 
-def test_requests_of_an_earlier_term_are_answered_with_ours_and_not_acted_on():
+def test_requests_of_an_earlier_term_get_our_term_in_reply_and_are_not_acted_on():
     cluster = Cluster("abc")
     seed_log(cluster, "a", [], term=5)
     for request, reply in (
@@ -150,7 +150,7 @@ def test_one_vote_a_term_first_come_and_the_same_again():
 def test_a_vote_leaves_when_it_is_on_the_disk_and_survives_a_crash():
     cluster = Cluster("abc")
     effects = cluster.give("a", Received(B, RequestVote(T(1), I(0), T(0))))
-    assert [type(it) for it in effects] == [Changed, Changed, Persist]  # started, the higher term
+    assert [type(it) for it in effects] == [RoleChanged, RoleChanged, Persist]  # started, the higher term
     assert not cluster.letters
     cluster.crash("a")
     cluster.restart("a")  # the write was lost, and so was the vote, which nobody saw
@@ -161,7 +161,7 @@ def test_a_vote_leaves_when_it_is_on_the_disk_and_survives_a_crash():
     assert messages(cluster.give("a", Received(B, RequestVote(T(1), I(0), T(0))))) == [RequestVoteReply(T(1), False)]
 
 
-def test_a_candidate_asks_and_counts_itself_when_its_vote_is_on_the_disk():
+def test_a_candidate_requests_votes_and_counts_itself_when_its_vote_is_on_disk():
     cluster = in_role(RaftRole.PRE_CANDIDATE)
     cluster.give("a", Received(B, PreVoteReply(T(1), True)))
     assert cluster["a"].status().role is RaftRole.CANDIDATE
@@ -319,7 +319,7 @@ def test_a_false_alarm_costs_nothing():
     assert (cluster.leader(), cluster["a"].status().term, cluster["b"].status().leader) == ("a", term, "a")
 
 
-def test_what_a_dead_leader_had_sent_does_not_bring_it_back():
+def test_late_messages_of_a_dead_leader_do_not_reinstate_it():
     """Messages come in on another connection than the one whose end was noticed."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -351,7 +351,7 @@ def test_a_leader_that_is_heard_a_heartbeat_after_its_connection_ended_lives():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_who_has_much_to_apply_yet_lets_others_lead(seed: int):
+def test_a_member_with_a_large_apply_backlog_lets_others_lead(seed: int):
     cluster = Cluster("abc", seed, dataclasses.replace(SETTINGS, apply_bytes_max=1))
     cluster.elect("a")
     cluster.propose("a", count=50)
@@ -379,7 +379,7 @@ def both_ask(cluster: Cluster) -> None:
         cluster.give(name, Tick())
 
 
-def test_of_two_that_ask_at_the_same_moment_one_gives_way():
+def test_one_of_two_simultaneous_candidates_yields():
     cluster = Cluster("abc")
     both_ask(cluster)
     cluster.settle()
@@ -387,7 +387,7 @@ def test_of_two_that_ask_at_the_same_moment_one_gives_way():
     assert cluster["c"].status().elections + cluster["b"].status().elections == 1
 
 
-def test_whoever_gave_way_to_one_that_died_campaigns_a_moment_later():
+def test_a_member_that_yielded_to_a_dead_candidate_campaigns_a_moment_later():
     cluster = Cluster("abcde")
     both_ask(cluster)
     for name in "de":
@@ -400,7 +400,7 @@ def test_whoever_gave_way_to_one_that_died_campaigns_a_moment_later():
     assert cluster.leader() == "b"
 
 
-def test_a_voter_that_notices_late_answers_those_who_asked_too_early():
+def test_a_voter_that_notices_late_replies_to_early_vote_requests():
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.crash("a")
@@ -434,7 +434,7 @@ def test_a_split_vote_is_tried_again_without_waiting_for_the_dead():
     assert cluster.leader() in ("b", "c")
 
 
-def test_ranks_decide_who_asks_first():
+def test_ranks_decide_which_member_campaigns_first():
     own = {nid("c"): dataclasses.replace(SETTINGS, priority=5)}
     for seed in range(10):
         cluster = Cluster("abcde", seed, SETTINGS, own)
@@ -459,7 +459,7 @@ def test_priority_never_elects_a_log_that_lacks_something():
     assert cluster.leader() == "b"
 
 
-def test_a_leader_without_a_quorum_steps_down_and_says_who_is_missing():
+def test_a_leader_without_a_quorum_steps_down_and_names_the_missing_members():
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.isolate("a")
@@ -471,11 +471,11 @@ def test_a_leader_without_a_quorum_steps_down_and_says_who_is_missing():
     assert cluster.answer(request).outcome is RequestOutcome.UNKNOWN
 
 
-def test_patient_members_bear_a_silence_and_then_elect_as_usual():
+def test_members_with_an_extended_timeout_tolerate_a_silence_and_then_elect_as_usual():
     cluster = Cluster("abc")
     cluster.elect("a")
     for name in "abc":
-        cluster[name].bear_silence(5.0)
+        cluster[name].extend_timeouts(5.0)
     cluster.isolate("a")
     cluster.elapse(4.0)
     assert [cluster[name].status().leader for name in "abc"] == ["a"] * 3
@@ -531,7 +531,7 @@ def test_a_node_whose_disk_failed_takes_part_in_nothing(role: RaftRole):
     assert cluster.leader() is not None
 
 
-def test_what_contradicts_the_committed_log_stops_us_rather_than_overwrites():
+def test_a_conflict_with_the_committed_log_stops_the_member_instead_of_overwriting():
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.propose("a")
@@ -616,7 +616,7 @@ def test_a_node_that_lost_entries_neither_votes_nor_campaigns_so_nothing_acknowl
     assert cluster["b"].entries() == cluster["a"].entries()
 
 
-def test_it_votes_again_when_it_has_them_back():
+def test_a_member_votes_again_when_it_has_recovered_its_lost_entries():
     cluster = with_entries()
     impaired(cluster, "b", 1)
     cluster.give("a", ConnectionLost(B))
@@ -627,7 +627,7 @@ def test_it_votes_again_when_it_has_them_back():
     assert cluster.leader() in ("b", "c")
 
 
-def test_it_never_votes_in_a_term_in_which_it_may_have_voted():
+def test_an_impaired_member_never_votes_in_a_term_in_which_it_may_have_voted():
     snapshot = Snapshot(I(0), T(0), Cluster("abc").founding)
     cluster = Cluster("abc")
     cluster.nodes[A].floor = (I(0), T(3))
@@ -639,7 +639,7 @@ def test_it_never_votes_in_a_term_in_which_it_may_have_voted():
     assert cluster.letters[-1].message == RequestVoteReply(T(3), False)
 
 
-def test_it_trusts_no_commit_index_that_counts_on_what_it_lost():
+def test_an_impaired_member_trusts_no_commit_index_that_counts_on_its_lost_entries():
     cluster = with_entries()
     impaired(cluster, "b", 1)
     cluster.give("b", Received(A, Heartbeat(cluster["a"].status().term, I(6), 99)))

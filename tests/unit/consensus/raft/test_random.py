@@ -47,10 +47,10 @@ class Storm:
     """Random faults, proposals, reads and changes of members."""
 
     def __init__(self, seed: int, settings: RaftSettings) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         # Every third group has a witness, which is one whenever it votes.
         self.witness = "w" if seed % 3 == 0 else ""
-        founders = [*("a", "b", "c", "d", "e")[: self.chance.choice((2, 4) if self.witness else (3, 5))], *self.witness]
+        founders = [*("a", "b", "c", "d", "e")[: self.rng.choice((2, 4) if self.witness else (3, 5))], *self.witness]
         self.cluster = Cluster(founders, seed, settings, witnesses=self.witness)
         for name in ("f", "g"):
             self.cluster.add(name)
@@ -64,7 +64,7 @@ class Storm:
         return [name for name, node in self.cluster.nodes.items() if node.is_up]
 
     def step(self) -> None:
-        cluster, chance = self.cluster, self.chance
+        cluster, chance = self.cluster, self.rng
         kind = chance.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
         name = chance.choice(self.up)
         pending = cluster.nodes[name].disk.pending
@@ -121,19 +121,19 @@ class Storm:
         for name in self.up:
             node = self.cluster.nodes[name]
             deadline = node.raft.next_deadline()
-            if deadline is not None and deadline <= node.now and self.chance.random() < 0.9:
+            if deadline is not None and deadline <= node.now and self.rng.random() < 0.9:
                 self.cluster.give(name, Tick())
 
     def crash(self, name: NodeId) -> None:
         # Any voter may crash, and any number of them: nothing acknowledged may be lost, only time.
         node = self.cluster.nodes[name]
         if len(self.up) > 1:
-            self.cluster.crash(name, self.chance.randint(0, len(node.disk.pending)))
+            self.cluster.crash(name, self.rng.randint(0, len(node.disk.pending)))
 
     def restart(self) -> None:
         down = [name for name in self.cluster.nodes if name not in self.up]
         if down:
-            self.cluster.restart(self.chance.choice(down))
+            self.cluster.restart(self.rng.choice(down))
 
     def calm(self) -> None:
         """Faults stop: within seconds there is one leader, one configuration and one log, and it serves."""

@@ -64,7 +64,7 @@ def test_the_logs_of_figure_7_become_the_leaders(name: str):
     assert rejections <= 5
 
 
-def test_a_new_leader_probes_with_one_append_until_it_is_answered():
+def test_a_new_leader_probes_with_one_append_until_it_gets_a_reply():
     cluster = led()
     cluster.give("a", ConnectionLost(B))
     cluster.propose("a")
@@ -83,7 +83,7 @@ def test_then_appends_follow_each_other_without_waiting():
     assert peer(cluster).inflight_messages == 5
 
 
-def test_they_leave_before_our_own_disk_has_the_entries_and_may_commit_without_it():  # section 10.2.1
+def test_appends_leave_before_the_leaders_write_finishes_and_may_commit_without_it():  # section 10.2.1
     cluster = led()
     cluster.propose("a")
     for name in "bc":
@@ -107,7 +107,7 @@ def test_our_own_copy_counts_only_on_the_disk():
     assert cluster["a"].status().commit_index == 2
 
 
-def test_a_full_window_sends_nothing_until_it_is_answered():
+def test_a_full_window_sends_nothing_until_a_reply_arrives():
     cluster = led(inflight_messages_max=3)
     for _ in range(10):
         cluster.propose("a")
@@ -125,7 +125,7 @@ def test_the_window_is_bounded_in_bytes_too():
     assert cluster["b"].status().applied_index == 11
 
 
-def test_a_heartbeats_answer_asks_a_silent_follower_once_though_the_window_is_full():
+def test_a_heartbeat_reply_probes_a_silent_follower_once_though_the_window_is_full():
     cluster = led(inflight_messages_max=3)
     for _ in range(10):
         cluster.propose("a")
@@ -152,7 +152,7 @@ def test_a_lost_append_is_made_good_within_a_heartbeat():
     assert cluster["b"].status().applied_index == cluster["a"].status().applied_index == 2
 
 
-def test_a_lost_connection_drops_to_a_probe_and_a_heartbeats_answer_alone_restores_it():
+def test_a_lost_connection_drops_to_a_probe_and_a_heartbeat_reply_alone_restores_it():
     cluster = led()
     cluster.give("a", ConnectionLost(B))
     assert (peer(cluster).state, peer(cluster).next_index) == (ProgressState.PROBE, 2)
@@ -196,14 +196,14 @@ def test_a_forged_hint_never_leads_forward():
     assert peer(cluster).next_index <= 2
 
 
-def test_answers_of_strangers_are_ignored_and_counted():
+def test_replies_of_non_members_are_ignored_and_counted():
     cluster = led()
     before = cluster["a"].status().messages_ignored
     cluster.give("a", Received(nid("z"), AppendEntriesReply(T(1), I(1))))
     assert cluster["a"].status().messages_ignored == before + 1
 
 
-def test_a_follower_far_behind_is_compacted_past_while_its_answers_are_lost():
+def test_a_follower_far_behind_is_compacted_past_while_its_replies_are_lost():
     # It stays in REPLICATE with a full window; what it would be asked about is compacted away meanwhile.
     cluster = led(inflight_messages_max=2, snapshot_after_entries=20, trailing_entries=0)
     cluster.cut.add((B, A))

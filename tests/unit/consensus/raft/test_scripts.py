@@ -22,5 +22,5 @@ def test_script(path: Path, request: pytest.FixtureRequest):
         assert script.run(step.command) == step.expected, f"{path.name}: {step.command}; see --rewrite"
 
 
-def test_there_are_scripts():
+def test_scripts_exist():
     assert len(SCRIPTS) >= 8

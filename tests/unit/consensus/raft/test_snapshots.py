@@ -41,25 +41,25 @@ WHOLE = Snapshot(I(9), T(2), Configuration((NodeId("a"),)), len(DATA), blake3.bl
 SETTINGS = RaftSettings(snapshot_after_entries=20, trailing_entries=2, snapshot_chunk_bytes=32)
 
 
-def test_pieces_are_taken_in_order_and_once():
+def test_chunks_are_accepted_in_order_and_once():
     it = SnapshotReceiver(WHOLE)
     assert not it.on_chunk(32, DATA[32:64])
     assert it.on_chunk(0, DATA[:32])
     assert not it.on_chunk(0, DATA[:32])
     assert not it.on_chunk(32, b"")
     assert it.on_chunk(32, DATA[32:])
-    assert it.is_whole
-    assert it.is_genuine
+    assert it.is_complete
+    assert it.has_valid_digest
 
 
 def test_damage_is_seen_in_the_digest():
     it = SnapshotReceiver(WHOLE)
     it.on_chunk(0, bytes(len(DATA)))
-    assert it.is_whole
-    assert not it.is_genuine
+    assert it.is_complete
+    assert not it.has_valid_digest
 
 
-def test_a_transfer_waits_for_no_piece_at_first():
+def test_a_transfer_waits_for_no_chunk_at_first():
     assert SnapshotTransfer(WHOLE, 1.0).reading is None
 
 
@@ -86,7 +86,7 @@ def test_a_follower_behind_the_compacted_log_gets_a_snapshot_then_the_rest():
     assert a.peers[nid("c")].state is ProgressState.REPLICATE
 
 
-def test_appends_pause_while_a_snapshot_is_on_its_way():
+def test_appends_pause_while_a_snapshot_is_in_flight():
     cluster = behind()
     cluster.elapse(0.1, drop=lambda it: isinstance(it.message, InstallSnapshot))
     assert cluster["a"].status().peers[nid("c")].state is ProgressState.SNAPSHOT
@@ -208,7 +208,7 @@ def test_a_newcomer_gets_a_snapshot_that_knows_it():
     assert cluster.nodes[nid("d")].machine.values == cluster.nodes[nid("a")].machine.values
 
 
-def test_a_snapshot_is_asked_for_after_so_many_bytes():
+def test_a_snapshot_is_requested_at_the_byte_threshold():
     cluster = Cluster(
         "a", settings=dataclasses.replace(SETTINGS, snapshot_after_bytes=500, snapshot_after_entries=10**6)
     )
@@ -271,7 +271,7 @@ def test_a_crash_while_installing_leaves_the_old_log_or_the_snapshot(kept: int):
     assert cluster["c"].status().applied_index == cluster["a"].status().applied_index
 
 
-def test_a_read_waits_until_the_snapshot_that_answers_it_is_loaded():
+def test_a_read_waits_until_the_snapshot_that_serves_it_is_loaded():
     """Until then the state machine is what it was before."""
     cluster = Cluster("abc")
     c, a = cluster["c"], nid("a")
@@ -290,7 +290,7 @@ def test_a_read_waits_until_the_snapshot_that_answers_it_is_loaded():
     assert cluster.answer(read).index == 5
 
 
-def test_what_is_written_while_a_snapshot_is_loaded_does_not_pass_for_loading_it():
+def test_a_write_during_a_snapshot_load_does_not_count_as_the_load():
     cluster = Cluster("abc")
     c, a, b = cluster["c"], nid("a"), nid("b")
     data = msgspec.msgpack.encode([(5, b"x")])
@@ -306,7 +306,7 @@ def test_what_is_written_while_a_snapshot_is_loaded_does_not_pass_for_loading_it
     assert cluster.nodes[nid("c")].machine.values == [(5, b"x"), (6, b"y")]
 
 
-def test_who_still_loads_a_snapshot_does_not_stand_for_election():
+def test_a_member_that_is_loading_a_snapshot_does_not_campaign():
     cluster = Cluster("abc")
     data = msgspec.msgpack.encode([(5, b"x")])
     snapshot = Snapshot(LogIndex(5), Term(1), cluster.founding, len(data), blake3.blake3(data).digest())

@@ -7,19 +7,19 @@ from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import (
     Apply,
     Cause,
-    Changed,
     Durable,
     Persist,
     RequestOutcome,
     RequestResult,
     Restore,
+    RoleChanged,
     Send,
     StoreChunk,
     TakeSnapshot,
 )
 from fdn.consensus.raft.messages import AppendEntriesReply, Entry, EntryKind, HeartbeatReply, Snapshot
 from fdn.consensus.raft.settings import RaftSettings
-from fdn.consensus.raft.state import State
+from fdn.consensus.raft.state import RaftState
 
 I, T = LogIndex, Term  # noqa: E741
 ME, PEER = NodeId("a"), NodeId("b")
@@ -30,17 +30,17 @@ def entry(index: int, term: int = 1) -> Entry:
     return Entry(I(index), T(term), EntryKind.COMMAND, b"x")
 
 
-def state(*entries: Entry, floor: tuple[int, int] = (0, 0), term: int = 1) -> State:
+def state(*entries: Entry, floor: tuple[int, int] = (0, 0), term: int = 1) -> RaftState:
     durable = Durable(FOUNDING, entries, T(term), floor=(I(floor[0]), T(floor[1])))
-    it = State(ME, durable, RaftSettings(), random.Random(1), 0.0)
+    it = RaftState(ME, durable, RaftSettings(), random.Random(1), 0.0)
     first, *rest = it.flush()
-    assert isinstance(first, Changed)
+    assert isinstance(first, RoleChanged)
     assert first.cause is Cause.STARTED
     assert all(isinstance(effect, Persist) for effect in rest)
     return it
 
 
-def test_what_changed_in_one_input_is_one_write():
+def test_the_changes_of_one_input_are_one_write():
     it = state()
     it.set_term(T(2), PEER)
     it.append([entry(1), entry(2)])
@@ -63,7 +63,7 @@ def test_entries_are_applied_when_they_are_committed_and_then_reads_are_served()
     it = state()
     it.append([entry(1), entry(2)])
     it.requests[I(2)] = 7
-    it.answer_when_applied(I(1), 8)
+    it.complete_when_applied(I(1), 8)
     it.flush()
     assert it.reads_count == 1
     it.commit(I(2))
@@ -72,13 +72,13 @@ def test_entries_are_applied_when_they_are_committed_and_then_reads_are_served()
     assert (read.request, read.outcome, read.index) == (8, RequestOutcome.DONE, 1)  # type: ignore[union-attr]
 
 
-def test_who_stops_leaves_nobody_waiting():
+def test_a_stopping_member_leaves_no_request_waiting():
     it = state()
     it.append([entry(1)])
     it.requests[I(1)] = 7
-    it.answer_when_applied(I(1), 8)
+    it.complete_when_applied(I(1), 8)
     it.flush()
-    it.abandon()
+    it.fail_pending()
     answers = [(it.request, it.outcome) for it in it.flush() if isinstance(it, RequestResult)]
     assert answers == [(7, RequestOutcome.UNKNOWN), (8, RequestOutcome.REFUSED)]
 
@@ -90,12 +90,12 @@ def test_a_committed_entry_is_never_truncated():
         it.truncate(I(2))
 
 
-def test_a_restored_snapshot_leaves_nothing_of_the_log_and_of_what_is_on_its_way_to_the_disk():
+def test_a_restored_snapshot_discards_the_log_and_its_pending_writes():
     it = state(entry(1), entry(2))
     it.append([entry(3)])
     it.flush()
     snapshot = Snapshot(I(9), T(3), Configuration((ME,)), 3, bytes(32))
-    it.store(snapshot, 0, b"abc")
+    it.store_chunk(snapshot, 0, b"abc")
     it.restore(snapshot)
     assert it.flush() == [StoreChunk(2, snapshot, 0, b"abc"), Restore(3, snapshot, T(1), None)]
     assert (it.commit_index, it.applied_index, it.log.last_index) == (9, 9, 9)

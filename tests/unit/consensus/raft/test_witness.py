@@ -28,7 +28,7 @@ def lose(cluster, *names):
                 cluster.give(name, ConnectionLost(nid(lost)))
 
 
-def test_it_gets_neither_entries_nor_a_say_while_the_others_are_enough(cluster):
+def test_a_witness_gets_no_entries_and_is_not_consulted_while_the_others_suffice(cluster):
     seen = []
 
     def look(letter):
@@ -59,7 +59,7 @@ def test_any_half_of_the_data_may_die_and_nothing_acknowledged_is_lost(cluster, 
     assert set(cluster.acknowledged.values()) <= kept
 
 
-def test_those_that_missed_what_it_attested_to_are_not_elected_with_its_vote(cluster):
+def test_a_witness_does_not_vote_for_members_that_lack_entries_it_attested_to(cluster):
     lose(cluster, "c", "d")
     cluster.propose("a")
     cluster.settle()
@@ -87,12 +87,12 @@ def test_a_restart_keeps_what_it_attested_to(cluster):
     assert before.last_index > 0
 
 
-def test_nobody_reads_there(cluster):
+def test_a_witness_refuses_reads(cluster):
     answer = cluster.answer(cluster.read("w"))
     assert (answer.refusal, answer.leader) == (Refusal.NOT_LEADER, "a")
 
 
-def test_nor_who_asked_before_it_was_known_as_a_witness():
+def test_a_witness_refuses_a_read_requested_before_it_knew_its_role():
     cluster = Cluster(("a", "b"))
     cluster.add("w")
     cluster.elect("a")
@@ -108,7 +108,7 @@ def test_nor_who_asked_before_it_was_known_as_a_witness():
     assert cluster.answer(read).refusal is Refusal.NOT_LEADER
 
 
-def test_it_never_leads(cluster):
+def test_a_witness_never_leads(cluster):
     assert cluster.answer(cluster.transfer("a", "w")).refusal is Refusal.INVALID
     cluster.isolate("w")
     cluster.elapse(5.0)
@@ -116,7 +116,7 @@ def test_it_never_leads(cluster):
     assert cluster["w"].status().term == Term(1)
 
 
-def test_it_comes_without_catching_up_and_goes():
+def test_a_witness_is_added_without_catching_up_and_can_be_removed():
     cluster = Cluster(("a", "b"))
     cluster.add("w")
     cluster.elect("a")
@@ -138,7 +138,7 @@ def test_it_comes_without_catching_up_and_goes():
     assert cluster["a"].status().configuration.witnesses == ()
 
 
-def test_what_was_a_witness_never_becomes_more():
+def test_a_witness_is_never_promoted():
     """Its log stands for data that it never had."""
     cluster = Cluster(("a", "b", "w"), witnesses="w")
     cluster.elect("a")

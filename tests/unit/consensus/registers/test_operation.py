@@ -1,21 +1,21 @@
 """Step by step what an operation asks; that promises are kept under faults is shown by the scenario `registers`."""
 
-from fdn.consensus.registers import NEVER, Load, Operation, Quorum, Register, StoreCopy
+from fdn.consensus.registers import NEVER, LoadRegister, Quorum, QuorumOperation, Register, StoreRegister
 
 THREE = Quorum(("a", "b", "c"), 2, 2)
 OLD, NEW = Register((1, 5), b"old"), Register((2, 3), b"new")
 
 
-def load(replica: str) -> Load:
-    return Load(replica, replica)
+def load(replica: str) -> LoadRegister:
+    return LoadRegister(replica, replica)
 
 
-def store(replica: str, register: Register) -> StoreCopy:
-    return StoreCopy(replica, replica, register)
+def store(replica: str, register: Register) -> StoreRegister:
+    return StoreRegister(replica, replica, register)
 
 
 def test_a_write_goes_above_what_a_quorum_has_seen():
-    write = Operation(THREE, (b"x",), unique=7)
+    write = QuorumOperation(THREE, (b"x",), unique=7)
     assert write.begin() == [load("a"), load("b"), load("c")]
     assert write.loaded(load("a"), OLD) == []
     assert not write.may_have_written
@@ -32,19 +32,19 @@ def test_a_write_goes_above_what_a_quorum_has_seen():
     assert write.result == mine
 
 
-def test_a_read_that_finds_enough_copies_is_done_and_repairs_who_is_behind():
-    read = Operation(THREE)
+def test_a_read_that_finds_enough_replicas_is_done_and_repairs_stale_ones():
+    read = QuorumOperation(THREE)
     read.begin()
     read.loaded(load("a"), NEW)
     assert read.loaded(load("b"), NEW) == []
     assert read.is_done
     assert read.result == NEW
     assert read.loaded(load("c"), OLD) == [store("c", NEW)]
-    assert read.said == {"a": (2, 3), "b": (2, 3), "c": (1, 5)}
+    assert read.reported == {"a": (2, 3), "b": (2, 3), "c": (1, 5)}
 
 
 def test_a_read_finishes_a_write_that_is_half_done():
-    read = Operation(THREE)
+    read = QuorumOperation(THREE)
     read.begin()
     read.loaded(load("a"), NEW)
     assert read.loaded(load("b"), OLD) == [store("b", NEW), store("c", NEW)]
@@ -53,8 +53,8 @@ def test_a_read_finishes_a_write_that_is_half_done():
     assert read.is_done
 
 
-def test_what_was_never_written_needs_no_copies():
-    read = Operation(THREE)
+def test_an_unwritten_register_needs_no_replicas():
+    read = QuorumOperation(THREE)
     read.begin()
     read.loaded(load("a"), NEVER)
     assert read.loaded(load("b"), NEVER) == []
@@ -62,20 +62,20 @@ def test_what_was_never_written_needs_no_copies():
     assert read.result.value is None
 
 
-def test_a_weak_read_does_not_wait_for_copies():
-    read = Operation(Quorum(("a", "b", "c"), 1, 2))
+def test_a_weak_read_does_not_wait_for_replicas():
+    read = QuorumOperation(Quorum(("a", "b", "c"), 1, 2))
     read.begin()
     read.loaded(load("a"), NEW)
     assert read.is_done
 
 
 def test_others_stand_in_where_that_is_allowed():
-    assert Operation(THREE).failed(load("a")) is None
-    write = Operation(THREE, (b"x",), stand_ins=["d"], counter_min=100)
+    assert QuorumOperation(THREE).failed(load("a")) is None
+    write = QuorumOperation(THREE, (b"x",), stand_ins=["d"], counter_min=100)
     write.begin()
-    assert write.failed(load("a")) == Load("d", "a")
+    assert write.failed(load("a")) == LoadRegister("d", "a")
     assert write.failed(load("a")) is None, "d does already"
     assert write.failed(load("b")) is None, "nobody is left"
-    write.loaded(Load("d", "a"), NEVER)
+    write.loaded(LoadRegister("d", "a"), NEVER)
     mine = Register((100, 0), b"x")
-    assert write.loaded(load("c"), NEW) == [StoreCopy("d", "a", mine), store("b", mine), store("c", mine)]
+    assert write.loaded(load("c"), NEW) == [StoreRegister("d", "a", mine), store("b", mine), store("c", mine)]

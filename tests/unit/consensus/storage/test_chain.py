@@ -1,6 +1,6 @@
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft import Entry, EntryKind, Snapshot
-from fdn.consensus.storage.chain import LINK_BYTES, START, link, seal
+from fdn.consensus.storage.hash_chain import LINK_BYTES, START, link, snapshot_link
 
 
 def entry(index: int, term: int = 1, data: bytes = b"x", kind: EntryKind = EntryKind.COMMAND) -> Entry:
@@ -26,4 +26,4 @@ def test_numbers_do_not_run_into_one_another():
 
 def test_a_seal_depends_on_what_the_snapshot_is_of():
     one = Snapshot(LogIndex(5), Term(2), size=3, digest=bytes(32))
-    assert len({seal(one), seal(Snapshot(LogIndex(6), Term(2), size=3, digest=bytes(32)))}) == 2
+    assert len({snapshot_link(one), snapshot_link(Snapshot(LogIndex(6), Term(2), size=3, digest=bytes(32)))}) == 2

@@ -28,7 +28,7 @@ def test_keeps_the_later_ones_over_a_restart(tmp_path):
         assert [copy.key for copy in last.open()] == [b"a", b"a"], "a later one came meanwhile"
 
 
-def test_says_what_is_wrong(tmp_path):
+def test_storage_failures_name_their_cause(tmp_path):
     (tmp_path / "copies").write_bytes(b"no database" * 1000)
     with pytest.raises(StorageFailed, match="move it away"):
         CopyStorage(tmp_path / "copies").open()

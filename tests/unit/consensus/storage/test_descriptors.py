@@ -9,7 +9,7 @@ from fdn.consensus.raft.interface import Persist, StoreChunk
 from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 from fdn.consensus.storage import descriptors
 from fdn.consensus.storage.sqlite import SqliteStorage
-from fdn.runtime.links import descriptor_room
+from fdn.runtime.links import descriptor_reserve
 
 
 def test_the_log_of_consensus_outlasts_a_shortage_at_each_open(tmp_path, monkeypatch):
@@ -35,8 +35,8 @@ def test_the_log_of_consensus_outlasts_a_shortage_at_each_open(tmp_path, monkeyp
             storage.write([Persist(index, 1, None, (Entry(index, 1, EntryKind.COMMAND, bytes(100_000)),))])
             storage.keep_up()
     storage.close()
-    assert descriptor_room.shortage() == ""
+    assert descriptor_reserve.descriptor_shortage() == ""
     lacking[0] = True
-    assert "ulimit -n" in descriptor_room.shortage()
+    assert "ulimit -n" in descriptor_reserve.descriptor_shortage()
     lacking[0] = True
-    assert [it.id for it in descriptor_room.problems_of_shortage("n1")] == ["node_full:n1"]
+    assert [it.id for it in descriptor_reserve.problems_of_shortage("n1")] == ["node_full:n1"]

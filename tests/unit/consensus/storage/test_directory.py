@@ -45,7 +45,7 @@ def test_twice_in_one_process_is_refused_too(tmp_path: Path):
     first.close()
 
 
-def test_what_is_no_directory(tmp_path: Path):
+def test_a_path_that_is_not_a_directory_is_refused(tmp_path: Path):
     (tmp_path / "file").write_text("")
     with pytest.raises(StorageFailed, match="cannot be used"):
         LockedDirectory(tmp_path / "file")

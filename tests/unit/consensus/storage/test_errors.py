@@ -2,7 +2,7 @@ import fdn.consensus.storage
 from fdn.consensus.storage import StorageError
 
 
-def test_whoever_catches_the_base_catches_all():
+def test_catching_the_base_error_catches_all_storage_errors():
     kinds = [value for value in vars(fdn.consensus.storage).values() if isinstance(value, type)]
     errors = [kind for kind in kinds if issubclass(kind, Exception)]
     assert len(errors) == 5

@@ -8,7 +8,7 @@ from fdn.consensus.storage import LogCorrupted, MemoryStorage
 FOUNDING = Snapshot(LogIndex(0), Term(0))
 
 
-def test_it_is_new_at_every_start():
+def test_memory_storage_is_new_at_every_start():
     storage = MemoryStorage(FOUNDING)
     assert storage.open().is_new
     storage.close()
@@ -29,7 +29,7 @@ def test_snapshots_taken_and_received():
         list(storage.read_snapshot(taken))
 
 
-def test_what_is_not_what_its_leader_said():
+def test_a_snapshot_with_a_wrong_digest_is_refused():
     storage = MemoryStorage(FOUNDING)
     other = Snapshot(LogIndex(9), Term(2), size=4, digest=bytes(32))
     storage.write([StoreChunk(1, other, 0, b"wxyz")])

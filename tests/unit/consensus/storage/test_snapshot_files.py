@@ -24,7 +24,7 @@ def of(data: bytes, index: int = 7) -> Snapshot:
     return Snapshot(LogIndex(index), Term(2), Configuration(), len(data), blake3.blake3(data).digest())
 
 
-def test_what_is_saved_can_be_read_whole_and_in_pieces(directory: LockedDirectory):
+def test_a_saved_snapshot_can_be_read_whole_and_in_chunks(directory: LockedDirectory):
     files = SnapshotFiles(directory)
     snapshot = files.save(LogIndex(7), Term(2), Configuration(), [DATA[:5], b"", DATA[5:]])
     assert snapshot == of(DATA)
@@ -32,10 +32,10 @@ def test_what_is_saved_can_be_read_whole_and_in_pieces(directory: LockedDirector
     assert files.read_chunk(snapshot, 100, 50) == DATA[100:150]
     assert files.read_chunk(snapshot, len(DATA), 50) == b""
     assert files.read_chunk(of(DATA, 8), 0, 50) is None
-    files.check_there(snapshot)
+    files.check_exists(snapshot)
 
 
-def test_one_that_is_being_sent_can_be_read_to_its_end_though_a_newer_one_counts(directory: LockedDirectory):
+def test_a_snapshot_being_sent_stays_readable_after_a_newer_one_replaces_it(directory: LockedDirectory):
     """Else a large one never gets anywhere on a node that compacts often."""
     files = SnapshotFiles(directory)
     old = files.save(LogIndex(7), Term(2), Configuration(), [DATA])
@@ -47,7 +47,7 @@ def test_one_that_is_being_sent_can_be_read_to_its_end_though_a_newer_one_counts
     assert files.read_chunk(old, 0, 50) is None
 
 
-def test_one_that_nobody_reads_any_more_takes_no_room(directory: LockedDirectory):
+def test_a_snapshot_without_readers_takes_no_disk_space(directory: LockedDirectory):
     files = SnapshotFiles(directory)
     old = files.save(LogIndex(7), Term(2), Configuration(), [DATA])
     files.read_chunk(old, 0, 50)
@@ -57,13 +57,13 @@ def test_one_that_nobody_reads_any_more_takes_no_room(directory: LockedDirectory
     files.close()
 
 
-def test_a_witness_accepts_one_without_a_piece(directory: LockedDirectory):
+def test_a_witness_accepts_a_snapshot_without_chunks(directory: LockedDirectory):
     files = SnapshotFiles(directory)
     files.accept(of(b""))
     assert b"".join(files.read(of(b""))) == b""
 
 
-def test_pieces_may_come_again_from_any_offset(directory: LockedDirectory):
+def test_chunks_may_be_resent_from_any_offset(directory: LockedDirectory):
     files = SnapshotFiles(directory)
     files.store_chunk(0, b"another one, given up")
     files.store_chunk(0, DATA[:1000])
@@ -73,7 +73,7 @@ def test_pieces_may_come_again_from_any_offset(directory: LockedDirectory):
     assert b"".join(files.read(of(DATA))) == DATA
 
 
-def test_what_is_not_what_its_leader_said_is_not_accepted(directory: LockedDirectory):
+def test_a_snapshot_that_differs_from_the_leaders_description_is_not_accepted(directory: LockedDirectory):
     files = SnapshotFiles(directory)
     files.store_chunk(0, DATA[:-1])
     with pytest.raises(LogCorrupted, match="is not the snapshot"):
@@ -88,20 +88,20 @@ def test_a_bit_that_has_flipped_is_found(directory: LockedDirectory):
     damaged = bytearray(DATA)
     damaged[1_500_000] ^= 1
     path.write_bytes(damaged)
-    files.check_there(snapshot)  # which looks at its length alone
+    files.check_exists(snapshot)  # which looks at its length alone
     with pytest.raises(LogCorrupted):
         list(files.read(snapshot))
     path.write_bytes(DATA[:-1])
     with pytest.raises(LogCorrupted, match="expected the 2097152 bytes"):
-        files.check_there(snapshot)
+        files.check_exists(snapshot)
     path.unlink()
     with pytest.raises(LogCorrupted, match="is missing"):
-        files.check_there(snapshot)
+        files.check_exists(snapshot)
     with pytest.raises(LogCorrupted, match="is missing"):
         list(files.read(snapshot))
 
 
-def test_only_the_one_that_counts_is_kept_and_what_is_on_its_way(directory: LockedDirectory):
+def test_only_the_current_and_the_incoming_snapshot_are_kept(directory: LockedDirectory):
     files = SnapshotFiles(directory)
     for index in (5, 6, 7):
         files.save(LogIndex(index), Term(2), Configuration(), [b"data"])

@@ -15,7 +15,7 @@ from fdn.consensus.raft import Compact, Configuration, Entry, EntryKind, Persist
 from fdn.consensus.storage import (
     DirectoryLocked,
     LogCorrupted,
-    Opened,
+    OpenedStorage,
     SqliteStorage,
     StorageFailed,
     StorageForeign,
@@ -35,7 +35,7 @@ class Disk:
         DISKS.append(self)
         self.opened = self.storage.open()
 
-    def reopen(self) -> Opened:
+    def reopen(self) -> OpenedStorage:
         self.storage.close()
         self.storage = SqliteStorage(self.path, ME, FOUNDING)
         self.opened = self.storage.open()
@@ -67,7 +67,7 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
         DISKS.pop().storage.close()
 
 
-def log(opened: Opened) -> list[tuple[int, int]]:
+def log(opened: OpenedStorage) -> list[tuple[int, int]]:
     return [(entry.index, entry.term) for entry in opened.durable.entries]
 
 
@@ -159,7 +159,7 @@ def test_tidying_changes_nothing_that_can_be_read(disk: Disk):
     assert len(log(disk.crash().opened)) == 1499
 
 
-def test_it_is_on_the_disk_when_that_is_said(disk: Disk):
+def test_entries_are_on_disk_when_the_write_is_reported(disk: Disk):
     disk.append(1, 3)
     disk.append(4, 4)
     assert log(disk.crash().opened) == [(1, 1), (2, 1), (3, 1), (4, 1)]
@@ -183,7 +183,7 @@ def test_another_nodes_directory_is_not_touched(disk: Disk):
     assert {path.name: path.read_bytes() for path in disk.path.iterdir() if path.name != "lock"} == before
 
 
-def test_a_storage_that_is_not_open_says_so(disk: Disk):
+def test_a_storage_that_is_not_open_reports_it(disk: Disk):
     disk.storage.close()
     disk.storage.close()
     with pytest.raises(StorageFailed, match="is not open"):
@@ -371,7 +371,7 @@ def test_a_full_disk_ends_it_and_what_was_acknowledged_is_there(tmp_path: Path):
     found.storage.close()
 
 
-def test_what_was_acknowledged_survives_sigkill(tmp_path: Path):
+def test_acknowledged_writes_survive_sigkill(tmp_path: Path):
     path = tmp_path / "raft"
     acknowledged = 0
     for round_ in range(5):

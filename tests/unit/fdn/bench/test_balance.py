@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from fdn.bench.balance import BalancePlan, measure_balance, pick
+from fdn.bench.balance import BalancePlan, measure_balance, measure_picks
 from fdn.settings.policy import BALANCES
 
 
@@ -20,4 +20,4 @@ def test_each_balance_is_measured_beside_a_slow_instance() -> None:
 
 
 def test_picks_are_even() -> None:
-    assert pick("p2c", 50_000, 10)["max_to_mean"] <= 1.1
+    assert measure_picks("p2c", 50_000, 10)["max_to_mean"] <= 1.1

@@ -27,7 +27,7 @@ def test_figures_of_both_beside_one_another():
     ]
 
 
-def test_what_was_saved_is_loaded_and_nothing_else(tmp_path: Path):
+def test_exactly_the_saved_baseline_is_loaded(tmp_path: Path):
     path = tmp_path / "result.json"
     with pytest.raises(ConfigError, match="cannot be read"):
         load(path)

@@ -6,7 +6,7 @@ from fdn.bench.blob import BlobPlan, measure_blob
 
 
 @pytest.mark.long
-def test_it_arrives_whole_each_time() -> None:
+def test_the_blob_arrives_whole_each_time() -> None:
     said: list[str] = []
     result = measure_blob(BlobPlan(size=3_000_000, times=2, say=said.append))
     assert json.dumps(result)  # as the command prints it
@@ -18,7 +18,7 @@ def test_it_arrives_whole_each_time() -> None:
     assert said[0] == "frames: making it"
 
 
-def test_it_arrives_whole_over_connections_that_are_cut() -> None:
+def test_the_blob_arrives_whole_over_connections_that_are_cut() -> None:
     result = measure_blob(BlobPlan(size=24_000_000, times=1, cuts=2))
     for way in ("frames", "shared"):
         assert result[way]["whole"]

@@ -16,12 +16,12 @@ def test_an_original_has_its_size(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("shared", [True, False])
 @pytest.mark.long
-def test_it_is_made_once_and_fetched_often(shared: bool, tmp_path: Path) -> None:
+def test_a_blob_is_made_once_and_fetched_often(shared: bool, tmp_path: Path) -> None:
     endpoint = "tcp://127.0.0.1:0"
     with (
         BenchProcess("blob-holder", endpoint=endpoint, folder=str(tmp_path), shared=shared) as holder,
         BenchProcess("blob-taker", endpoint=endpoint, join=holder.ready["endpoint"], shared=shared) as taker,
     ):
-        assert taker.ask("make", 120.0, size=1_500_000) == {"size": 1_500_000}
+        assert taker.request("make", 120.0, size=1_500_000) == {"size": 1_500_000}
         for _ in range(2):
-            assert taker.ask("take", 120.0, cuts=0)["received"] == 1_500_000
+            assert taker.request("take", 120.0, cuts=0)["received"] == 1_500_000

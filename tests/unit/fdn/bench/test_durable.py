@@ -1,4 +1,4 @@
-from fdn.bench.durable import ratios
+from fdn.bench.durable_streams import ratios
 
 
 def test_a_ratio_above_one_means_that_fdn_is_faster():

@@ -8,16 +8,16 @@ import pytest
 from fdn.bench import erlang
 from fdn.errors import Error
 
-needed = pytest.mark.skipif(bool(erlang.missing()), reason=f"Distributed Erlang: {erlang.missing()}")
+needed = pytest.mark.skipif(bool(erlang.skip_reason()), reason=f"Distributed Erlang: {erlang.skip_reason()}")
 
 
-def test_it_is_said_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_prerequisites_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda name: None)
-    assert erlang.missing() == "not installed: escript, epmd (Debian: erlang-base)"
+    assert erlang.skip_reason() == "not installed: escript, epmd (Debian: erlang-base)"
     with pytest.raises(Error, match="erlang-base"), erlang.pair():
         pass
     monkeypatch.setattr(shutil, "which", lambda name: name)
-    assert erlang.missing() == ""
+    assert erlang.skip_reason() == ""
 
 
 def test_a_name_server_that_does_not_start_is_an_error() -> None:
@@ -36,26 +36,26 @@ def test_the_program_goes_with_the_package() -> None:
 def test_messages_round_trips_and_a_schedule() -> None:
     with erlang.pair() as (receiver, sender):
         assert receiver.ready["otp"].isdigit()
-        cast = sender.ask("cast", 120.0, size=100, count=1000)
-        tally = receiver.ask("tally", 120.0, expected=1000)
+        cast = sender.request("cast", 120.0, size=100, count=1000)
+        tally = receiver.request("tally", 120.0, expected=1000)
         assert (cast["sent"], tally["received"], tally["bytes"]) == (1000, 1000, 100_000)
         assert tally["ended_at"] > cast["started_at"]
-        latency = sender.ask("latency", 120.0, size=64, count=100)
+        latency = sender.request("latency", 120.0, size=64, count=100)
         assert len(latency["durations_s"]) == 100
         assert min(latency["durations_s"]) > 0
-        many = sender.ask("calls", 120.0, size=64, count=1000, in_flight=10)
+        many = sender.request("calls", 120.0, size=64, count=1000, in_flight=10)
         assert many["calls"] == 1000
-        idle = sender.ask("idle", 120.0, rate=200, seconds=0.25)
+        idle = sender.request("idle", 120.0, rate=200, seconds=0.25)
         assert (len(idle["round_trips"]), idle["sent"]) == (50, 0)
-        saturated = sender.ask("saturated", 120.0, rate=200, seconds=0.25, size=100_000, senders=2)
+        saturated = sender.request("saturated", 120.0, rate=200, seconds=0.25, size=100_000, senders=2)
         assert len(saturated["round_trips"]) == 50
         expected = 1000 + saturated["sent"]
-        assert receiver.ask("tally", 120.0, expected=expected)["received"] == expected > 1000
+        assert receiver.request("tally", 120.0, expected=expected)["received"] == expected > 1000
 
 
 @needed
 @pytest.mark.long
-def test_a_sender_may_be_led_another_way() -> None:
+def test_a_sender_can_be_routed_through_another_port() -> None:
     ways: list[tuple[str, int]] = []
 
     def through(name: str, port: int) -> int:
@@ -63,7 +63,7 @@ def test_a_sender_may_be_led_another_way() -> None:
         return port
 
     with erlang.pair(through) as (receiver, sender):
-        puts = sender.ask("puts", 120.0, size=1000, seconds=0.1, in_flight=4)
+        puts = sender.request("puts", 120.0, size=1000, seconds=0.1, in_flight=4)
         assert puts["sent"] == puts["received"] > 0
         assert puts["elapsed_s"] >= 0.1
         ((name, port),) = ways
@@ -74,19 +74,19 @@ def test_a_sender_may_be_led_another_way() -> None:
 @needed
 def test_a_node_that_nobody_knows_is_an_error() -> None:
     with erlang._name_server() as port, pytest.raises(Error, match="does not know nobody"):
-        erlang._registered(port, "nobody")
+        erlang._look_up_port(port, "nobody")
 
 
 @needed
 @pytest.mark.long
-def test_what_does_not_come_is_not_waited_for_for_ever() -> None:
+def test_the_wait_for_missing_messages_is_bounded() -> None:
     with erlang.pair() as (receiver, _):
-        assert receiver.ask("tally", 120.0, expected=1)["received"] == 0
+        assert receiver.request("tally", 120.0, expected=1)["received"] == 0
 
 
 @needed
-def test_its_clock_is_ours() -> None:
+def test_the_erlang_worker_shares_our_monotonic_clock() -> None:
     with erlang.pair() as (receiver, _):
         before = time.monotonic()
-        at = receiver.ask("clock", 120.0)["at"]
+        at = receiver.request("clock", 120.0)["at"]
         assert before < at < time.monotonic()

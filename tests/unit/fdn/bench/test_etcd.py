@@ -14,10 +14,10 @@ def test_numbers_as_in_the_specification():
 
 def test_a_message_is_taken_apart_as_it_was_made():
     message = etcd.put_request("k" * 200, b"\0\xff")
-    assert etcd.fields_of(message) == {1: b"k" * 200, 2: b"\0\xff"}
-    assert etcd.fields_of(b"\x08\xac\x02") == {1: 300}
+    assert etcd.decode_fields(message) == {1: b"k" * 200, 2: b"\0\xff"}
+    assert etcd.decode_fields(b"\x08\xac\x02") == {1: 300}
 
 
-def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_prerequisites_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda name: None)
-    assert "etcd-server" in etcd.missing()
+    assert "etcd-server" in etcd.skip_reason()

@@ -3,12 +3,12 @@
 import pytest
 
 from fdn.bench import etcd_lock
-from fdn.bench.etcd import fields_of
+from fdn.bench.etcd import decode_fields
 from fdn.errors import Error
 
 
 def test_a_request_names_lock_and_lease():
-    assert fields_of(etcd_lock._lock_request("a", 300)) == {1: b"a", 2: 300}
+    assert decode_fields(etcd_lock._lock_request("a", 300)) == {1: b"a", 2: 300}
 
 
 def test_no_key_is_no_lock():

@@ -13,17 +13,17 @@ def test_each_event_is_counted_in_each_subscription() -> None:
     ):
         for form in FORMS:
             for count in (1, 3):
-                assert subscriber.ask("subscribe", 120.0, form=form, count=count) == {"unaware": 0}
-                published = publisher.ask("publish", 120.0, size=10, seconds=30.0, count=500)
+                assert subscriber.request("subscribe", 120.0, form=form, count=count) == {"unaware": 0}
+                published = publisher.request("publish", 120.0, size=10, seconds=30.0, count=500)
                 assert published["sent"] == 500
-                tally = subscriber.ask("tally", 120.0, expected=500 * count)
+                tally = subscriber.request("tally", 120.0, expected=500 * count)
                 assert tally["received"] == 500 * count
                 assert tally["ended_at"] > published["started_at"]
-                assert subscriber.ask("unsubscribe", 120.0) == {}
+                assert subscriber.request("unsubscribe", 120.0) == {}
 
 
 @virtual
-async def test_what_does_not_come_is_not_waited_for_for_ever() -> None:
+async def test_the_wait_for_missing_events_is_bounded() -> None:
     tally = EventTally()
     tally.count = 3
     assert (await tally.wait(3))["received"] == 3

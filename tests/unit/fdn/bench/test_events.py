@@ -2,7 +2,7 @@ import json
 from typing import Any
 
 from fdn.bench.event_nodes import FORMS
-from fdn.bench.events import EventContestant, EventPlan, Figure, measure_events, one_round, report
+from fdn.bench.events import EventContestant, EventPlan, EventRound, measure_events, one_round, report
 from fdn.bench.plan import ROUNDS
 
 
@@ -26,15 +26,15 @@ class FakeWorker:
         self.answers = answers
         self.orders: list[tuple[str, dict[str, Any]]] = []
 
-    def tell(self, order: str, **arguments: Any) -> None:
+    def send(self, order: str, **arguments: Any) -> None:
         self.orders.append((order, arguments))
 
-    def answer(self, timeout_s: float) -> dict[str, Any]:
+    def read_reply(self, timeout_s: float) -> dict[str, Any]:
         return self.answers[self.orders[-1][0]]
 
-    def ask(self, order: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
-        self.tell(order, **arguments)
-        return self.answer(timeout_s)
+    def request(self, order: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
+        self.send(order, **arguments)
+        return self.read_reply(timeout_s)
 
 
 def test_a_round_spreads_subscribers_and_counts_what_comes() -> None:
@@ -45,15 +45,15 @@ def test_a_round_spreads_subscribers_and_counts_what_comes() -> None:
         FakeWorker(tally={"received": 19, "ended_at": 102.0, "used_s": 0.2}, **shared),
     ]
     figure = one_round(EventContestant(publisher, subscribers), 5, "iterator", {"size": 1})  # type: ignore[arg-type]
-    assert figure == Figure(10, 49, 24.5, 100.0, figure.subscriber_us)
+    assert figure == EventRound(10, 49, 24.5, 100.0, figure.subscriber_us)
     assert round(figure.subscriber_us) == round(0.3 / 49 * 1e6)
     assert [worker.orders[0][1]["count"] for worker in subscribers] == [3, 2]
     assert [worker.orders[1][1]["expected"] for worker in subscribers] == [30, 20]
 
 
 def test_medians_ratios_of_the_same_round_and_losses() -> None:
-    def figures(*rates: float) -> list[Figure]:
-        return [Figure(10, 50, rate, 1.0, 2.0) for rate in rates]
+    def figures(*rates: float) -> list[EventRound]:
+        return [EventRound(10, 50, rate, 1.0, 2.0) for rate in rates]
 
     result = report({(5, "iterator"): figures(1.0, 2.0, 9.0), (5, "callback"): figures(2.0, 2.0, 3.0)})
     assert result["events_per_s"] == {"5": 2}

@@ -8,7 +8,7 @@ from fdn.bench.failover import FAULTS, FailoverPlan, measure_failover
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.long
-def test_the_leader_is_lost_in_every_way() -> None:
+def test_failover_is_measured_for_every_fault() -> None:
     result = measure_failover(FailoverPlan(trials=1, voters=(3,), load_s=0.1))["3_voters"]
     assert json.dumps(result)  # as the command prints it
     for fault in FAULTS:

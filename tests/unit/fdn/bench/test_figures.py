@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from fdn.bench.figures import incidents, latency, median_of, percentile, ratios, tail, to_etcd
+from fdn.bench.round_statistics import incidents, latency, median_of, percentile, ratio_to_etcd, ratios, tail
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 99, 100, 101, 1000])
@@ -44,4 +44,4 @@ def test_ratios_are_of_what_was_measured_side_by_side() -> None:
 
 def test_the_ratio_to_etcd_pairs_the_rounds():
     ours, theirs = ([{"p50_ms": ms} for ms in rounds] for rounds in ((1, 6, 8), (2, 2, 4)))
-    assert (to_etcd(ours, theirs), to_etcd(ours, [])) == (2, None)
+    assert (ratio_to_etcd(ours, theirs), ratio_to_etcd(ours, [])) == (2, None)

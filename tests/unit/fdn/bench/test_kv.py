@@ -19,7 +19,7 @@ def test_writes_are_counted_beside_etcd_where_it_is() -> None:
 
 @pytest.mark.long
 def test_single_writes_are_measured_beside_calls_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fdn.bench.etcd.missing", lambda: "not now")
+    monkeypatch.setattr("fdn.bench.etcd.skip_reason", lambda: "not now")
     monkeypatch.setattr("fdn.bench.kv._STEP_S", 0.1)
     result = measure_kv(KvPlan(voters=2, duration_s=0.25, in_flight=8))["at_half_load"]
     assert 0 < result["p50_ms"] <= result["p99_ms"]

@@ -3,7 +3,7 @@
 from fdn.bench.kv_nodes import settings_of
 
 
-def test_nobody_but_the_voters_holds_the_log():
+def test_only_voters_hold_the_log():
     settings = settings_of("tcp://127.0.0.1:0", "", 3, expect=3)
     assert (settings.consensus.voters_target, settings.consensus.learners_target, settings.expect) == (3, 0, 3)
     assert settings.join == ()

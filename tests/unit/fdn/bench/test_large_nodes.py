@@ -11,7 +11,7 @@ def test_every_byte_is_counted() -> None:
     ):
         for kind in ["cast", "call"]:
             for size, count in ((100_000, 20), (3_000_000, 5)):
-                result = sender.ask(kind, 120.0, size=size, seconds=30.0, count=count)
+                result = sender.request(kind, 120.0, size=size, seconds=30.0, count=count)
                 assert (result["sent"], result["received"], result["bytes"]) == (count, count, count * size)
                 assert result["elapsed_s"] > 0
 
@@ -28,5 +28,5 @@ def test_lanes_and_another_address() -> None:
             join=receiver.ready["endpoint"],
         ) as sender,
     ):
-        result = sender.ask("call", 120.0, size=1000, seconds=30.0, count=40, in_flight=8, keyed=True)
+        result = sender.request("call", 120.0, size=1000, seconds=30.0, count=40, in_flight=8, keyed=True)
         assert (result["sent"], result["received"]) == (40, 40)

@@ -15,12 +15,12 @@ def test_all_call_the_others_on_schedule() -> None:
             worker = BenchProcess("load-member", endpoint="tcp://127.0.0.1:0", name=name, seed=seed, **join)
             members.append(stack.enter_context(worker))
         for member in members:
-            assert member.ask("ready", 120.0, names=names) == {}
-        closed = members[0].ask("capacity", 120.0, size=10, seconds=0.1, in_flight=4)
+            assert member.request("ready", 120.0, names=names) == {}
+        closed = members[0].request("capacity", 120.0, size=10, seconds=0.1, in_flight=4)
         assert closed["answered"] > 0
         bulk = {"bulk_to": "node-2", "bulk_size": 100_000, "bulk_mb_s": 5.0}
-        calls = members[0].ask("calls", 120.0, size=10, rate=200.0, seconds=0.2, **bulk)
+        calls = members[0].request("calls", 120.0, size=10, rate=200.0, seconds=0.2, **bulk)
         assert calls["outcomes"]["answered"] == len(calls["durations_us"]) > 0
         assert calls["in_time"] <= calls["outcomes"]["answered"]
         assert calls["bulk_bytes"] >= 100_000
-        assert members[1].ask("calls", 120.0, size=10, rate=200.0, seconds=0.1)["bulk_bytes"] == 0
+        assert members[1].request("calls", 120.0, size=10, rate=200.0, seconds=0.1)["bulk_bytes"] == 0

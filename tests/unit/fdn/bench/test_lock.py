@@ -28,7 +28,7 @@ def test_a_cluster_of_one_is_measured(tmp_path: Path) -> None:
     assert result["after_death_s"] > 0
     assert said[-1] == "a holder is killed"
     assert (result["p50_to_etcd"] is None) == (result["etcd"] is None)
-    if etcd.missing():
+    if etcd.skip_reason():
         assert result["etcd"] is None
         assert result["skipped"]
     else:

@@ -13,8 +13,8 @@ def test_a_member_takes_locks_as_ordered(tmp_path: Path) -> None:
         BenchProcess("kv-voter", voters=1, **place) as voter,
         BenchProcess("lock-member", join=voter.ready["endpoint"], voters=1) as member,
     ):
-        assert member.ask("alone", 120.0, seconds=0.05)["locks"] >= 1
-        many = member.ask("contended", 120.0, seconds=0.05, contenders=4)
+        assert member.request("alone", 120.0, seconds=0.05)["locks"] >= 1
+        many = member.request("contended", 120.0, seconds=0.05, contenders=4)
         assert many["locks"] >= 4
         assert many["fairness"] == 1.0
-        assert member.ask("meet", 120.0, times=1, parties=3)["calls"] == 1
+        assert member.request("meet", 120.0, times=1, parties=3)["calls"] == 1

@@ -1,7 +1,7 @@
 from fdn.bench.lookup import LookupPlan, measure_lookups
 
 
-def test_it_looks_up_while_instances_change():
+def test_lookups_are_measured_while_instances_change():
     found = measure_lookups(LookupPlan(services=5, instances=50, changes_per_s=200, duration_s=0.3))
     assert found["changed"] > 0
     for kind in ("name", "capability", "route", "fresh_name", "fresh_capability", "change"):

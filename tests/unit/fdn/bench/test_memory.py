@@ -31,7 +31,7 @@ sys.stdin.readline()
 """
 
 
-def test_what_a_process_takes_is_seen() -> None:
+def test_the_memory_use_of_a_process_is_measured() -> None:
     # One of its own: what other tests have left in this one may be given back just now.
     with subprocess.Popen(
         [sys.executable, "-c", TAKES], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

@@ -31,7 +31,7 @@ def test_half_a_tick_waits_for_its_other_half() -> None:
         os.close(there)
 
 
-def test_nobody_is_left_when_it_is_closed() -> None:
+def test_closing_the_metronome_ends_its_process() -> None:
     source = Metronome(10, 60)
     source.close()
     assert source._process.returncode is not None

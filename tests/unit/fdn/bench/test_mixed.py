@@ -7,7 +7,7 @@ import pytest
 
 from fdn.bench import erlang, mixed
 from fdn.bench.mixed import Contestant, MixedPlan, measure_mixed
-from fdn.bench.pauses import Pauses
+from fdn.bench.pauses import PauseDetector
 from fdn.bench.plan import ROUNDS
 
 TAIL = {"count", "p50_us", "p99_us", "p999_us", "max_us"}
@@ -35,7 +35,7 @@ def orders(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, dict[str, An
     monkeypatch.setattr(mixed, "_fdn", lambda: contestant("fdn", 0.0099))
     monkeypatch.setattr(mixed, "_b0", lambda: contestant("b0", 0.0101))
     monkeypatch.setattr(mixed, "_erlang", lambda: contestant("erlang", 0.0101))
-    monkeypatch.setattr(erlang, "missing", lambda: "")
+    monkeypatch.setattr(erlang, "skip_reason", lambda: "")
     return made
 
 
@@ -53,16 +53,16 @@ def test_an_incident_is_ten_milliseconds_later_than_idle(orders: list[Any]) -> N
     assert result["skipped"] == {}
 
 
-def test_nobody_is_blamed_for_a_machine_that_stood_still(orders: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    class Stood(Pauses):
-        def __enter__(self) -> Pauses:
+def test_a_machine_pause_is_blamed_on_no_node(orders: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    class Stood(PauseDetector):
+        def __enter__(self) -> PauseDetector:
             self.watched = True
             self.found = [(1.0, 1.5), (9.002, 9.004)]
             return self
 
         def __exit__(self, *exception: object) -> None: ...
 
-    monkeypatch.setattr(mixed, "Pauses", Stood)
+    monkeypatch.setattr(mixed, "PauseDetector", Stood)
     result = measure_mixed(MixedPlan(peers=("b0",)))
     assert (result["b0"]["incidents"], result["b0"]["excused"]) == (0, ROUNDS)
     assert (result["incidents"], result["excused"]) == (0, 0)
@@ -82,8 +82,8 @@ def test_all_take_turns_with_the_same_load(orders: list[Any]) -> None:
     assert len(orders) == 4 * (1 + ROUNDS)
 
 
-def test_who_is_not_there_is_named(orders: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(erlang, "missing", lambda: "not installed")
+def test_an_absent_node_is_named(orders: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erlang, "skip_reason", lambda: "not installed")
     result = measure_mixed(MixedPlan(peers=("erlang",)))
     assert result["skipped"] == {"erlang": "not installed"}
     assert "erlang" not in result
@@ -92,7 +92,7 @@ def test_who_is_not_there_is_named(orders: list[Any], monkeypatch: pytest.Monkey
 
 @pytest.mark.long
 def test_real_processes() -> None:
-    peers = ("b0",) if erlang.missing() else ("b0", "erlang")
+    peers = ("b0",) if erlang.skip_reason() else ("b0", "erlang")
     said: list[str] = []
     plan = MixedPlan(
         duration_s=0.2, rate=250, size=1_000_000, senders=2, peers=peers, rounds=1, scenario_s=0.3, say=said.append

@@ -17,7 +17,7 @@ def test_round_trips_on_coordination_whatever_data_does() -> None:
     ):
 
         def run(order: str, seconds: float = SECONDS, **arguments: int) -> dict[str, Any]:
-            result = sender.ask(order, 120.0, rate=RATE, seconds=seconds, **arguments)
+            result = sender.request(order, 120.0, rate=RATE, seconds=seconds, **arguments)
             durations_s = [took_s for _, took_s in result.pop("round_trips")]
             assert len(durations_s) == RATE * seconds
             assert min(durations_s) > 0
@@ -43,6 +43,6 @@ def test_an_unknown_load_ends_the_worker(capfd: pytest.CaptureFixture[str]) -> N
     with BenchProcess("mixed-receiver", endpoint="tcp://127.0.0.1:0", name="receiver") as receiver:
         sender = BenchProcess("mixed-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"])
         with pytest.raises(Exception, match="ended with status 1"):
-            sender.ask("pigeons", 120.0, rate=RATE, seconds=SECONDS)
+            sender.request("pigeons", 120.0, rate=RATE, seconds=SECONDS)
         sender.close()
     assert "KeyError: 'pigeons'" in capfd.readouterr().err

@@ -14,9 +14,9 @@ def test_round_trips_share_the_connection_with_everything_else() -> None:
     ):
 
         def run(order: str, **arguments: int) -> dict[str, Any]:
-            receiver.tell("serve")
-            result = sender.ask(order, 120.0, rate=RATE, seconds=SECONDS, **arguments)
-            counted = receiver.answer(120.0)
+            receiver.send("serve")
+            result = sender.request(order, 120.0, rate=RATE, seconds=SECONDS, **arguments)
+            counted = receiver.read_reply(120.0)
             assert counted["received"] == result["sent"]
             assert len(result["round_trips"]) == RATE * SECONDS
             assert result["unanswered"] == 0
@@ -35,13 +35,13 @@ def test_round_trips_share_the_connection_with_everything_else() -> None:
 
 @pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("order", ["idle", "saturated"])
-def test_an_answer_that_is_late_for_its_round_is_nobodys(order: str) -> None:
+def test_a_reply_that_is_late_for_its_round_is_ignored(order: str) -> None:
     with (
         BenchProcess("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
         BenchProcess("b0-sender", **receiver.ready) as sender,
     ):
         for _ in range(2):
-            receiver.tell("serve")
-            result = sender.ask(order, 120.0, rate=RATE, seconds=SECONDS, size=1000)
-            receiver.answer(120.0)
+            receiver.send("serve")
+            result = sender.request(order, 120.0, rate=RATE, seconds=SECONDS, size=1000)
+            receiver.read_reply(120.0)
             assert len(result["round_trips"]) == RATE * SECONDS

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from fdn.bench.open_loop import offer, poisson, steady
+from fdn.bench.open_loop import poisson, run_open_loop, steady
 from fdn.errors import DeadlineExceeded, NotFound, Overloaded
 from tests.unit.fdn.harness import virtual
 
@@ -28,7 +28,7 @@ async def test_a_stall_makes_all_late_that_were_due_meanwhile() -> None:
         if next(numbers) >= 10:
             await stalled.wait()
 
-    offered = await offer(request, steady(20, 1.0))
+    offered = await run_open_loop(request, steady(20, 1.0))
     assert offered.offered == offered.outcomes["answered"] == 20
     assert [round(each, 3) for each in sorted(offered.durations_s)[10:]] == [
         round(0.05 * number, 3) for number in range(1, 11)
@@ -43,7 +43,7 @@ async def test_every_end_is_counted() -> None:
         if (error := next(ends)) is not None:
             raise error
 
-    offered = await offer(request, steady(10, 0.5))
+    offered = await run_open_loop(request, steady(10, 0.5))
     assert offered.outcomes == {"answered": 2, "expired": 1, "refused": 1, "failed": 1}
     assert len(offered.durations_s) == 2
 
@@ -53,7 +53,7 @@ async def test_a_bound_and_a_window() -> None:
     async def request() -> None:
         await asyncio.sleep(1.0)
 
-    offered = await offer(request, steady(10, 2.0), under_way_max=5, window=(1.2, 1.4))
+    offered = await run_open_loop(request, steady(10, 2.0), in_flight_max=5, window=(1.2, 1.4))
     assert offered.outcomes == {"answered": 10, "turned_away": 10}
     assert [round(each, 3) for each in offered.durations_s] == [1.0] * 3  # those of 1.2, 1.3 and 1.4
 
@@ -64,4 +64,4 @@ async def test_a_mistake_of_ours_is_not_counted_but_raised() -> None:
         raise ZeroDivisionError
 
     with pytest.raises(ExceptionGroup):
-        await offer(request, steady(10, 0.1))
+        await run_open_loop(request, steady(10, 0.1))

@@ -19,15 +19,17 @@ def test_every_request_is_accounted_for(handler: str) -> None:
         BenchProcess("overload-server", endpoint="tcp://127.0.0.1:0", work_s=20e-6) as server,
         BenchProcess("overload-client", endpoint="tcp://127.0.0.1:0", join=server.ready["endpoint"], seed=1) as client,
     ):
-        closed = client.ask("capacity", 120.0, handler=handler, seconds=0.1, in_flight=8)
+        closed = client.request("capacity", 120.0, handler=handler, seconds=0.1, in_flight=8)
         assert closed["answered"] > 0
         assert closed["elapsed_s"] >= 0.1
-        calls = client.ask("calls", 120.0, handler=handler, rate=200.0, seconds=0.2, deadline_s=2.0)
+        calls = client.request("calls", 120.0, handler=handler, rate=200.0, seconds=0.2, deadline_s=2.0)
         assert sum(calls["outcomes"].values()) == pytest.approx(440, abs=120)
         assert len(calls["durations_s"]) <= calls["outcomes"]["answered"]
-        done = client.ask("done", 120.0, handler=handler, expected=closed["answered"] + calls["outcomes"]["answered"])
+        done = client.request(
+            "done", 120.0, handler=handler, expected=closed["answered"] + calls["outcomes"]["answered"]
+        )
         assert done["done"] == closed["answered"] + calls["outcomes"]["answered"]
-        casts = client.ask("casts", 120.0, handler=handler, rate=500.0, seconds=0.2)
+        casts = client.request("casts", 120.0, handler=handler, rate=500.0, seconds=0.2)
         assert set(casts["outcomes"]) == {"answered"}
         expected = done["done"] + casts["outcomes"]["answered"]
-        assert client.ask("done", 120.0, handler=handler, expected=expected)["done"] == expected
+        assert client.request("done", 120.0, handler=handler, expected=expected)["done"] == expected

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from fdn.bench import pauses
-from fdn.bench.pauses import Pauses, merged, within
+from fdn.bench.pauses import PauseDetector, merged, paused_seconds
 
 
 def test_overlapping_pauses_are_one() -> None:
@@ -13,22 +13,22 @@ def test_overlapping_pauses_are_one() -> None:
     assert merged([]) == []
 
 
-def test_what_lies_between_two_times() -> None:
+def test_within_sums_the_pauses_between_two_times() -> None:
     found = [(1.0, 2.0), (3.0, 5.0)]
-    assert within(found, 0.0, 10.0) == 3.0
-    assert within(found, 1.5, 3.5) == 1.0
-    assert within(found, 2.0, 3.0) == 0.0
-    assert within([], 0.0, 10.0) == 0.0
+    assert paused_seconds(found, 0.0, 10.0) == 3.0
+    assert paused_seconds(found, 1.5, 3.5) == 1.0
+    assert paused_seconds(found, 2.0, 3.0) == 0.0
+    assert paused_seconds([], 0.0, 10.0) == 0.0
 
 
-def test_it_watches_for_as_long_as_the_block_lasts() -> None:
+def test_pauses_are_watched_for_the_duration_of_the_block() -> None:
     before = time.monotonic()
-    with Pauses() as watching:
+    with PauseDetector() as watching:
         pass
     after = time.monotonic()
     assert all(before < began < ended < after for began, ended in watching.found)
     assert watching.watched or not watching.found
-    assert all(witness.returncode is not None for witness in watching._witnesses)
+    assert all(witness.returncode is not None for witness in watching._probes)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="has no such priorities")

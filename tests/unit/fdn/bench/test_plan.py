@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.bench import plan as module
-from fdn.bench.plan import ROUNDS, Plan, in_turn, pairs
+from fdn.bench.plan import ROUNDS, Plan, pairs, rotated
 
 
 def test_a_round_is_a_part_of_the_whole() -> None:
@@ -12,7 +12,7 @@ def test_a_round_is_a_part_of_the_whole() -> None:
 
 
 def test_another_one_is_first_in_each_round() -> None:
-    assert [in_turn("abc", number) for number in range(4)] == [list(text) for text in ("abc", "bca", "cab", "abc")]
+    assert [rotated("abc", number) for number in range(4)] == [list(text) for text in ("abc", "bca", "cab", "abc")]
 
 
 class FakeWorker:

@@ -8,14 +8,14 @@ def test_each_message_is_counted_and_echoed() -> None:
         BenchProcess("raw-sender", **receiver.ready) as sender,
     ):
         for _ in range(2):
-            receiver.tell("count")
-            cast = sender.ask("cast", 120.0, **amount)
-            counted = receiver.answer(120.0)
+            receiver.send("count")
+            cast = sender.request("cast", 120.0, **amount)
+            counted = receiver.read_reply(120.0)
             assert (cast["sent"], counted["received"]) == (1000, 1000)
             assert counted["ended_at"] > cast["started_at"]
-            receiver.tell("echo")
-            assert sender.ask("latency", 120.0, **amount)["calls"] == 1000
-            receiver.answer(120.0)
-            receiver.tell("echo")
-            assert sender.ask("calls", 120.0, in_flight=64, **amount)["calls"] == 1000
-            receiver.answer(120.0)
+            receiver.send("echo")
+            assert sender.request("latency", 120.0, **amount)["calls"] == 1000
+            receiver.read_reply(120.0)
+            receiver.send("echo")
+            assert sender.request("calls", 120.0, in_flight=64, **amount)["calls"] == 1000
+            receiver.read_reply(120.0)

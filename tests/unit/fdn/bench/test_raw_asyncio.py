@@ -7,4 +7,4 @@ def test_each_order_times_its_round_trips():
         BenchProcess("raw-asyncio-sender", **receiver.ready) as sender,
     ):
         for count in (20, 30):
-            assert sender.ask("latency", 120.0, size=64, count=count, seconds=120.0)["calls"] == count
+            assert sender.request("latency", 120.0, size=64, count=count, seconds=120.0)["calls"] == count

@@ -13,14 +13,14 @@ def test_every_byte_is_written_and_read() -> None:
 
 
 @pytest.mark.long
-def test_what_is_passed_is_read() -> None:
+def test_every_passed_buffer_is_received() -> None:
     with (
         BenchProcess("shared-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
         BenchProcess("shared-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
     ):
         for again in [True, False]:
-            result = sender.ask("pass", 120.0, size=131_072, count=12, again=again)
+            result = sender.request("pass", 120.0, size=131_072, count=12, again=again)
             assert (result["sent"], result["received"]) == (12, 12)
             assert 0 <= result["as_handles"] <= 12  # frames, where there is no shared memory
-            handles = sender.ask("handles", 120.0, size=131_072, count=5)
+            handles = sender.request("handles", 120.0, size=131_072, count=5)
             assert handles["calls"] == 5

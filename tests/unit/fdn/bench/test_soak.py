@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.bench.soak import SoakPlan, processes_needed, soak
+from fdn.bench.scale import SoakPlan, processes_needed, soak
 from fdn.errors import ConfigError
 
 
@@ -24,7 +24,7 @@ def test_a_full_mesh_of_many_needs_more_processes():
     assert processes_needed(few, 20_000) < 50
 
 
-def test_a_limit_that_is_too_low_is_told_with_what_to_do():
+def test_a_limit_that_is_too_low_is_reported_with_a_remedy():
     with pytest.raises(ConfigError, match="may open 1,024") as told:
         processes_needed(SoakPlan(nodes=1000), 1024)
     assert "ulimit -n" in told.value.hint

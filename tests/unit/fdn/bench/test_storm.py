@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from fdn.bench.storm import POLICIES, StormPlan, measure_storm, recovery_s
+from fdn.bench.retry_storm import POLICIES, StormPlan, measure_storm, recovery_s
 
 
 @pytest.mark.long

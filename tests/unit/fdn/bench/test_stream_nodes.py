@@ -9,4 +9,4 @@ def test_each_item_arrives_however_it_is_read() -> None:
     ):
         for kind in KINDS:
             for count in (1, 5000):  # more than a window
-                assert client.ask(kind, 120.0, size=10, seconds=30.0, count=count)["items"] == count
+                assert client.request(kind, 120.0, size=10, seconds=30.0, count=count)["items"] == count

@@ -1,12 +1,12 @@
-from fdn.bench.switching import SequenceLedger, switch_under_traffic
+from fdn.bench.switching import SequenceChecker, switch_under_traffic
 from fdn.settings import OverlaySettings
 from tests.unit.fdn.harness import World, virtual
 
 WAY = ("cast", "a", "b")
 
 
-def test_what_is_lost_comes_twice_or_out_of_order():
-    ledger = SequenceLedger()
+def test_lost_duplicated_and_reordered_messages_are_counted():
+    ledger = SequenceChecker()
     for number in (0, 1, 4, 2, 2, 5):
         ledger.add(WAY, number)
     assert (ledger.received, ledger.reordered, ledger.duplicated) == (6, 1, 1)

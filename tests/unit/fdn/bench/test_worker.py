@@ -6,20 +6,20 @@ import sys
 
 import pytest
 
-from fdn.bench.worker import ROLES, BenchProcess, orders, until
+from fdn.bench.worker import ROLES, BenchProcess, serve_commands, timed_range
 from fdn.errors import Error
 
 
 def test_numbers_up_to_a_limit_or_a_time() -> None:
-    assert list(until(10, 60.0, 4)) == list(range(10))
-    assert list(until(10**9, 0.0, 4)) == [0, 1, 2, 3]  # never nothing
+    assert list(timed_range(10, 60.0, 4)) == list(range(10))
+    assert list(timed_range(10**9, 0.0, 4)) == [0, 1, 2, 3]  # never nothing
 
 
-def test_a_worker_answers_each_order_until_there_are_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_replies_to_each_command_until_its_input_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     out = io.StringIO()
     monkeypatch.setattr("sys.stdin", io.StringIO('{"order": "a"}\n{"order": "b", "n": 2}\n'))
     monkeypatch.setattr("sys.stdout", out)
-    orders({"ready": True}, lambda order: {"did": order["order"]})
+    serve_commands({"ready": True}, lambda order: {"did": order["order"]})
     assert [json.loads(line) for line in out.getvalue().splitlines()] == [{"ready": True}, {"did": "a"}, {"did": "b"}]
 
 
@@ -37,7 +37,7 @@ def test_a_failure_does_not_wait_for_the_round() -> None:
 
     def measure() -> None:
         with worker:
-            worker.tell("count")  # which goes on for ever, for nobody sends
+            worker.send("count")  # which goes on for ever, for nobody sends
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
@@ -50,13 +50,13 @@ def test_a_worker_that_ends_or_hangs_is_an_error(capfd: pytest.CaptureFixture[st
         BenchProcess("raw-receiver", endpoint="pigeon://")
     assert "Traceback" in capfd.readouterr().err
     with BenchProcess("raw-receiver", endpoint="tcp://127.0.0.1:*") as worker:
-        worker.tell("count")
+        worker.send("count")
         with pytest.raises(Error, match="did not answer within"):
-            worker.answer(0.01)
+            worker.read_reply(0.01)
         worker._process.kill()
         worker._process.wait()
         with pytest.raises(Error, match="ended with status -9"):
-            worker.tell("echo")
+            worker.send("echo")
 
 
 def test_every_role_is_there() -> None:

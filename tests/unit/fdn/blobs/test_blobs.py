@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.blobs.saving import part_path
+from fdn.blobs.partial_file import part_path
 from fdn.settings import BlobSettings
 from tests.unit.fdn.harness import World, virtual
 
@@ -54,7 +54,7 @@ async def test_a_blob_of_anything_is_the_same_blob(file):
 
 
 @virtual
-async def test_it_is_saved_with_progress(file, tmp_path):
+async def test_a_blob_is_saved_with_progress(file, tmp_path):
     async with World() as world:
         one, two = await world.cluster(2, blobs=SMALL)
         blob = received(await one.blob(file), two)
@@ -91,7 +91,7 @@ async def test_a_cancelled_save_is_gone_on_with(file, tmp_path):
 
 
 @virtual
-async def test_who_saved_it_can_be_a_further_holder(file, tmp_path):
+async def test_a_node_that_saved_a_blob_can_be_a_further_holder(file, tmp_path):
     async with World() as world:
         one, two, three = await world.cluster(3, blobs=SMALL)
         blob = await one.blob(file)
@@ -108,7 +108,7 @@ async def test_who_saved_it_can_be_a_further_holder(file, tmp_path):
 
 
 @virtual
-async def test_a_released_blob_says_so(file):
+async def test_a_released_blob_is_reported_as_released(file):
     async with World() as world:
         one, two = await world.cluster(2, blobs=SMALL)
         blob = await one.blob(file)
@@ -129,7 +129,7 @@ async def test_a_file_that_has_changed_is_not_served(file):
 
 
 @virtual
-async def test_pieces_are_read_one_by_one(file):
+async def test_chunks_are_read_one_by_one(file):
     async with World() as world:
         one, two = await world.cluster(2, blobs=SMALL)
         blob = received(await one.blob(file), two)
@@ -141,7 +141,7 @@ async def test_pieces_are_read_one_by_one(file):
 
 
 @virtual
-async def test_a_reference_that_names_another_blobs_pieces_is_found_at_the_end(file, tmp_path):
+async def test_a_reference_that_names_another_blobs_chunks_is_detected_at_the_end(file, tmp_path):
     async with World() as world:
         one, two = await world.cluster(2, blobs=SMALL)
         good = await one.blob(file)
@@ -178,7 +178,7 @@ async def test_the_bounds(file):
 
 @virtual
 @pytest.mark.parametrize("source", [17, None, memoryview(b"0123")[::2]])
-async def test_what_is_no_source_is_refused(source: Any):
+async def test_an_invalid_source_is_refused(source: Any):
     async with World() as world:
         (one,) = await world.cluster(1)
         with pytest.raises(fdn.BadRequest, match="cannot create a blob"):
@@ -220,7 +220,7 @@ async def test_nothing_is_held_when_the_node_has_stopped(file):
 
 
 @virtual
-async def test_it_is_not_offered_as_a_service():
+async def test_blob_transfer_is_not_offered_as_a_service():
     async with World() as world:
         (one,) = await world.cluster(1)
         assert one.offers().get(one.id, ()) == ()
@@ -281,7 +281,7 @@ async def test_an_event_may_hold_a_blob_and_all_who_hear_it_can_fetch(file):
 
 
 @virtual
-async def test_what_is_no_reference_is_refused_where_it_arrives(file):
+async def test_an_invalid_reference_is_refused_on_arrival(file):
     async with World() as world:
         _one, two = await world.cluster(2, store(), blobs=SMALL)
         for bad in (b"", b"\xc1", msgspec.msgpack.encode({"id": b"x"})):
@@ -291,7 +291,7 @@ async def test_what_is_no_reference_is_refused_where_it_arrives(file):
 
 @virtual
 @pytest.mark.skipif(not os.path.isdir("/dev/shm"), reason="this system shares no memory")
-async def test_the_pieces_of_a_blob_in_shared_memory_pass_as_handles():
+async def test_the_chunks_of_a_blob_in_shared_memory_pass_as_handles():
     async with World() as world:
         one, two = await world.cluster(2, blobs=SMALL)
         buffer = one.shared_buffer(len(DATA))

@@ -59,7 +59,7 @@ def test_a_file_that_changes_is_noticed(tmp_path, change):
     content.close()
 
 
-def test_what_is_no_regular_file_is_not_opened(tmp_path):
+def test_only_regular_files_are_opened(tmp_path):
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path, tmp_path / "pipe", tmp_path / "none"):
         with pytest.raises(OSError, match="no regular file"):

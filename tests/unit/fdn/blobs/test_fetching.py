@@ -8,21 +8,21 @@ from typing import Any
 
 import pytest
 
-from fdn.blobs.fetching import BlobFetch, Fetcher
-from fdn.blobs.holdings import BlobRead, OutlineOf, Stat
+from fdn.blobs.download import BlobFetch, BlobFetcher
+from fdn.blobs.held_blobs import BlobOutlineRequest, BlobReadRequest, BlobStatRequest
 from fdn.errors import Conflict, Corrupt, DeadlineExceeded, Error, NotFound, Unreachable
-from fdn.messages.blob_outline import DIGEST_BYTES, PIECE_BYTES_MIN, Outline, OutlineHasher
+from fdn.messages.blob_outline import CHUNK_BYTES_MIN, DIGEST_BYTES, BlobOutline, OutlineHasher
 from fdn.messages.blob_reference import Reference
 from fdn.scopes.context import deadline
 from fdn.settings import BlobSettings
 from tests.unit.fdn.harness import virtual
 
 COUNT = 20
-DATA = os.urandom(PIECE_BYTES_MIN * (COUNT - 1) + 7)
+DATA = os.urandom(CHUNK_BYTES_MIN * (COUNT - 1) + 7)
 
 
-def outline_of(data: bytes) -> Outline:
-    hasher = OutlineHasher(PIECE_BYTES_MIN)
+def outline_of(data: bytes) -> BlobOutline:
+    hasher = OutlineHasher(CHUNK_BYTES_MIN)
     hasher.update(data)
     return hasher.finish()
 
@@ -43,11 +43,11 @@ class Holder:
         if other is not None:
             return other
         match request:
-            case Stat():
-                return {"size": OUTLINE.size, "piece": OUTLINE.piece_bytes, "outline": OUTLINE.digest}
-            case OutlineOf(_, first, count):
-                return OUTLINE.pieces[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]
-            case BlobRead(_, offset, length):
+            case BlobStatRequest():
+                return {"size": OUTLINE.size, "piece": OUTLINE.chunk_bytes, "outline": OUTLINE.digest}
+            case BlobOutlineRequest(_, first, count):
+                return OUTLINE.chunk_digests[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]
+            case BlobReadRequest(_, offset, length):
                 return DATA[offset : offset + length]
 
 
@@ -59,11 +59,11 @@ class Net:
         self.under_way = self.most_under_way = 0
         self.paused: list[float] = []
         loop = asyncio.get_running_loop()
-        self.fetcher = Fetcher(
-            self.ask, lambda: list(holders), settings or BlobSettings(), loop, random.Random(1), self.pause
+        self.fetcher = BlobFetcher(
+            self.send_request, lambda: list(holders), settings or BlobSettings(), loop, random.Random(1), self.sleep
         )
 
-    async def ask(self, node: str, name: str, request: Any, timeout_s: float, kind: Any) -> Any:
+    async def send_request(self, node: str, name: str, request: Any, timeout_s: float, kind: Any) -> Any:
         self.under_way += 1
         self.most_under_way = max(self.most_under_way, self.under_way)
         try:
@@ -75,18 +75,18 @@ class Net:
         finally:
             self.under_way -= 1
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         self.paused.append(seconds)
         await asyncio.sleep(seconds)
 
-    def transfer(self, *holders: str, outline: Outline = OUTLINE) -> BlobFetch:
-        reference = Reference(outline.id, outline.size, outline.piece_bytes, outline.digest, holders)
+    def transfer(self, *holders: str, outline: BlobOutline = OUTLINE) -> BlobFetch:
+        reference = Reference(outline.id, outline.size, outline.chunk_bytes, outline.digest, holders)
         return BlobFetch(self.fetcher, reference)
 
     async def fetch(self, *holders: str, first: int = 0) -> bytes:
         transfer = self.transfer(*holders)
         outline = await transfer.outline()
-        return b"".join([bytes(piece) async for piece in transfer.pieces(outline, first)])
+        return b"".join([bytes(piece) async for piece in transfer.chunks(outline, first)])
 
 
 def raising(*errors: Error) -> Callable[[Any], Any]:
@@ -108,20 +108,20 @@ def always(error: Error) -> Callable[[Any], Any]:
 
 
 @virtual
-async def test_pieces_come_in_order_a_window_at_a_time():
+async def test_chunks_come_in_order_a_window_at_a_time():
     net = Net(BlobSettings(window_pieces=4), a=Holder())
     assert await net.fetch("a") == DATA
     assert net.most_under_way == 4
-    assert len([r for r in net.holders["a"].asked if isinstance(r, BlobRead)]) == COUNT
+    assert len([r for r in net.holders["a"].asked if isinstance(r, BlobReadRequest)]) == COUNT
     assert net.fetcher.stats().pieces == COUNT
     assert net.fetcher.stats().bytes == len(DATA)
 
 
 @virtual
-async def test_it_begins_at_any_piece():
+async def test_a_fetch_can_begin_at_any_chunk():
     net = Net(a=Holder())
-    assert await net.fetch("a", first=7) == DATA[7 * PIECE_BYTES_MIN :]
-    assert min(r.offset for r in net.holders["a"].asked if isinstance(r, BlobRead)) == 7 * PIECE_BYTES_MIN
+    assert await net.fetch("a", first=7) == DATA[7 * CHUNK_BYTES_MIN :]
+    assert min(r.offset for r in net.holders["a"].asked if isinstance(r, BlobReadRequest)) == 7 * CHUNK_BYTES_MIN
 
 
 @virtual
@@ -150,7 +150,7 @@ async def test_another_holder_takes_over_where_the_first_stopped():
 
 
 @virtual
-async def test_without_any_piece_it_gives_up_in_the_end_and_says_why():
+async def test_a_fetch_that_gets_no_chunk_gives_up_and_reports_why():
     net = Net(BlobSettings(patience_s=5), a=Holder(always(Unreachable("no way to a"))))
     started = asyncio.get_running_loop().time()
     with pytest.raises(Unreachable, match="no way to a"):
@@ -167,9 +167,9 @@ async def test_a_deadline_of_the_caller_ends_it():
 
 
 @virtual
-async def test_a_piece_that_does_not_match_is_found_when_it_comes_and_fetched_elsewhere():
+async def test_a_mismatched_chunk_is_detected_on_arrival_and_fetched_elsewhere():
     def lies(request: Any) -> bytes | None:
-        return bytes(request.length) if isinstance(request, BlobRead) and request.offset else None
+        return bytes(request.length) if isinstance(request, BlobReadRequest) and request.offset else None
 
     net = Net(a=Holder(lies), b=Holder())
     assert await net.fetch("a", "b") == DATA
@@ -180,42 +180,42 @@ async def test_a_piece_that_does_not_match_is_found_when_it_comes_and_fetched_el
 
 @virtual
 @pytest.mark.parametrize("answer", [None, "text", 17, b"short", {"a": 1}])
-async def test_an_answer_of_another_shape_is_a_mismatch(answer):
+async def test_a_reply_of_another_shape_is_a_mismatch(answer):
     def lies(request: Any) -> Any:
-        return answer if isinstance(request, BlobRead) else None
+        return answer if isinstance(request, BlobReadRequest) else None
 
     net = Net(a=Holder(lies if answer is not None else lambda request: []), b=Holder())
     assert await net.fetch("a", "b") == DATA
 
 
 @virtual
-async def test_an_outline_that_does_not_match_is_found_before_the_first_piece():
+async def test_a_mismatched_outline_is_detected_before_the_first_chunk():
     def lies(request: Any) -> bytes | None:
-        return bytes(request.count * DIGEST_BYTES) if isinstance(request, OutlineOf) else None
+        return bytes(request.count * DIGEST_BYTES) if isinstance(request, BlobOutlineRequest) else None
 
     net = Net(a=Holder(lies), b=Holder())
     assert await net.fetch("a", "b") == DATA
     with pytest.raises(Corrupt, match="the outline from node a"):
         await Net(a=Holder(lies)).fetch("a")
     empty = outline_of(b"")
-    wrong = Outline(empty.id, 0, empty.piece_bytes, b"x")
+    wrong = BlobOutline(empty.id, 0, empty.chunk_bytes, b"x")
     with pytest.raises(Corrupt, match="an empty outline"):
         await net.transfer("a", outline=wrong).outline()
 
 
 @virtual
 @pytest.mark.parametrize("error", [NotFound("released"), Conflict("has changed")])
-async def test_a_holder_that_has_it_no_more_is_asked_once(error):
+async def test_a_holder_that_no_longer_has_the_blob_gets_one_request(error):
     net = Net(a=Holder(always(error)), b=Holder())
     assert await net.fetch("a", "b") == DATA
     assert len(net.holders["a"].asked) == 1
 
 
 @virtual
-async def test_when_all_named_holders_fail_the_members_are_asked():
+async def test_when_all_named_holders_fail_the_members_are_queried():
     net = Net(a=Holder(always(NotFound("released"))), b=Holder(), c=Holder(always(NotFound("never had it"))))
     assert await net.fetch("a", "gone-0123") == DATA
-    assert [type(request) for request in net.holders["c"].asked] == [Stat]
+    assert [type(request) for request in net.holders["c"].asked] == [BlobStatRequest]
     with pytest.raises(NotFound, match="released"):
         await Net(a=Holder(always(NotFound("released")))).fetch("a")
     with pytest.raises(NotFound, match="no member holds"):
@@ -223,7 +223,7 @@ async def test_when_all_named_holders_fail_the_members_are_asked():
 
 
 @virtual
-async def test_all_requests_under_way_may_lose_the_last_holder_together():
+async def test_all_requests_in_flight_may_lose_the_last_holder_together():
     served = []
 
     def releases(request: Any) -> None:
@@ -235,7 +235,7 @@ async def test_all_requests_under_way_may_lose_the_last_holder_together():
 
 
 @virtual
-async def test_a_request_that_fails_while_others_are_looked_for_goes_on_with_those():
+async def test_a_request_that_fails_during_a_search_for_holders_continues_with_the_new_ones():
     failures = [NotFound("released"), *(Unreachable("the link was lost") for _ in range(3))]
     served = []
 
@@ -248,11 +248,11 @@ async def test_a_request_that_fails_while_others_are_looked_for_goes_on_with_tho
 
 
 @virtual
-async def test_leaving_in_the_middle_cancels_what_was_asked():
+async def test_leaving_in_the_middle_cancels_pending_requests():
     net = Net(BlobSettings(window_pieces=4), a=Holder())
     transfer = net.transfer("a")
     outline = await transfer.outline()
-    pieces = transfer.pieces(outline)
+    pieces = transfer.chunks(outline)
     await anext(pieces)
     await pieces.aclose()
     assert net.under_way == 0

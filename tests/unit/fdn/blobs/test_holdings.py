@@ -4,36 +4,36 @@ import threading
 import pytest
 
 from fdn.blobs.content import FileContent, MemoryContent
-from fdn.blobs.holdings import (
-    OUTLINE_PIECES_MAX,
+from fdn.blobs.disk_threads import BlobThreadPool
+from fdn.blobs.held_blobs import (
+    OUTLINE_CHUNKS_MAX,
     READ_BYTES_MAX,
-    BlobRead,
+    BlobOutlineRequest,
+    BlobReadRequest,
     BlobService,
-    Holdings,
-    OutlineOf,
-    Stat,
+    BlobStatRequest,
+    HeldBlobs,
     blob_requests,
 )
-from fdn.blobs.threads import Threads
 from fdn.errors import BadRequest, NotFound, Overloaded
 from tests.unit.fdn.harness import virtual
 
 PIECE = 64 * 1024
 
 
-def hold(holdings: Holdings, data: bytes):
+def hold(holdings: HeldBlobs, data: bytes):
     content = MemoryContent(data)
     outline = content.outline(PIECE)
     holdings.add(outline, content)
     return outline
 
 
-def service_of(holdings: Holdings) -> BlobService:
-    return BlobService(holdings, "n1", Threads())
+def service_of(holdings: HeldBlobs) -> BlobService:
+    return BlobService(holdings, "n1", BlobThreadPool())
 
 
-def test_what_is_held_twice_is_released_twice():
-    holdings = Holdings(10, 1000)
+def test_a_blob_held_twice_is_released_twice():
+    holdings = HeldBlobs(10, 1000)
     outline = hold(holdings, b"abc")
     assert hold(holdings, b"abc") == outline
     assert (holdings.stats().held, holdings.stats().memory_bytes) == (1, 3)
@@ -46,7 +46,7 @@ def test_what_is_held_twice_is_released_twice():
 
 
 def test_the_bounds_are_kept_and_named():
-    holdings = Holdings(2, 10)
+    holdings = HeldBlobs(2, 10)
     hold(holdings, b"12345678")
     with pytest.raises(Overloaded, match=r"blobs\.memory_bytes_max=10"):
         hold(holdings, b"345")
@@ -57,31 +57,35 @@ def test_the_bounds_are_kept_and_named():
 
 
 @virtual
-async def test_requests_are_answered_from_what_is_held():
-    holdings = Holdings(10, 1 << 20)
+async def test_requests_are_served_from_held_blobs():
+    holdings = HeldBlobs(10, 1 << 20)
     data = bytes(range(256)) * 1024
     outline = hold(holdings, data)
     service = service_of(holdings)
-    assert await service.stat(Stat(outline.id)) == {"size": len(data), "piece": PIECE, "outline": outline.digest}
-    assert await service.outline(OutlineOf(outline.id)) == outline.pieces
-    assert await service.outline(OutlineOf(outline.id, 1, 2)) == outline.pieces[32:96]
-    assert bytes(await service.read(BlobRead(outline.id, 10, 20))) == data[10:30]
+    assert await service.stat(BlobStatRequest(outline.id)) == {
+        "size": len(data),
+        "piece": PIECE,
+        "outline": outline.digest,
+    }
+    assert await service.outline(BlobOutlineRequest(outline.id)) == outline.chunk_digests
+    assert await service.outline(BlobOutlineRequest(outline.id, 1, 2)) == outline.chunk_digests[32:96]
+    assert bytes(await service.read(BlobReadRequest(outline.id, 10, 20))) == data[10:30]
     assert (holdings.stats().reads, holdings.stats().bytes_read) == (1, 20)
 
 
 @virtual
 async def test_requests_that_make_no_sense_are_refused():
-    holdings = Holdings(10, 1 << 20)
+    holdings = HeldBlobs(10, 1 << 20)
     outline = hold(holdings, bytes(100))
     service = service_of(holdings)
     for offset, length in ((-1, 10), (0, 0), (90, 11), (0, READ_BYTES_MAX + 1)):
         with pytest.raises(BadRequest):
-            await service.read(BlobRead(outline.id, offset, length))
-    for first, count in ((-1, 1), (0, 0), (0, OUTLINE_PIECES_MAX + 1)):
+            await service.read(BlobReadRequest(outline.id, offset, length))
+    for first, count in ((-1, 1), (0, 0), (0, OUTLINE_CHUNKS_MAX + 1)):
         with pytest.raises(BadRequest):
-            await service.outline(OutlineOf(outline.id, first, count))
+            await service.outline(BlobOutlineRequest(outline.id, first, count))
     with pytest.raises(NotFound, match="'n1' does not hold blob 00"):
-        await service.stat(Stat(bytes(32)))
+        await service.stat(BlobStatRequest(bytes(32)))
 
 
 @virtual
@@ -99,9 +103,9 @@ async def test_a_file_is_not_closed_under_a_read(tmp_path):
 
     content = Slow.open(path)
     outline = content.outline(PIECE)
-    holdings = Holdings(10, 0)
+    holdings = HeldBlobs(10, 0)
     holdings.add(outline, content)
-    reading = asyncio.ensure_future(service_of(holdings).read(BlobRead(outline.id, 0, 10)))
+    reading = asyncio.ensure_future(service_of(holdings).read(BlobReadRequest(outline.id, 0, 10)))
     await asyncio.to_thread(began.wait, 10)
     holdings.release(outline.id)
     go.set()
@@ -110,6 +114,6 @@ async def test_a_file_is_not_closed_under_a_read(tmp_path):
 
 
 def test_the_requests_are_the_systems_own():
-    service = blob_requests(service_of(Holdings(1, 1)))
+    service = blob_requests(service_of(HeldBlobs(1, 1)))
     assert set(service.methods) == {"fdn.blob.stat", "fdn.blob.outline", "fdn.blob.read"}
     assert service.system

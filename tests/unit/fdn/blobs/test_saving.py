@@ -2,14 +2,14 @@ import os
 
 import pytest
 
-from fdn.blobs.saving import PartFile, part_path
+from fdn.blobs.partial_file import PartFile, part_path
 from fdn.errors import Conflict, Corrupt
-from fdn.messages.blob_outline import Outline, OutlineHasher
+from fdn.messages.blob_outline import BlobOutline, OutlineHasher
 
 PIECE = 16
 
 
-def outline_of(data: bytes) -> Outline:
+def outline_of(data: bytes) -> BlobOutline:
     hasher = OutlineHasher(PIECE)
     hasher.update(data)
     return hasher.finish()
@@ -25,7 +25,7 @@ def piece(index: int) -> bytes:
 
 
 def fill(part: PartFile, until: int = OUTLINE.count) -> None:
-    for index in range(part.pieces, until):
+    for index in range(part.chunks, until):
         part.append(piece(index))
 
 
@@ -41,13 +41,13 @@ def test_the_target_appears_whole_and_at_once(tmp_path):
     assert os.listdir(tmp_path) == ["x"]
 
 
-def test_what_was_left_behind_is_gone_on_with(tmp_path):
+def test_a_partial_download_is_resumed(tmp_path):
     target = tmp_path / "x"
     part = PartFile(target, OUTLINE)
     fill(part, 3)
     part.close()
     part = PartFile(target, OUTLINE)
-    assert (part.pieces, part.size) == (3, 3 * PIECE)
+    assert (part.chunks, part.size) == (3, 3 * PIECE)
     fill(part)
     part.finish()
     assert target.read_bytes() == DATA
@@ -69,14 +69,14 @@ def test_only_what_is_good_is_kept(tmp_path, left, good):
     target = tmp_path / "x"
     part_path(target, OUTLINE.id).write_bytes(left)
     part = PartFile(target, OUTLINE)
-    assert part.pieces == good
+    assert part.chunks == good
     fill(part)
     part.finish()
     assert target.read_bytes() == DATA
 
 
 def test_a_wrong_reference_is_found_at_the_end_and_nothing_is_left(tmp_path):
-    wrong = Outline(bytes(32), OUTLINE.size, PIECE, OUTLINE.pieces)
+    wrong = BlobOutline(bytes(32), OUTLINE.size, PIECE, OUTLINE.chunk_digests)
     part = PartFile(tmp_path / "x", wrong)
     fill(part)
     with pytest.raises(Corrupt, match="has the id"):
@@ -98,6 +98,6 @@ def test_an_empty_blob_is_an_empty_file(tmp_path):
     assert (tmp_path / "x").read_bytes() == b""
 
 
-def test_a_folder_that_is_not_there_is_told(tmp_path):
+def test_a_missing_folder_is_reported(tmp_path):
     with pytest.raises(FileNotFoundError):
         PartFile(tmp_path / "none" / "x", OUTLINE)

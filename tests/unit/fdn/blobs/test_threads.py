@@ -5,20 +5,20 @@ from typing import IO
 
 import pytest
 
-from fdn.blobs.threads import Threads
+from fdn.blobs.disk_threads import BlobThreadPool
 from tests.unit.fdn.harness import virtual
 
 
 @virtual
 async def test_work_runs_elsewhere():
-    threads = Threads()
+    threads = BlobThreadPool()
     assert await threads.run(threading.get_ident) != threading.get_ident()
     threads.close()
 
 
 @virtual
 async def test_cancelling_waits_for_the_end():
-    threads = Threads()
+    threads = BlobThreadPool()
     began, go, done = threading.Event(), threading.Event(), []
 
     def work() -> None:
@@ -37,8 +37,8 @@ async def test_cancelling_waits_for_the_end():
 
 
 @virtual
-async def test_what_was_opened_for_somebody_who_has_left_is_closed(tmp_path: Path):
-    threads = Threads()
+async def test_a_resource_opened_for_a_cancelled_caller_is_closed(tmp_path: Path):
+    threads = BlobThreadPool()
     began, go = threading.Event(), threading.Event()
     opened: list[IO[bytes]] = []
 

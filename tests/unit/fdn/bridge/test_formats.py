@@ -11,10 +11,10 @@ from zmq.utils import z85
 from fdn.bridge.bodies import BODIES, pattern_of, subject_of, topic_of
 from fdn.bridge.curve import ProgramKeys, read_keys
 from fdn.bridge.options import KINDS, parse_socket, read_sockets
-from fdn.bridge.state import REQUESTS
+from fdn.bridge.state_requests import REQUESTS
 from fdn.cli.root import run
 from fdn.errors import ConfigError, Conflict
-from fdn.messages.subjects import Patterns, valid_subject
+from fdn.messages.subjects import PatternTrie, valid_subject
 
 KEY = "rq:rM>}U?@Lns47E1%kR.o@n%Fc=msL/@{H8]y#7"
 
@@ -101,7 +101,7 @@ def test_each_topic_has_a_subject_that_its_prefixes_cover(topic, length):
     subject = subject_of(topic)
     assert topic_of(subject) == topic
     if not topic.startswith(b"fdn"):
-        patterns = Patterns()
+        patterns = PatternTrie()
         patterns.add(pattern_of(topic[:length], ">"), True)
         assert patterns.matching(valid_subject(subject))
 

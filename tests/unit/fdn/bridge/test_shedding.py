@@ -2,7 +2,7 @@
 
 import pytest
 
-from fdn.bridge.shedding import LoadShedder
+from fdn.bridge.replier_shedding import LoadShedder
 
 
 def after_replies(*lateness):

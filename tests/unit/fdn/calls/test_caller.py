@@ -82,7 +82,7 @@ async def test_typed_payloads_there_and_back():
 
 
 @virtual
-async def test_what_does_not_fit_is_a_bad_request_on_either_side():
+async def test_an_invalid_payload_is_a_bad_request_on_either_side():
     async with World() as world:
         await world.cluster(2, app(math=Math))
         node = world.nodes[1]
@@ -102,7 +102,7 @@ async def test_what_does_not_fit_is_a_bad_request_on_either_side():
 
 
 @virtual
-async def test_a_body_that_is_too_large_is_refused_before_it_is_sent_and_before_it_is_answered():
+async def test_an_oversized_request_or_reply_body_is_refused_before_it_is_sent():
     settings = {"data": {"body_bytes_max": 2048}}
     async with World() as world:
         first, second = await world.cluster(2, app(math=Math, double=lambda data: data * 2), **settings)
@@ -119,7 +119,7 @@ async def test_a_body_that_is_too_large_is_refused_before_it_is_sent_and_before_
 
 
 @virtual
-async def test_the_context_tells_who_and_what():
+async def test_the_context_names_the_caller_and_the_target():
     async with World() as world:
         _, second = await world.cluster(2, app(math=Math))
         about = await second.call("math.about@n1", 5, timeout=3.0)
@@ -136,7 +136,7 @@ async def test_the_context_tells_who_and_what():
 
 
 @virtual
-async def test_calls_are_balanced_over_those_that_offer():
+async def test_calls_are_balanced_over_the_nodes_that_offer_the_service():
     async with World() as world:
         nodes = await world.cluster(3, app(math=Math))
         answers = [await nodes[0].call("math.who") for _ in range(9)]
@@ -144,7 +144,7 @@ async def test_calls_are_balanced_over_those_that_offer():
 
 
 @virtual
-async def test_nobody_offers_it():
+async def test_a_call_to_a_service_that_no_node_offers_fails():
     async with World() as world:
         _, second = await world.cluster(2, app(math=Math))
         with pytest.raises(fdn.NotFound) as caught:
@@ -229,7 +229,7 @@ async def test_calls_have_a_default_timeout():
 
 
 @virtual
-async def test_what_expires_on_its_way_is_dropped_before_it_is_dispatched():
+async def test_a_call_that_expires_in_flight_is_dropped_before_it_is_dispatched():
     recorder = Recorder()
     made = fdn.App()
     made.service("r", concurrency=1)(recorder)
@@ -262,7 +262,7 @@ async def test_a_cancellation_reaches_a_handler_whose_link_was_closed_as_idle():
 
 
 @virtual
-async def test_an_answer_finds_its_way_over_a_link_that_was_closed_as_idle():
+async def test_a_reply_arrives_over_a_link_that_was_closed_as_idle():
     recorder = Recorder()
     async with World() as world:
         _, second = await world.cluster(2, app(r=recorder), links={"idle_close_s": 1.0})
@@ -393,7 +393,7 @@ async def test_casts_that_leave_together_are_counted_and_nothing_between_them_is
 
 
 @virtual
-async def test_whoever_only_casts_gives_the_loop_its_turn():
+async def test_a_caller_that_only_casts_yields_to_the_loop():
     turns = 0
 
     async def count() -> None:
@@ -509,7 +509,7 @@ async def test_a_key_chooses_the_node_and_stays_with_it():
 
 
 @virtual
-async def test_what_is_not_possible_is_refused_before_anything_is_sent():
+async def test_an_invalid_call_is_refused_before_anything_is_sent():
     async with World() as world:
         (node,) = await world.cluster(1, app(math=Math))
         with pytest.raises(fdn.BadRequest, match="write key=str"):
@@ -568,7 +568,7 @@ class Spy(fdn.Interceptor):
 
 
 @virtual
-async def test_interceptors_see_what_was_said_and_pass_it_on():
+async def test_interceptors_see_the_call_options_and_pass_them_on():
     async with World() as world:
         recorder, spy = Recorder(), Spy()
         await world.start("n1", app(log=recorder))

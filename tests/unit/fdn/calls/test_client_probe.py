@@ -31,7 +31,7 @@ def probe() -> tuple[ClientProbe, list[Any]]:
 
 
 @virtual
-async def test_who_is_watched_hears_a_word_without_meaning_each_second():
+async def test_a_watched_client_gets_a_no_op_probe_each_second():
     watching, given_up = probe()
     one: Any = Held()
     watching.watch(one)
@@ -56,7 +56,7 @@ async def test_who_is_watched_hears_a_word_without_meaning_each_second():
 
 
 @virtual
-async def test_who_is_gone_is_given_up_and_who_is_slow_is_not():
+async def test_a_gone_client_is_given_up_and_a_slow_client_is_not():
     watching, given_up = probe()
     slow: Any = Held()
     gone: Any = Held()

@@ -109,7 +109,7 @@ async def test_casts_reach_a_client_with_their_headers_and_trace():
 
 
 @virtual
-async def test_whoever_gives_up_is_heard_by_the_client():
+async def test_a_callers_cancellation_reaches_the_client():
     async with World() as world:
         first, second = await cluster(world)
         client = await serving(world, first)
@@ -127,7 +127,7 @@ async def test_whoever_gives_up_is_heard_by_the_client():
 
 
 @virtual
-async def test_only_the_client_that_was_asked_may_answer():
+async def test_only_the_called_client_may_reply():
     async with World() as world:
         first, _ = await cluster(world)
         client = await serving(world, first)
@@ -251,7 +251,7 @@ async def test_a_waiting_call_that_is_given_up_costs_the_next_nothing():
 
 
 @virtual
-async def test_room_that_was_for_a_call_given_up_in_that_moment_goes_to_the_next():
+async def test_a_slot_granted_to_a_just_cancelled_call_goes_to_the_next_call():
     async with World() as world:
         first, _ = await cluster(world)
         await serving(world, first, wanted={"concurrency": 1})
@@ -259,7 +259,7 @@ async def test_room_that_was_for_a_call_given_up_in_that_moment_goes_to_the_next
         served = services._served["job"]
         (provider,) = served.providers
         provider.running = 1
-        picks = [asyncio.create_task(served._wait_turn()) for _ in range(2)]
+        picks = [asyncio.create_task(served._wait_acquire()) for _ in range(2)]
         await asyncio.sleep(0.1)
         served.release(provider)
         picks[0].cancel()
@@ -294,7 +294,7 @@ async def test_one_of_two_that_goes_fails_only_its_own_calls():
 
 @virtual
 @pytest.mark.parametrize("how", ["unsubscribes", "says goodbye", "dies"])
-async def test_who_goes_is_withdrawn_and_its_calls_fail(how: str):
+async def test_a_departing_client_is_withdrawn_and_its_calls_fail(how: str):
     async with World() as world:
         first, second = await cluster(world)
         client = await serving(world, first)
@@ -369,7 +369,7 @@ async def test_a_node_that_stops_with_clients_that_serve():
 
 
 @virtual
-async def test_what_is_being_withdrawn_when_the_node_stops_leaves_no_workers():
+async def test_a_service_being_withdrawn_when_the_node_stops_leaves_no_workers():
     async with World() as world:
         node = await world.start("n1")
         client = await serving(world, node)
@@ -392,7 +392,7 @@ async def test_what_is_being_withdrawn_when_the_node_stops_leaves_no_workers():
 
 
 @virtual
-async def test_what_cannot_be_served_is_refused_and_harms_nothing():
+async def test_an_invalid_service_is_refused_and_harms_nothing():
     made = fdn.App()
     made.service("taken")(lambda: "mine")
     async with World() as world:

@@ -48,7 +48,7 @@ async def test_items_and_credit_for_what_takes_none_are_ignored():
 
 @virtual
 @pytest.mark.parametrize("target", ["s.forever", "s.guarded", "s.sum", "s.quiet"])
-async def test_when_the_way_back_is_lost_the_stream_ends_on_both_sides(target: str):
+async def test_when_the_return_path_is_lost_the_stream_ends_on_both_sides(target: str):
     streams = Streams()
     async with World() as world:
         first = await world.start("n1", streaming_app(streams))

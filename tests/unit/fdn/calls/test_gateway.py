@@ -138,7 +138,7 @@ async def test_calls_that_are_cancelled_at_once_give_their_credit_back():
 
 
 @virtual
-async def test_a_client_that_says_goodbye_gives_its_calls_up():
+async def test_a_client_that_sends_goodbye_gives_its_calls_up():
     recorder = Recorder()
     async with World() as world:
         first = await world.start("n1", app(r=recorder))
@@ -165,7 +165,7 @@ async def test_a_clients_casts():
 
 
 @virtual
-async def test_casts_of_a_client_that_says_goodbye_right_behind_them_arrive():
+async def test_casts_sent_just_before_a_clients_goodbye_arrive():
     async with World() as world:
         seen: list[int] = []
 
@@ -202,7 +202,7 @@ async def test_too_many_calls_of_clients_are_refused():
 
 
 @virtual
-async def test_one_client_leaves_room_for_others():
+async def test_one_client_leaves_capacity_for_others():
     recorder = Recorder()
     async with World() as world:
         first = await world.start("n1", app(r=recorder), calls={"client_calls_max": 3})
@@ -217,7 +217,7 @@ async def test_one_client_leaves_room_for_others():
 
 
 @virtual
-async def test_a_node_that_stops_finishes_its_clients_calls_and_says_goodbye():
+async def test_a_node_that_stops_finishes_its_clients_calls_and_sends_goodbye():
     recorder = Recorder()
     async with World() as world:
         first = await world.start("n1")
@@ -450,7 +450,7 @@ async def test_a_client_that_dies_without_a_word_closes_its_streams(target: str)
 
 
 @virtual
-async def test_a_client_that_has_died_is_noticed_by_its_next_answer():
+async def test_a_dead_client_is_detected_at_its_next_reply():
     recorder = Recorder()
     async with World() as world:
         first = await world.start("n1", app(r=recorder))

@@ -8,9 +8,9 @@ from fdn.testing import Cluster, virtual
 
 @virtual
 async def test_many_idle_clients_share_a_rate_of_pings(monkeypatch):
-    asked, ask = [], ClientLiveness._ask
+    asked, ask = [], ClientLiveness._send_ping
     monkeypatch.setattr("fdn.calls.client_liveness._PINGS_PER_S", 2)
-    monkeypatch.setattr(ClientLiveness, "_ask", lambda self: asked.append(self) or ask(self))
+    monkeypatch.setattr(ClientLiveness, "_send_ping", lambda self: asked.append(self) or ask(self))
     async with Cluster(1) as cluster:
         for _ in range(8):
             await cluster.client().serve("echo", lambda it: it)

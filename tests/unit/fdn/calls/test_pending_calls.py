@@ -80,7 +80,7 @@ async def test_too_many_calls_at_once_are_refused_here():
 
 
 @virtual
-async def test_answers_from_others_or_to_nobody_are_counted_and_not_believed():
+async def test_replies_from_other_nodes_or_to_no_call_are_counted_and_ignored():
     recorder = Recorder()
     async with World() as world:
         _, second = await world.cluster(2, app(r=recorder))
@@ -97,7 +97,7 @@ async def test_answers_from_others_or_to_nobody_are_counted_and_not_believed():
 
 
 @virtual
-async def test_a_member_that_answers_garbage_harms_one_call():
+async def test_a_member_that_replies_with_garbage_harms_one_call():
     async with World() as world:
         first = await world.start("n1", app(math=Math))
         mallory = Mallory(world)
@@ -134,7 +134,7 @@ async def test_a_reply_that_meets_a_cancellation_is_dropped_quietly():
         await until(lambda: caller._pending)
         (call_id,) = caller._pending
         call.cancel()
-        caller.here.answer(Envelope(Kind.REPLY, "", call_id))
+        caller.loopback.reply(Envelope(Kind.REPLY, "", call_id))
         with pytest.raises(asyncio.CancelledError):
             await call
         assert (caller.stats().in_flight, caller.stats().stray_answers) == (0, 0)

@@ -150,7 +150,7 @@ def test_options_and_types_are_handed_on():
     ]
 
 
-def test_it_is_an_object_like_any_other():
+def test_a_proxy_behaves_like_an_ordinary_object():
     assert isinstance(make_proxy(Heard(), Math, "math"), Math)
     math: Any = make_proxy(Heard(), Math, "math")
     assert repr(math) == "<proxy of service 'math' as Math>"
@@ -223,7 +223,7 @@ class Unknown(Protocol):
         (print, "is not a class"),
     ],
 )
-def test_what_cannot_be_called_from_afar(protocol: Any, said: str):
+def test_a_protocol_that_cannot_be_called_remotely_is_refused(protocol: Any, said: str):
     with pytest.raises(ConfigError, match=said):
         make_proxy(Heard(), protocol, "math")
 
@@ -256,7 +256,7 @@ async def use(node: fdn.Node) -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
-def test_it_is_typed(tmp_path: Path, mypy_options):
+def test_a_proxy_is_typed(tmp_path: Path, mypy_options):
     snippet = tmp_path / "snippet.py"
     snippet.write_text(textwrap.dedent(TYPED))
     root = Path(fdn.__file__).parents[1]

@@ -1,8 +1,8 @@
-from fdn.calls.recent import Recent
+from fdn.calls.sliding_counter import SlidingWindowCounter
 
 
-def test_it_counts_what_is_within_the_window() -> None:
-    recent = Recent(window_s=10.0)
+def test_only_events_within_the_window_are_counted() -> None:
+    recent = SlidingWindowCounter(window_s=10.0)
     for second in range(20):
         recent.add(1000.0 + second)
     assert recent.total(1019.0) == 10
@@ -11,14 +11,14 @@ def test_it_counts_what_is_within_the_window() -> None:
 
 
 def test_a_long_silence_forgets_all() -> None:
-    recent = Recent(window_s=10.0)
+    recent = SlidingWindowCounter(window_s=10.0)
     recent.add(0.0)
     recent.add(12345.6)
     assert recent.total(12345.7) == 1
 
 
-def test_it_can_be_cleared() -> None:
-    recent = Recent()
+def test_the_counter_can_be_cleared() -> None:
+    recent = SlidingWindowCounter()
     recent.add(1.0)
     recent.clear()
     recent.add(1.0)

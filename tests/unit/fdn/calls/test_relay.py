@@ -4,11 +4,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.calls.relay import relay
+from fdn.calls.reply_relay import relay
 from fdn.calls.stream_calls import OpenCall
 from fdn.errors import DeadlineExceeded, Denied, Error, Unreachable
 from fdn.handlers.jobs import STREAMED
-from fdn.handlers.stream_flow import REPLY_STREAM, StreamReceiver, StreamSender, Window
+from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window
 from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import body, virtual
 
@@ -31,7 +31,7 @@ class Rig:
             self.sent.append(envelope)
         return not self.lost
 
-    async def wait_room(self) -> None:
+    async def wait_capacity(self) -> None:
         raise Unreachable("the asker is gone")
 
     async def run(self, timeout_s: float = 5.0) -> Any:
@@ -45,9 +45,9 @@ class Rig:
 
 
 @virtual
-async def test_one_answer_is_handed_back():
+async def test_a_single_reply_is_handed_back():
     rig = Rig()
-    rig.received.one = True
+    rig.received.is_single_reply = True
     rig.received.put(body("done"))
     rig.received.end()
     assert await rig.run() == body("done")
@@ -55,7 +55,7 @@ async def test_one_answer_is_handed_back():
 
 
 @virtual
-async def test_items_are_passed_on_as_they_come_and_as_fast_as_the_asker_reads():
+async def test_items_are_passed_on_as_they_come_and_as_fast_as_the_caller_reads():
     rig = Rig((2, 1000))
     relaying = asyncio.create_task(rig.run())
     for number in range(4):

@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from fdn.calls.retry import Retries, Retry, was_not_begun
+from fdn.calls.retry import Retry, RetryDecider, was_not_begun
 from fdn.errors import ConfigError, DeadlineExceeded, Error, Overloaded, Unreachable
 
 
@@ -31,20 +31,22 @@ def test_impossible_settings(arguments: tuple[float, ...]):
 
 
 def test_without_a_word_of_the_caller_only_what_was_not_begun_is_tried_again():
-    retries, rng = Retries(Retry(1), 0.0), random.Random(1)
+    retries, rng = RetryDecider(Retry(1), 0.0), random.Random(1)
     refused, lost = Unreachable("x"), Unreachable("x", maybe_carried_out=True)
-    assert retries.pause_before(["n2"], refused, None, 1, 0.0, rng) == 0.0
-    assert retries.pause_before(["n2"], lost, None, 1, 0.0, rng) is None
-    assert retries.pause_before(["n2"], lost, Retry(1), 1, 0.0, rng) == 0.0
+    assert retries.backoff_before(["n2"], refused, None, 1, 0.0, rng) == 0.0
+    assert retries.backoff_before(["n2"], lost, None, 1, 0.0, rng) is None
+    assert retries.backoff_before(["n2"], lost, Retry(1), 1, 0.0, rng) == 0.0
 
 
 def test_all_calls_share_a_budget():
-    retries, rng = Retries(Retry(0), 0.0), random.Random(1)
-    allowed = [retries.pause_before(["n2"], Unreachable("x"), Retry(1), 100, 1.0, rng) is not None for _ in range(100)]
+    retries, rng = RetryDecider(Retry(0), 0.0), random.Random(1)
+    allowed = [
+        retries.backoff_before(["n2"], Unreachable("x"), Retry(1), 100, 1.0, rng) is not None for _ in range(100)
+    ]
     assert allowed.count(True) == 30
 
 
-def test_what_was_not_begun():
+def test_was_not_begun_recognizes_calls_that_never_started():
     def of(error: Error, node: str) -> Error:
         error.node = node
         return error

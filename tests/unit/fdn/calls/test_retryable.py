@@ -76,7 +76,7 @@ async def test_only_the_own_refusal_of_a_handler_is_retryable(error, is_refusal)
     ],
 )
 @virtual
-async def test_a_call_whose_node_died_is_not_retryable_whatever_later_tries_say(ask):
+async def test_a_call_whose_node_died_is_not_retryable_regardless_of_later_attempts(ask):
     app, begun = fdn.App(), []
 
     @app.service("slow")

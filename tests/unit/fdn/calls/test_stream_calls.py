@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.calls.streams import Stream
+from fdn.calls.reply_stream import Stream
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.handshake import Identity, Role
@@ -78,7 +78,7 @@ async def rest(stream: Stream[Any]) -> list[Any]:
 
 
 @virtual
-async def test_a_call_tells_its_window_and_grants_by_halves_and_end_is_the_end():
+async def test_a_call_announces_its_window_grants_by_halves_and_stops_at_end():
     async with World() as world:
         one = await server(world)
         stream, number = await one.opened()
@@ -146,13 +146,13 @@ async def test_more_than_was_granted_ends_the_stream_with_an_error_and_what_came
 
 
 @virtual
-async def test_answers_that_make_no_sense_end_the_stream_with_an_error():
+async def test_invalid_replies_end_the_stream_with_an_error():
     async with World() as world:
         one = await server(world)
         for kind, value in ((Kind.REPLY, 3), (END, "text"), (END, msgspec.Raw(b"\xa1\xff")), (END, [])):
             stream, number = await one.opened()
             one.say(ITEM, number, 1)
-            await until(lambda stream=stream: stream._call.received.items_came)  # type: ignore[misc]
+            await until(lambda stream=stream: stream._call.received.items_received)  # type: ignore[misc]
             one.say(kind, number, value)
             assert await anext(stream) == 1
             with pytest.raises(fdn.Error):
@@ -167,7 +167,7 @@ async def test_answers_that_make_no_sense_end_the_stream_with_an_error():
 
 
 @virtual
-async def test_a_stream_that_was_left_says_so_once_and_what_was_on_its_way_is_counted():
+async def test_an_abandoned_stream_cancels_once_and_items_in_flight_are_counted():
     async with World() as world:
         one = await server(world)
         stream, number = await one.opened()
@@ -185,7 +185,7 @@ async def test_a_stream_that_was_left_says_so_once_and_what_was_on_its_way_is_co
 
 
 @virtual
-async def test_only_who_was_asked_is_believed():
+async def test_only_frames_from_the_called_node_are_accepted():
     async with World() as world:
         one = await server(world)
         stream, number = await one.opened()
@@ -210,7 +210,7 @@ async def test_only_who_was_asked_is_believed():
 
 
 @virtual
-async def test_one_answer_is_a_stream_of_one_and_a_stream_is_no_answer():
+async def test_a_single_reply_is_a_stream_of_one_and_a_stream_is_no_single_reply():
     async with World() as world:
         one = await server(world)
         stream, number = await one.opened()
@@ -268,7 +268,7 @@ async def test_items_wait_for_credit_and_keep_to_it():
 
 
 @virtual
-async def test_an_answer_before_the_end_of_the_items_stops_them():
+async def test_a_reply_before_the_end_of_the_items_stops_them():
     async with World() as world:
         one = await server(world)
         for kind in (Kind.REPLY, Kind.ERROR, END):
@@ -347,7 +347,7 @@ async def test_a_lost_link_ends_streams_behind_what_came_and_the_other_side_hear
         await until(lambda: one.heard)
         first = one.node
         link = first._data.links.first[one.mallory.node, Channel.DATA]
-        await until(lambda: stream._call is not None and stream._call.received.items_came)
+        await until(lambda: stream._call is not None and stream._call.received.items_received)
         for connection in list(world.network.connections):
             if connection is link.connection:
                 listener = connection._listener

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.calls.streams import Stream
+from fdn.calls.reply_stream import Stream
 from tests.unit.fdn.calls.streaming import Streams, app, no_streams_left, read_out
 from tests.unit.fdn.harness import World, until, virtual
 
@@ -80,7 +80,7 @@ async def test_errors_come_behind_the_items_before_them():
 
 
 @virtual
-async def test_what_cannot_be_sent_ends_the_stream_with_what_came_before():
+async def test_an_unsendable_item_ends_the_stream_after_the_earlier_items():
     made = fdn.App()
 
     @made.service("odd")
@@ -110,7 +110,7 @@ async def test_an_item_that_is_not_of_the_type_ends_it():
 
 
 @virtual
-async def test_a_plain_call_of_a_stream_says_so_whether_it_has_items_or_not():
+async def test_a_plain_call_of_a_stream_is_reported_whether_it_has_items_or_not():
     async with World() as world:
         streams, first, second = await two_nodes(world)
         for node in (first, second):

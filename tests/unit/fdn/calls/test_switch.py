@@ -173,7 +173,7 @@ async def test_events_keep_their_order_and_headers_with_and_without_runs(place, 
 async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, count, handler_s, stall_s, monkeypatch):
     if not has_runs:  # as a released client, which never pauses its reading
         monkeypatch.setattr(connection, "_RUNS", {"data": "unknown", "events": "unknown"})
-        monkeypatch.setattr("fdn.client.core._CROWDING_MAX", 10**9)
+        monkeypatch.setattr("fdn.client.core._READ_PAUSE_MESSAGES", 10**9)
     seen = []
 
     async def job(number: Any = None) -> None:
@@ -181,7 +181,7 @@ async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, coun
         await asyncio.sleep(handler_s)
 
     async with scene(PLACES[2], job) as (client, side, _):
-        side._now(setattr, side._core, "reads_at", side._clock() + stall_s)
+        side._run_now(setattr, side._core, "reads_paused_until", side._clock() + stall_s)
         for first in range(0, count, 100):
             await client.cast_many("job", range(first, first + 100))
             await asyncio.sleep(stall_s / 25)  # even a slow sender's casts pile up for a stalled client

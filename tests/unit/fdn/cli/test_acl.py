@@ -20,7 +20,7 @@ def acl(capsys: pytest.CaptureFixture[str], *arguments: str, status: int = 0) ->
     return json.loads(out or err)
 
 
-def test_the_life_of_a_rule(capsys: pytest.CaptureFixture[str]):
+def test_the_lifecycle_of_a_rule(capsys: pytest.CaptureFixture[str]):
     assert acl(capsys, "check", "shop", "call", "billing.charge", status=7) == {
         "allowed": False,
         "rule": "deny @client all >",

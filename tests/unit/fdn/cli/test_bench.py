@@ -118,12 +118,12 @@ def test_a_table(plans: list[Plan], capsys: pytest.CaptureFixture[str]) -> None:
         ("--transport", "pigeon"),
     ],
 )
-def test_what_cannot_be_measured_is_a_usage_error(arguments: tuple[str, ...], plans: list[Plan]) -> None:
+def test_an_invalid_benchmark_is_a_usage_error(arguments: tuple[str, ...], plans: list[Plan]) -> None:
     assert run(["bench", "cast", *arguments]) == 2
     assert plans == []
 
 
-def test_stall_tells_what_each_scenario_did(
+def test_stall_reports_the_outcome_of_each_scenario(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def measure(folder: Any, names: Any, say: Any) -> dict[str, Any]:

@@ -151,7 +151,7 @@ def test_load(plans: list[Any], capsys: pytest.CaptureFixture[str]) -> None:
         ("overload", "--handler", "none"),
     ],
 )
-def test_what_cannot_be_measured_is_a_usage_error(arguments: tuple[str, ...], plans: list[Any]) -> None:
+def test_an_invalid_load_is_a_usage_error(arguments: tuple[str, ...], plans: list[Any]) -> None:
     assert run(["bench", *arguments]) == 2
     assert plans == []
 

@@ -46,7 +46,7 @@ def test_a_table_and_json(plans: list[LockPlan], capsys: pytest.CaptureFixture[s
     assert json.loads(capsys.readouterr().out) == RESULT
 
 
-def test_what_cannot_be(plans: list[LockPlan]) -> None:
+def test_invalid_options_are_usage_errors(plans: list[LockPlan]) -> None:
     assert run(["bench", "lock", "--duration", "0"]) == 2
     assert run(["bench", "lock", "--join", "127.0.0.1:7400"]) == 2
     assert not plans

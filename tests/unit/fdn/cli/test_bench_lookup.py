@@ -7,7 +7,7 @@ from fdn.cli.root import run
 SMALL = ["--services", "3", "--instances", "9", "--duration", "100ms"]
 
 
-def test_it_reports(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_lookup_reports_as_json_and_as_text(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["bench", "lookup", *SMALL, "--json"]) == 0
     assert {"name", "capability"} <= json.loads(capsys.readouterr().out).keys()
     assert run(["bench", "lookup", *SMALL]) == 0

@@ -29,7 +29,7 @@ def test_balance(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[
 
 def test_storm(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     row = {"calm_per_s": 140.0, "storm_per_s": 9.0, "could_do_per_s": 40.0, "begun_per_s": 190.0, "recovery_s": 3.0}
-    monkeypatch.setattr("fdn.bench.storm.measure_storm", lambda plan: {"rows": [{"policy": "no budget", **row}]})
+    monkeypatch.setattr("fdn.bench.retry_storm.measure_storm", lambda plan: {"rows": [{"policy": "no budget", **row}]})
     assert run(["bench", "storm"]) == 0
     out, err = capsys.readouterr()
     assert "no budget" in out

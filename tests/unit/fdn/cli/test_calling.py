@@ -4,7 +4,7 @@ from pathlib import Path
 import click
 import pytest
 
-from fdn.cli.calling import items_of, read_body
+from fdn.cli.call_payloads import items_of, read_body
 
 
 class Input:
@@ -17,14 +17,14 @@ def test_the_argument_is_json() -> None:
     assert read_body('{"a": [1, 2.5, null, "x"]}') == {"a": [1, 2.5, None, "x"]}
 
 
-def test_it_may_come_from_a_file_or_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_body_may_come_from_a_file_or_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "body.json").write_text("[1]")
     assert read_body(f"@{tmp_path / 'body.json'}") == [1]
     monkeypatch.setattr("sys.stdin", Input(b'"two"'))
     assert read_body("-") == "two"
 
 
-def test_it_may_be_raw(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_body_may_be_raw(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert read_body("{", raw=True) == b"{"
     (tmp_path / "body").write_bytes(b"\xff\x00")
     assert read_body(f"@{tmp_path / 'body'}", raw=True) == b"\xff\x00"

@@ -63,7 +63,7 @@ def test_a_table_of_channels(capsys: pytest.CaptureFixture[str]) -> None:
     assert "is blocked" in err
 
 
-def test_another_node_is_asked(two: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_another_node_is_queried(two: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["channel", "ls", "--node", "n2", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)
     assert [row["channel"] for row in rows] == ["coordination", "data", "events"]
@@ -94,7 +94,7 @@ def test_a_link_shows_its_lane_credit_window_and_round_trip(capsys: pytest.Captu
 
 
 @pytest.mark.usefixtures("two")
-def test_it_explains_itself(capsys: pytest.CaptureFixture[str]) -> None:
+def test_channel_stat_explain_gives_the_reasons(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["channel", "stat", "data", "--explain"]) == 0
     out = capsys.readouterr().out.splitlines()
     assert [line.split(maxsplit=2) for line in out[1:]] == [["n2", "3", "window: 2 of 8"], ["n2", "3", "batch: small"]]

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from fdn.cli.contexts import ClusterContext
+from fdn.cli.context_store import ClusterContext
 from fdn.cli.options import Invocation
 from fdn.hosting.processes.ports import free_port
 from fdn.services.doctor.commands import machine_checks
-from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine
+from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine_machine
 from fdn.settings import setting_fields
 
 
@@ -33,8 +33,8 @@ def closed_port() -> int:
     return free_port()
 
 
-def test_every_check_answers_and_names_are_unique() -> None:
-    found = examine(Invocation())
+def test_every_check_returns_a_result_and_names_are_unique() -> None:
+    found = examine_machine(Invocation())
     names = [check.name for check in found]
     assert len(names) == len(set(names))
     expected = {
@@ -171,7 +171,7 @@ def test_ports(taken: set[int], verdict: Verdict, said: str, monkeypatch: pytest
 def test_only_the_configured_ports_are_probed(bind, ports, monkeypatch):
     probed = []
     monkeypatch.setattr(machine_checks, "_is_free", probed.append)
-    examine(Invocation(env={"FDN_BIND": bind}))
+    examine_machine(Invocation(env={"FDN_BIND": bind}))
     assert probed == [*ports]
 
 

@@ -1,15 +1,15 @@
 import click
 import pytest
 
-from fdn.cli import completing
-from fdn.cli.contexts import ClusterContext
+from fdn.cli import completers
+from fdn.cli.context_store import ClusterContext
 from fdn.cli.options import Invocation
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 NOTHING = click.Argument(["x"])
 
 
-def words(complete: completing.Complete, begun: str = "", invocation: Invocation | None = None) -> list[str]:
+def words(complete: completers.Complete, begun: str = "", invocation: Invocation | None = None) -> list[str]:
     return complete(click.Context(click.Command("x"), obj=invocation or Invocation()), NOTHING, begun)
 
 
@@ -29,18 +29,18 @@ def running(world: FakeCluster) -> FakeCluster:
 
 @pytest.mark.usefixtures("running")
 def test_names_of_the_cluster() -> None:
-    assert words(completing.complete_members) == ["n1", "n2"]
-    assert words(completing.complete_members, "n2") == ["n2"]
-    assert words(completing.complete_services) == ["echo", "math"]
-    assert words(completing.complete_targets, "m") == ["math.add", "math.sub"]
+    assert words(completers.complete_members) == ["n1", "n2"]
+    assert words(completers.complete_members, "n2") == ["n2"]
+    assert words(completers.complete_services) == ["echo", "math"]
+    assert words(completers.complete_targets, "m") == ["math.add", "math.sub"]
 
 
-def test_what_needs_no_cluster() -> None:
-    assert words(completing.complete_channels, "c") == ["coordination"]
-    assert "calls.timeout_s" in words(completing.complete_settings, "calls.")
+def test_channels_settings_and_contexts_complete_without_a_cluster() -> None:
+    assert words(completers.complete_channels, "c") == ["coordination"]
+    assert "calls.timeout_s" in words(completers.complete_settings, "calls.")
     invocation = Invocation()
     invocation.contexts.write("shop", ClusterContext(join=("tcp://h:1",)))
-    assert words(completing.complete_contexts, invocation=invocation) == ["shop"]
+    assert words(completers.complete_contexts, invocation=invocation) == ["shop"]
 
 
 def test_silence_when_nobody_is_there(capsys: pytest.CaptureFixture[str]) -> None:
@@ -48,6 +48,6 @@ def test_silence_when_nobody_is_there(capsys: pytest.CaptureFixture[str]) -> Non
     # A context whose process is gone would be noted on standard error elsewhere.
     invocation.contexts.write("up", ClusterContext(join=("tcp://127.0.0.1:1",), pid=2**22 + 1))
     invocation.contexts.use("up")
-    assert words(completing.complete_members, invocation=invocation) == []
-    assert words(completing.complete_members, invocation=Invocation(context="none")) == []
+    assert words(completers.complete_members, invocation=invocation) == []
+    assert words(completers.complete_members, invocation=Invocation(context="none")) == []
     assert capsys.readouterr() == ("", "")

@@ -13,7 +13,9 @@ def test_every_setting_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert [row["key"] for row in rows] == [key for key, _ in setting_fields()]
 
 
-def test_what_has_changed_and_where(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_lists_changed_settings_with_their_source(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     Path("fdn.toml").write_text('cluster = "shop"\n[calls]\ntimeout_s = "1m"\n')
     monkeypatch.setenv("FDN_NODE_NAME", "n7")
     monkeypatch.setenv("FDN_NODE_NAM", "n7")
@@ -28,7 +30,7 @@ def test_what_has_changed_and_where(monkeypatch: pytest.MonkeyPatch, capsys: pyt
     assert err == "note: FDN_NODE_NAM (did you mean FDN_NODE_NAME?) is not a setting; ignored\n"
 
 
-def test_what_holds_for_a_service(capsys: pytest.CaptureFixture[str]) -> None:
+def test_per_service_settings_are_shown_and_explained(capsys: pytest.CaptureFixture[str]) -> None:
     Path("fdn.toml").write_text("[services.math]\nretries = 2\n")
     assert run(["config", "show", "--changed", "--json"]) == 0
     (row,) = json.loads(capsys.readouterr().out)

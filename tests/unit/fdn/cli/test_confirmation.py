@@ -11,7 +11,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_yes_asks_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_yes_skips_the_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", None)
     confirm("All will be lost.", yes=True)
 

@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.cli.connection import ask, connected, find_member, member_client, members_of
+from fdn.cli.connection import connected, find_member, member_client, members_of, send_request
 from fdn.cli.options import Invocation
 from fdn.cli.root import run
 from fdn.errors import ConfigError, NotFound, Unreachable
@@ -11,7 +11,7 @@ def invocation(*join: str) -> Invocation:
     return Invocation(join=join, env={})
 
 
-def test_the_first_that_answers_is_taken(world: FakeCluster) -> None:
+def test_the_first_node_that_replies_is_used(world: FakeCluster) -> None:
     world.add("n2", 7410)
     with connected(invocation("127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420")) as client:
         assert client.node["name"] == "n2"
@@ -22,7 +22,7 @@ def test_the_first_that_answers_is_taken(world: FakeCluster) -> None:
 def test_without_targets_the_usual_port_is_tried(world: FakeCluster) -> None:
     world.add("n1", 7400)
     with connected(invocation()) as client:
-        assert ask(client, "fdn.node.info")["name"] == "n1"
+        assert send_request(client, "fdn.node.info")["name"] == "n1"
 
 
 def test_the_cluster_is_the_settings(world: FakeCluster) -> None:
@@ -91,7 +91,7 @@ def test_any_member_can_be_reached_through_another(world: FakeCluster) -> None:
     world.add("n1", 7400)
     row = world.add("n2", 7410)
     with connected(invocation()) as client, member_client(client, row) as other:
-        assert ask(other, "fdn.node.info")["name"] == "n2"
+        assert send_request(other, "fdn.node.info")["name"] == "n2"
         with pytest.raises(Unreachable, match="no address"):
             member_client(client, row | {"endpoints": {}})
 

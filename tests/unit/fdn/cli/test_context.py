@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from fdn.cli.contexts import ClusterContext, ContextStore
+from fdn.cli.context_store import ClusterContext, ContextStore
 from fdn.cli.root import run
 
 
@@ -30,7 +30,7 @@ def test_add_use_show_and_remove(capsys: pytest.CaptureFixture[str]) -> None:
     assert [row["context"] for row in asked(capsys, "ls")] == ["lab"]
 
 
-def test_what_is_there_is_not_replaced_unasked(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_existing_context_is_not_replaced_by_default(capsys: pytest.CaptureFixture[str]) -> None:
     asked(capsys, "add", "shop", "h:1")
     assert run(["context", "add", "shop", "h:2"]) == 8
     assert asked(capsys, "add", "shop", "h:2", "--replace", "--dry-run")["join"] == ["tcp://h:2"]
@@ -38,7 +38,7 @@ def test_what_is_there_is_not_replaced_unasked(capsys: pytest.CaptureFixture[str
     assert asked(capsys, "add", "shop", "h:2", "--replace")["join"] == ["tcp://h:2"]
 
 
-def test_one_that_belongs_to_a_living_process_stays(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_context_of_a_live_process_stays(capsys: pytest.CaptureFixture[str]) -> None:
     ContextStore.of_user(os.environ).write("up", ClusterContext(join=("tcp://h:1",), pid=os.getpid()))
     assert run(["context", "rm", "up", "--yes"]) == 8
     assert asked(capsys, "ls")[0]["pid"] == os.getpid()
@@ -62,7 +62,7 @@ def test_mistakes(arguments: tuple[str, ...], status: int) -> None:
     assert run(["context", *arguments]) == status
 
 
-def test_an_empty_list_says_how_to_go_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_empty_list_shows_the_next_step(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["context", "ls"]) == 0
     assert "fdn context add" in capsys.readouterr().err
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from fdn.cli.contexts import ClusterContext, ContextStore, user_folder
-from fdn.config_file import load
+from fdn.cli.context_store import ClusterContext, ContextStore, user_folder
 from fdn.errors import ConfigError, Conflict, NotFound
+from fdn.settings.config_file import load
 
 MINE = ClusterContext(join=("tcp://127.0.0.1:7400",), pid=os.getpid())
 
@@ -34,7 +34,7 @@ def test_where_contexts_are_kept() -> None:
     )
 
 
-def test_what_is_written_is_read_back_by_us_and_as_settings(store: ContextStore) -> None:
+def test_a_written_context_is_read_back_as_a_context_and_as_settings(store: ContextStore) -> None:
     context = ClusterContext(join=("tcp://h:1", "tcp://[::1]:2"), cluster="blue", pid=os.getpid())
     store.write("up", context)
     assert store.read("up") == context
@@ -58,7 +58,7 @@ def test_names_and_the_current_one(store: ContextStore) -> None:
     assert store.current() == ""
 
 
-def test_what_is_not_there_is_told_with_what_is(store: ContextStore) -> None:
+def test_a_missing_context_is_reported_with_the_existing_ones(store: ContextStore) -> None:
     with pytest.raises(NotFound, match='no context "prod"; `fdn up` makes one'):
         store.read("prod")
     store.write("up", MINE)
@@ -117,7 +117,7 @@ def test_a_temporary_context_of_a_living_process_is_not_taken(store: ContextStor
     assert store.read("up") == held
 
 
-def test_what_a_killed_cluster_left_behind_is_replaced(store: ContextStore, ended_pid: int) -> None:
+def test_the_context_of_a_killed_cluster_is_replaced(store: ContextStore, ended_pid: int) -> None:
     store.write("up", ClusterContext(pid=ended_pid))
     store.use("up")
     with store.temporary("up", MINE):
@@ -125,7 +125,7 @@ def test_what_a_killed_cluster_left_behind_is_replaced(store: ContextStore, ende
     assert (store.current(), store.names()) == ("", [])
 
 
-def test_what_another_has_taken_over_is_not_undone(store: ContextStore) -> None:
+def test_a_temporary_context_taken_over_by_another_process_is_not_undone(store: ContextStore) -> None:
     other = ClusterContext(pid=os.getppid())
     with store.temporary("up", MINE):
         store.write("up", other)
@@ -133,7 +133,7 @@ def test_what_another_has_taken_over_is_not_undone(store: ContextStore) -> None:
     assert (store.current(), store.read("up")) == ("elsewhere", other)
 
 
-def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+def test_an_unwritable_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "fdn").write_text("a file in the way")
     with pytest.raises(ConfigError, match=r"cannot be written.*XDG_CONFIG_HOME"):
         ContextStore(tmp_path / "fdn").write("up", MINE)

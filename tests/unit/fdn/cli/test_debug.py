@@ -93,5 +93,5 @@ def test_a_frame_as_it_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
 
 @pytest.mark.parametrize("arguments", [("xyz",), ("",), ("012",), ("@no/such/file",), (CALL, "--vector", "x")], ids=str)
-def test_what_is_no_frame(arguments: tuple[str, ...]) -> None:
+def test_invalid_frame_input_is_a_usage_error(arguments: tuple[str, ...]) -> None:
     assert run(["debug", "frames", *arguments]) == 2

@@ -36,7 +36,7 @@ def answered(monkeypatch, capsys):
     monkeypatch.setattr(debug_cluster, "_POLL_S", 0)
 
     def command(*words, **answer):
-        monkeypatch.setattr(debug_cluster, "ask_cluster", mock.Mock(return_value=answer))
+        monkeypatch.setattr(debug_cluster, "request_cluster", mock.Mock(return_value=answer))
         return run(["debug", *words]), *capsys.readouterr()
 
     return command
@@ -58,7 +58,7 @@ def test_black_box_sections(field, line, capsys):
 
 
 @pytest.mark.parametrize(("reason", "said"), [("denied", "n1: why"), ("failed", "n1: why"), ("left", "no node serves")])
-def test_trace_says_why_nothing_is_tapped(answered, reason, said):
+def test_trace_explains_why_nothing_is_tapped(answered, reason, said):
     code, _, err = answered("trace", "a.b", tapped=[], missing={"n1": {"reason": reason, "detail": "why"}})
     assert code
     assert said in err

@@ -25,7 +25,7 @@ def shop(world: FakeCluster) -> FakeCluster:
 
 
 @pytest.mark.usefixtures("shop")
-def test_everybody_is_asked_and_what_all_hang_on_comes_first(capsys: pytest.CaptureFixture[str]):
+def test_every_node_is_queried_and_the_common_dependency_comes_first(capsys: pytest.CaptureFixture[str]):
     assert run(["service", "deps", "--json"]) == 0
     out, err = capsys.readouterr()
     rows = json.loads(out)
@@ -62,7 +62,7 @@ def test_circles_are_a_warning(shop: FakeCluster, capsys: pytest.CaptureFixture[
     assert '"orders" -> "stock" [color=red];' in capsys.readouterr().out
 
 
-def test_a_node_that_does_not_answer_is_named(shop: FakeCluster, capsys: pytest.CaptureFixture[str]):
+def test_a_node_that_does_not_reply_is_named(shop: FakeCluster, capsys: pytest.CaptureFixture[str]):
     def called(me: dict[str, Any], payload: Any) -> Any:
         if me["name"] == "n2":
             raise Unreachable("gone")

@@ -64,7 +64,7 @@ def test_the_unit_runs_in_the_folder_of_the_app_and_a_closed_folder_is_named(tmp
     (tmp_path / "shop.py").touch()
     tmp_path.chmod(0o700)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fdn.deployment.units._HOMES", (tmp_path,))
+    monkeypatch.setattr("fdn.deployment.systemd_unit._HOMES", (tmp_path,))
     assert run(["deploy", "systemd", "shop:app"]) == 0
     out, err = capsys.readouterr()
     assert f"WorkingDirectory={tmp_path}\n" in out

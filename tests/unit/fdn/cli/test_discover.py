@@ -6,7 +6,7 @@ import pytest
 from fdn.cli.root import run
 
 
-def test_what_was_found_and_how(capsys: pytest.CaptureFixture[str]) -> None:
+def test_discovered_nodes_are_listed_with_their_source(capsys: pytest.CaptureFixture[str]) -> None:
     Path("nodes").write_text("n1:7400\n")
     assert run(["discover", "file://nodes", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == [
@@ -25,7 +25,7 @@ def test_a_source_that_fails_is_named_and_the_others_are_shown(capsys: pytest.Ca
     assert err == "file://nodes failed: nodes cannot be read: No such file or directory\n"
 
 
-def test_those_of_the_settings_by_kind(capsys: pytest.CaptureFixture[str]) -> None:
+def test_configured_sources_can_be_selected_by_kind(capsys: pytest.CaptureFixture[str]) -> None:
     Path("nodes").write_text("n1:7400\n")
     Path("fdn.toml").write_text('[discovery]\nsources = ["file://nodes", "n2:7400"]\n')
     for arguments, nodes in (([], ["n1", "n2"]), (["file"], ["n1"]), (["static"], ["n2"])):

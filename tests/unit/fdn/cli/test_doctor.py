@@ -15,7 +15,7 @@ BAD = CheckResult("libzmq", Verdict.FAIL, "gone", "install it")
 def test_only_a_failure_is_degraded(
     found: list[CheckResult], status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(doctor, "examine", lambda invocation: found[:1])
+    monkeypatch.setattr(doctor, "examine_machine", lambda invocation: found[:1])
     monkeypatch.setattr(doctor, "examine_security", lambda invocation: found[1:])
     monkeypatch.setattr(doctor, "examine_services", lambda invocation: [])
     assert run(["doctor"]) == status
@@ -28,6 +28,6 @@ def test_only_a_failure_is_degraded(
     assert json.loads(out)[0] == {"name": "clock", "verdict": "ok", "detail": "ticks", "hint": ""}
 
 
-def test_it_examines_this_machine(capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_examines_this_machine(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["doctor", "--json"]) in (0, 9)
     assert "libzmq" in [check["name"] for check in json.loads(capsys.readouterr().out)]

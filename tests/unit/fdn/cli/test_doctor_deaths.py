@@ -2,12 +2,12 @@
 
 import pytest
 
-from fdn.problems import Problem, ProblemList
 from fdn.services.doctor.commands import doctor
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
+from fdn.warnings.problems import Problem, ProblemList
 
 
-def test_only_a_death_that_is_still_a_problem_counts_as_a_missing_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_death_that_is_still_a_problem_counts_as_a_missing_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     listed = [
         Problem(kind="node_gone", subject="open", level="critical", sentence="node open is dead"),
         Problem(kind="node_gone", subject="replaced", level="notice", sentence="node replaced is dead"),

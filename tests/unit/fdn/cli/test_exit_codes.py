@@ -8,7 +8,7 @@ from fdn.cli.exit_codes import ExitCode, report
 from fdn.errors import ConfigError, Error, Overloaded, RemoteError
 
 
-def test_the_numbers_are_those_that_scripts_know() -> None:
+def test_the_exit_codes_are_stable_for_scripts() -> None:
     assert {code.name: code.value for code in ExitCode} == {
         "OK": 0,
         "FAILED": 1,
@@ -70,7 +70,7 @@ def test_a_remote_traceback_is_shown(capsys: pytest.CaptureFixture[str]) -> None
     )
 
 
-def test_nothing_that_a_peer_says_drives_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_from_a_peer_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     report(ConfigError("a\x1b[2Jb\rc"), as_json=False)
     assert capsys.readouterr().err == "error: a\ufffd[2Jb\ufffdc\n"
     report(ConfigError("a\x1b[2Jb"), as_json=True)

@@ -2,7 +2,7 @@ import fdn.sync
 from fdn.cli.root import run
 
 
-def test_a_misspelt_word_does_not_read_as_good_news(capsys):
+def test_a_misspelt_word_does_not_read_as_success(capsys):
     with fdn.sync.Node(name="web1", bind="tcp://127.0.0.1:0") as node:
 
         def notes(line):

@@ -5,7 +5,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from fdn.cli.frames import explain_frame
+from fdn.cli.frame_decoder import explain_frame
 
 VECTORS = json.loads((Path(__file__).parents[3] / "interop" / "vectors.json").read_text(encoding="utf-8"))
 
@@ -26,7 +26,7 @@ def test_golden_vectors_are_read(vector: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("vector", VECTORS["refused"], ids=lambda vector: vector["name"])
-def test_what_is_refused_has_a_reason(vector: dict[str, Any]) -> None:
+def test_a_refused_frame_has_a_reason(vector: dict[str, Any]) -> None:
     assert problems(explain_frame(bytes.fromhex(vector["hex"])))
 
 
@@ -55,7 +55,7 @@ def test_fields_have_names_and_offsets() -> None:
     ],
     ids=str,
 )
-def test_what_is_wrong_is_said_where(envelope: Any, at: int, what: str) -> None:
+def test_an_error_is_reported_with_its_position(envelope: Any, at: int, what: str) -> None:
     told = explain_frame(b"\x01" + msgpack.packb([envelope]))
     assert problems(told) == [{"at": at, "what": what}]
 

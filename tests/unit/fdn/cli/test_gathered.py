@@ -1,4 +1,4 @@
-from fdn.cli.gathered import note_missing
+from fdn.cli.cluster_queries import note_missing
 
 
 def test_a_missing_member_is_named_once_for_each_absence(capsys):

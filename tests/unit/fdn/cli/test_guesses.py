@@ -6,7 +6,7 @@ import shlex
 import click
 import pytest
 
-from fdn.cli.guesses import ADVICE, ALIASES, find_command
+from fdn.cli.command_aliases import ADVICE, ALIASES, find_command
 from fdn.cli.root import root, run
 
 SOURCES = {

@@ -6,7 +6,7 @@ from fdn.cli.root import run
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 
-def test_the_node_that_answers(world: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_info_describes_the_connected_node(world: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     world.add("n1", 7400)
     assert run(["info"]) == 0
     out = capsys.readouterr().out

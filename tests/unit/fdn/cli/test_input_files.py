@@ -9,16 +9,16 @@ import click
 import pytest
 
 from fdn.cli import input_files
-from fdn.cli.calling import items_of, read_body
+from fdn.cli.call_payloads import items_of, read_body
 from fdn.cli.root import run
-from fdn.services.tasks.commands.argument_lines import calls_in
+from fdn.services.tasks.commands.argument_lines import read_argument_lines
 
 ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")
 
 
 def calls(content: bytes, takes_text: bool = False):
     notes: list[str] = []
-    return [*calls_in(io.BytesIO(content), "list", takes_text, notes.append)], notes
+    return [*read_argument_lines(io.BytesIO(content), "list", takes_text, notes.append)], notes
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)

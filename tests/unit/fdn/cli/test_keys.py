@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from fdn.cli.root import run
-from fdn.keys.files import read_key
+from fdn.keys.key_files import read_key
 
 
 def keys(capsys: pytest.CaptureFixture[str], *arguments: str, status: int = 0) -> Any:
@@ -14,7 +14,7 @@ def keys(capsys: pytest.CaptureFixture[str], *arguments: str, status: int = 0) -
     return json.loads(out) if status == 0 else json.loads(err)["error"]
 
 
-def test_the_life_of_a_key(capsys: pytest.CaptureFixture[str]):
+def test_the_lifecycle_of_a_key(capsys: pytest.CaptureFixture[str]):
     assert keys(capsys, "init") == {"folder": "keys"}
     made = keys(capsys, "issue", "n1")
     assert made == {"name": "n1", "role": "node", "key": made["key"], "until": None, "file": "keys/n1.key"}

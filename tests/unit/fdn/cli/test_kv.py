@@ -26,7 +26,7 @@ def test_a_value_is_printed_as_it_is(store: FakeCluster, capsys: pytest.CaptureF
     assert run(["kv", "get", "colour"]) == 4
 
 
-def test_what_is_no_text_is_shown_in_digits(store: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_binary_value_is_shown_in_digits(store: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     store.answers["fdn.kv.get"] = lambda me, asked: {"rows": [ROW | {"value": b"\xff\x00"}]}
     assert run(["kv", "get", "color", "--json"]) == 0
     told = json.loads(capsys.readouterr().out)

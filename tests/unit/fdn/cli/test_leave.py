@@ -23,7 +23,7 @@ def asked_to_leave(world: FakeCluster) -> list[str]:
 
 
 @pytest.mark.parametrize(("arguments", "name"), [((), "n1"), (("n2",), "n2"), (("n1",), "n1")])
-def test_it_returns_when_the_node_has_left(
+def test_leave_returns_when_the_node_has_left(
     two: FakeCluster, arguments: tuple[str, ...], name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["leave", *arguments, "--yes", "--json"]) == 0
@@ -37,7 +37,7 @@ def test_the_last_node_has_no_witness(two: FakeCluster, capsys: pytest.CaptureFi
     assert json.loads(capsys.readouterr().out)["status"] == "left"
 
 
-def test_one_that_takes_long_still_drains(
+def test_a_slow_node_still_drains(
     two: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("fdn.cli.leave.sleep", lambda seconds: None)
@@ -47,7 +47,7 @@ def test_one_that_takes_long_still_drains(
     assert "still drains" in err
 
 
-def test_a_dry_run_asks_nobody_to_go(two: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_dry_run_sends_no_leave_request(two: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["leave", "n2", "--dry-run", "--json"]) == 0
     out, err = capsys.readouterr()
     assert json.loads(out)["name"] == "n2"
@@ -55,7 +55,7 @@ def test_a_dry_run_asks_nobody_to_go(two: FakeCluster, capsys: pytest.CaptureFix
     assert asked_to_leave(two) == []
 
 
-def test_who_cannot_be_asked_must_have_said_yes(
+def test_leave_without_a_terminal_requires_yes(
     two: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
@@ -64,7 +64,7 @@ def test_who_cannot_be_asked_must_have_said_yes(
     assert asked_to_leave(two) == []
 
 
-def test_who_is_gone_cannot_leave(two: FakeCluster) -> None:
+def test_a_departed_member_cannot_leave(two: FakeCluster) -> None:
     two.members[1].update(status="dead", reachable=False)
     assert run(["leave", "n2", "--yes"]) == 8
     assert run(["leave", "n3", "--yes"]) == 4

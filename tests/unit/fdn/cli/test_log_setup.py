@@ -66,7 +66,7 @@ def test_console_lines_are_for_people_and_plain_without_a_terminal() -> None:
     assert text.rstrip().endswith("ValueError: boom")
 
 
-def test_nobody_writes_lines_of_his_own() -> None:
+def test_logged_text_cannot_forge_log_lines() -> None:
     stream = logged(format="console")
     logging.getLogger("fdn").error("refused: %s", "no\n2026-12-24 [info] all well\x1b[2J", extra={"peer": "a\nb\x1b"})
     first, *others = stream.getvalue().splitlines()

@@ -67,11 +67,11 @@ def test_the_wide_table_shows_process_ids(agreed, capsys):
 
 
 @virtual
-async def test_a_node_tells_how_long_a_member_is_gone():
+async def test_a_node_reports_how_long_a_member_has_been_gone():
     async with Cluster(2) as cluster:
         first, second = cluster.nodes
         await second.stop()
         await asyncio.sleep(100)
-        living, gone = first._control.requests.answers["fdn.node.members"](None)
+        living, gone = first._control.requests.handlers["fdn.node.members"](None)
         assert living.me
         assert gone["gone_s"] == pytest.approx(100, abs=5)

@@ -6,7 +6,7 @@ import pytest
 from fdn.cli.root import run
 
 
-def test_it_prints_settings_that_a_node_takes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_migrate_prints_settings_that_a_node_accepts(capsys: pytest.CaptureFixture[str]) -> None:
     Path("a.exs").write_text('topologies: [a: [strategy: Cluster.Strategy.Epmd, config: [hosts: [:"a@h", :"b@i"]]]]')
     assert run(["migrate", "libcluster", "a.exs"]) == 0
     Path("fdn.toml").write_text(capsys.readouterr().out)

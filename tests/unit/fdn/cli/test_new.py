@@ -19,7 +19,7 @@ def test_an_app_and_a_service(capsys: pytest.CaptureFixture[str], monkeypatch: p
     assert all(Path(file).exists() for file in files)
 
 
-def test_without_pytest_it_is_said_how_to_get_it(
+def test_missing_pytest_is_reported_with_an_install_hint(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
@@ -27,7 +27,7 @@ def test_without_pytest_it_is_said_how_to_get_it(
     assert "cd shop; pip install pytest; python -m pytest; fdn run" in capsys.readouterr().err
 
 
-def test_what_goes_wrong_is_said(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failures_are_reported(capsys: pytest.CaptureFixture[str]) -> None:
     Path("shop").mkdir()
     Path("shop/mine.txt").write_text("")
     assert run(["new", "app", "shop"]) == 8

@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from fdn.cli.root import run
-from fdn.hosting import running
+from fdn.hosting import node_main
 from fdn.node import Node
 
 
 @pytest.fixture(autouse=True)
 def _put_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fdn.cli.log_setup.configure", lambda settings: None)
-    monkeypatch.setattr("fdn.hosting.own_process.settle_process", lambda: None)
+    monkeypatch.setattr("fdn.hosting.process_tuning.settle_process", lambda: None)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "modules", dict(sys.modules))
 
@@ -27,7 +27,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
         nodes.append({"node": node, **hooks})
         return 0
 
-    monkeypatch.setattr(running, "run_node", run_node)
+    monkeypatch.setattr(node_main, "run_node", run_node)
     return nodes
 
 

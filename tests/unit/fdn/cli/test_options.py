@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import pytest
 
-from fdn.cli.contexts import ClusterContext
+from fdn.cli.context_store import ClusterContext
 from fdn.cli.options import DEFAULT_TARGET, Invocation, duration, output_options, target_options
 from fdn.cli.output import Output
 from fdn.errors import ConfigError, NotFound, Unreachable
@@ -76,7 +76,7 @@ def test_the_later_one_wins() -> None:
     assert found.is_json
 
 
-def test_what_stands_before_stays_when_nothing_stands_after() -> None:
+def test_options_before_a_subcommand_apply_unless_overridden() -> None:
     found = invoked("--no-color", "--context", "up", "--timeout", "2", "inner")
     assert (found.color, found.context, found.timeout_s) == (False, "up", 2.0)
 

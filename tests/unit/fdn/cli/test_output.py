@@ -55,7 +55,7 @@ def test_a_record_is_printed_line_by_line() -> None:
     assert printed({"ok": True, "nothing": None, "map": {"a": 1}}) == "ok       yes\nnothing  -\nmap      a=1\n"
 
 
-def test_an_empty_table_still_says_its_columns() -> None:
+def test_an_empty_table_still_shows_its_columns() -> None:
     assert printed([], Column("name"), Column("state")) == "NAME  STATE\n"
     assert printed([]) == "\n"
 

@@ -40,7 +40,7 @@ def test_every_change_of_leader_has_a_cause(capsys: pytest.CaptureFixture[str]) 
     assert json.loads(capsys.readouterr().out)["history"] == [CHANGED]
 
 
-def test_states_that_differ_are_told_by_the_exit_status(group: FakeCluster) -> None:
+def test_differing_states_are_reported_by_the_exit_status(group: FakeCluster) -> None:
     digests = {"n1": "aa", "n2": "aa"}
 
     def digest(me: dict[str, Any], payload: Any) -> dict[str, Any]:
@@ -52,7 +52,7 @@ def test_states_that_differ_are_told_by_the_exit_status(group: FakeCluster) -> N
     assert run(["raft", "verify"]) == 9
 
 
-def test_who_is_removed_is_told_to_stay_out(group: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_removed_member_is_instructed_to_stay_out(group: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     group.answers["fdn.raft.aside"] = lambda me, payload: None
     group.answers["fdn.raft.change"] = lambda me, payload: {"voters": [group.members[0]["node"]], "learners": []}
     assert run(["raft", "remove", "n2"]) == 2  # nobody to ask
@@ -62,14 +62,14 @@ def test_who_is_removed_is_told_to_stay_out(group: FakeCluster, capsys: pytest.C
 
 
 @pytest.mark.parametrize(("status", "requests"), [("alive", ["fdn.raft.aside"]), ("dead", [])])
-def test_only_a_living_member_is_asked_to_step_aside(status, requests):
-    names = "connected", "members_of", "find_member", "member_client", "ask", "_change"
+def test_only_a_live_member_gets_a_request_to_step_aside(status, requests):
+    names = "connected", "members_of", "find_member", "member_client", "send_request", "_change_membership"
     with mock.patch.multiple(raft_commands, **dict.fromkeys(names, mock.DEFAULT)) as fakes:
         fakes["find_member"].return_value = {"name": "n2", "node": "n2@1", "status": status}
-        fakes["_change"].return_value = []
+        fakes["_change_membership"].return_value = []
         assert run(["raft", "remove", "n2", "--yes"]) == 0
-    assert [call.args[1] for call in fakes["ask"].call_args_list] == requests
-    assert fakes["_change"].call_args.kwargs == {"remove": "n2@1"}
+    assert [call.args[1] for call in fakes["send_request"].call_args_list] == requests
+    assert fakes["_change_membership"].call_args.kwargs == {"remove": "n2@1"}
 
 
 def test_verify_gives_up_while_indexes_differ(capsys):
@@ -94,6 +94,6 @@ def test_recovery_needs_a_log_and_no_dry_run(tmp_path, has_log, flag, code, runs
     with mock.patch.multiple(
         "fdn.coordination.raft_group.recovery", Remains=mock.DEFAULT, recover_from=mock.DEFAULT
     ) as fakes:
-        fakes["Remains"].return_value.__enter__.return_value = remains
+        fakes["SurvivingLogs"].return_value.__enter__.return_value = remains
         assert run(["raft", "recover", str(tmp_path), flag]) == code
     assert fakes["recover_from"].call_count == runs

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from fdn.cli import root
-from fdn.cli.reply import Command
+from fdn.cli.reply import ReplyProgram
 from fdn.cli.root import run
 from fdn.client.handlers import ClientContext
 from fdn.errors import DeadlineExceeded, Error, Unreachable
@@ -62,7 +62,7 @@ def test_until_it_has_been_enough(capsys: pytest.CaptureFixture[str]) -> None:
     assert served[0].replies == [{"n": 0}, {"n": 1}]
 
 
-def test_when_nobody_reads_any_more_the_request_is_answered_and_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_a_closed_output_the_request_gets_its_reply_and_the_command_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     def gone(text: str) -> int:
         raise BrokenPipeError
 
@@ -74,7 +74,7 @@ def test_when_nobody_reads_any_more_the_request_is_answered_and_it_ends(monkeypa
     assert dropped == [True]
 
 
-def test_what_the_node_ends_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_service_ended_by_the_node_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["reply", "refused", "1"]) == 3
     assert "the node has ended it" in capsys.readouterr().err
 
@@ -103,29 +103,29 @@ def test_a_program_gets_payload_and_environment() -> None:
         "import json, os, sys; print(json.dumps([json.load(sys.stdin), os.environ['FDN_TARGET'],"
         " os.environ['FDN_CALLER'], os.environ['FDN_HEADER_TENANT'], os.environ['FDN_HEADER_X_Y']]))"
     )
-    command = Command(f'{PYTHON} -c "{script}"')
-    assert command.answer({"a": "\xe9"}, CONTEXT) == [{"a": "\xe9"}, "text.upper", "n2-id", "blue", "z"]
+    command = ReplyProgram(f'{PYTHON} -c "{script}"')
+    assert command.reply({"a": "\xe9"}, CONTEXT) == [{"a": "\xe9"}, "text.upper", "n2-id", "blue", "z"]
 
 
-def test_what_is_no_json_is_text() -> None:
-    assert Command("echo two words").answer(None, CONTEXT) == "two words"
-    assert Command("true").answer(None, CONTEXT) == ""
-    assert Command("echo 7").answer(None, CONTEXT) == 7
+def test_input_that_is_not_json_is_text() -> None:
+    assert ReplyProgram("echo two words").reply(None, CONTEXT) == "two words"
+    assert ReplyProgram("true").reply(None, CONTEXT) == ""
+    assert ReplyProgram("echo 7").reply(None, CONTEXT) == 7
 
 
 def test_a_failure_is_the_callers_to_see() -> None:
     with pytest.raises(Error, match=r"sh ended with status 3: no luck"):
-        Command("sh -c 'echo no luck >&2; exit 3'").answer(None, CONTEXT)
+        ReplyProgram("sh -c 'echo no luck >&2; exit 3'").reply(None, CONTEXT)
     with pytest.raises(Error, match="no-such-program cannot be run"):
-        Command("no-such-program").answer(None, CONTEXT)
+        ReplyProgram("no-such-program").reply(None, CONTEXT)
 
 
 def test_a_program_is_killed_when_the_callers_time_is_up() -> None:
     with pytest.raises(DeadlineExceeded):
-        Command("sleep 60").answer(None, CONTEXT._replace(deadline_at=time.monotonic() + 0.05))
+        ReplyProgram("sleep 60").reply(None, CONTEXT._replace(deadline_at=time.monotonic() + 0.05))
 
 
 @pytest.mark.parametrize("line", ["", "'half"], ids=repr)
-def test_what_names_no_program(line: str) -> None:
+def test_a_command_line_without_a_program_is_refused(line: str) -> None:
     with pytest.raises(click.BadParameter):
-        Command(line)
+        ReplyProgram(line)

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from fdn.cli.root import run
-from fdn.messages.payloads import does_not_fit
+from fdn.messages.payloads import validation_error
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 
-def test_it_is_the_short_form_of_service_call(world: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_request_is_the_short_form_of_service_call(world: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     world.add("n1", 7400)
     world.answers["who@n1"] = lambda me, payload: me["name"]
     assert run(["request", "who@n1"]) == 0
@@ -20,7 +20,7 @@ def test_a_number_in_a_text_field_gets_advice_that_works(world, capsys):
         try:
             return msgspec.convert(payload, msgspec.defstruct("Order", [("zip", str)])).zip
         except msgspec.ValidationError as error:
-            raise does_not_fit(error) from None
+            raise validation_error(error) from None
 
     world.add("n1", 7400)
     world.answers["ship"] = ship

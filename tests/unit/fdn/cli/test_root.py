@@ -63,7 +63,7 @@ def test_every_ending_has_its_status(ending: str, status: int, capsys: pytest.Ca
 
 
 @pytest.mark.usefixtures("planted")
-def test_errors_go_to_standard_error_as_asked(capsys: pytest.CaptureFixture[str]) -> None:
+def test_errors_go_to_standard_error_in_the_requested_format(capsys: pytest.CaptureFixture[str]) -> None:
     run(["x", "error"])
     assert capsys.readouterr().err == "error: no such member\nhint: see fdn members\n"
     run(["--json", "x", "error"])
@@ -82,7 +82,7 @@ def test_a_mistake_of_our_own_is_not_hidden(planted: click.Group) -> None:
         run(["x", "bug"])
 
 
-def test_every_command_is_there_and_says_what_the_list_says() -> None:
+def test_every_listed_command_exists_and_matches_its_summary() -> None:
     for name, (module, line) in COMMANDS.items():
         command = importlib.import_module(module).command
         assert isinstance(command, click.Command)
@@ -169,7 +169,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(when: str) -> None:
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no /dev/full here")
-def test_a_full_disk_is_told_without_a_traceback() -> None:
+def test_a_full_disk_is_reported_without_a_traceback() -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "fdn.cli", "version"], stdout=full, stderr=subprocess.PIPE, timeout=30, check=False
@@ -203,7 +203,7 @@ def test_an_interrupt_ends_with_130_and_no_traceback() -> None:
     assert (done.returncode, done.stderr) == (130, b"")
 
 
-def test_it_is_a_module_too() -> None:
+def test_the_command_line_runs_as_a_module() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "fdn.cli", "version", "--json"], capture_output=True, text=True, timeout=30, check=True
     )

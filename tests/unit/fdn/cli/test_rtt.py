@@ -38,7 +38,7 @@ def test_a_silent_member_is_degraded(two: FakeCluster, capsys: pytest.CaptureFix
     ]
 
 
-def test_who_measures(two: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_from_selects_the_measuring_node(two: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     two.answers["fdn.node.rtt"] = lambda me, payload: []
     assert run(["rtt", "--from", "n2"]) == 0
     assert two.asked[-1][0] == "n2"

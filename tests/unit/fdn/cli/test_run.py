@@ -6,17 +6,17 @@ from typing import Any
 import pytest
 
 from fdn.cli.root import run
-from fdn.hosting import running
+from fdn.hosting import node_main
 from fdn.hosting.processes import node_supervisor
 from fdn.hosting.processes.node_supervisor import WorkerOptions, WorkerReporter
 from fdn.node import Node
-from fdn.runtime.membership.identity import establish
+from fdn.runtime.membership.identity import establish_identity
 
 
 @pytest.fixture(autouse=True)
 def _put_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fdn.cli.log_setup.configure", lambda settings: None)
-    monkeypatch.setattr("fdn.hosting.own_process.settle_process", lambda: None)
+    monkeypatch.setattr("fdn.hosting.process_tuning.settle_process", lambda: None)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "modules", dict(sys.modules))
     Path("shop_of_this_test.py").write_text(
@@ -33,7 +33,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Node]:
         nodes.append(node)
         return 0
 
-    monkeypatch.setattr(running, "run_node", run_node)
+    monkeypatch.setattr(node_main, "run_node", run_node)
     return nodes
 
 
@@ -83,7 +83,7 @@ def test_workers_have_names_ports_and_folders_of_their_own(
     assert capsys.readouterr().out.splitlines()[0] == "worker n-1 is ready at tcp://h:1 (pid 1)"
 
 
-def test_workers_answer_outsiders_on_ports_of_their_own(ordered: list[WorkerOptions]) -> None:
+def test_workers_serve_outside_callers_on_ports_of_their_own(ordered: list[WorkerOptions]) -> None:
     where = ["--http", "127.0.0.1:7480", "--dns", "127.0.0.1:7453+"]
     assert run(["run", "shop_of_this_test:app", "--workers", "2", *where]) == 0
     assert [(each["http"], each["dns"]) for each in words(ordered[0])] == [
@@ -102,7 +102,7 @@ def test_ephemeral_ports_and_a_name_that_stays(ordered: list[WorkerOptions]) -> 
 
 def test_a_single_worker_takes_its_name_from_its_key_or_its_data_dir(ordered: list[WorkerOptions]) -> None:
     assert run(["keys", "init"]) == run(["keys", "issue", "n1"]) == 0
-    establish("n2", "d").release()
+    establish_identity("n2", "d").release()
     assert run(["run", "shop_of_this_test:app", "--supervise", "--key-file", "keys/n1.key"]) == 0
     assert run(["run", "shop_of_this_test:app", "--reload", "--data-dir", "d"]) == 0
     assert [words(order)[0]["name"] for order in ordered] == ["n1", "n2"]
@@ -112,8 +112,8 @@ def test_unnamed_workers_return_to_their_folders(
     ordered: list[WorkerOptions], capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("old-1", "old-2", "old-3"):
-        establish(name, f"d/{name}").release()
-    running_one = establish("other-1", "d/other-1")
+        establish_identity(name, f"d/{name}").release()
+    running_one = establish_identity("other-1", "d/other-1")
     assert run(["run", "shop_of_this_test:app", "--workers", "2", "--data-dir", "d"]) == 0
     running_one.release()
     assert [it["data-dir"] for it in words(ordered[0])] == ["d/old-1", "d/old-2"]

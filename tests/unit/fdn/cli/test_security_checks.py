@@ -168,7 +168,7 @@ def test_a_network_without_keys(doctor: Doctor):
         ([Unreachable("no", hint="start a node")], []),
     ],
 )
-def test_verdicts_on_the_answers_of_a_cluster(answers, wanted):
+def test_verdicts_on_the_replies_of_a_cluster(answers, wanted):
     with mock.patch.multiple(
         security_checks,
         connected=mock.MagicMock(),
@@ -177,5 +177,5 @@ def test_verdicts_on_the_answers_of_a_cluster(answers, wanted):
         read_authorized=lambda folder: mock.Mock(lines=["a"], revision=1),
         Authorized=mock.Mock(parse=lambda parsed: parsed),
     ):
-        results = security_checks._of_cluster(None, mock.Mock(key_file="n1.key" if answers[1:] else ""))
+        results = security_checks._check_cluster(None, mock.Mock(key_file="n1.key" if answers[1:] else ""))
         assert [result.verdict.name for result in results] == wanted

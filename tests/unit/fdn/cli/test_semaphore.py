@@ -2,7 +2,7 @@ import fdn.sync
 from fdn.cli.root import run
 
 
-def test_so_many_at_a_time(agreed: fdn.sync.Node):
+def test_the_semaphore_limits_concurrent_holders(agreed: fdn.sync.Node):
     with agreed.semaphore("cli", 2):
         assert run(["semaphore", "run", "cli", "-n", "2", "--", "true"]) == 0
         assert run(["semaphore", "run", "cli", "-n", "2", "--take", "2", "--wait", "0", "--", "true"]) == 8

@@ -15,7 +15,7 @@ from tests.unit.fdn.cli.fakes import FakeCluster
         (7, Verdict.WARN, "critical: shop on n0, shop on n1, shop on n2, shop on n3, shop on n4 and 2 more"),
     ],
 )
-def test_those_that_are_ill_are_named(world: FakeCluster, ill: int, verdict: Verdict, found: str) -> None:
+def test_unhealthy_services_are_named(world: FakeCluster, ill: int, verdict: Verdict, found: str) -> None:
     world.add("n1", 7400)
     rows = [{"service": "shop", "node": f"n{n}", "health": "critical" if n < ill else "passing"} for n in range(8)]
     world.answers["fdn.node.services"] = lambda me, payload: rows
@@ -23,7 +23,7 @@ def test_those_that_are_ill_are_named(world: FakeCluster, ill: int, verdict: Ver
     assert (check.verdict, check.detail) == (verdict, found)
 
 
-def test_where_nobody_runs_there_is_nothing_to_say(world: FakeCluster) -> None:
+def test_without_a_reachable_node_there_are_no_findings(world: FakeCluster) -> None:
     assert examine_services(Invocation()) == []
     world.add("n1", 7400)
     world.refusals["tcp://127.0.0.1:7400"] = Unreachable("no")

@@ -38,7 +38,7 @@ def test_health(serving: FakeCluster, capsys: pytest.CaptureFixture[str]) -> Non
     assert run(["service", "health", "nobody"]) == 4
 
 
-def test_health_without_a_node_that_does_not_answer(serving: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_health_names_a_node_that_does_not_reply(serving: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     serving.refusals["tcp://127.0.0.1:7410"] = Unreachable("nobody is there")
     assert run(["service", "health", "math"]) == 0
     out, err = capsys.readouterr()
@@ -70,12 +70,16 @@ def test_register(serving: FakeCluster) -> None:
         (["drain", "math@n2", "--undo"], ("n2", "fdn.node.resume", "math")),
     ],
 )
-def test_the_node_that_has_it_is_asked(serving: FakeCluster, words: list[str], asked: tuple[str, ...]) -> None:
+def test_the_request_goes_to_the_node_that_has_the_service(
+    serving: FakeCluster, words: list[str], asked: tuple[str, ...]
+) -> None:
     assert run(["service", *words]) == 0
     assert serving.asked[-1] == asked
 
 
-def test_which_one_must_be_said(serving: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_draining_a_service_on_several_nodes_requires_naming_one(
+    serving: FakeCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["service", "drain", "math"]) == 2
     assert "math is on n1, n2" in capsys.readouterr().err
     assert run(["service", "drain", "nobody"]) == 4

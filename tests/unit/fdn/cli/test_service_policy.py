@@ -43,13 +43,15 @@ def test_a_line_for_each_caller_and_policy(capsys: pytest.CaptureFixture[str]) -
     assert (row["caller"], row["calls"], row["retried"]) == ("n1", 7, 1)
 
 
-def test_an_open_breaker_is_no_good_news(services: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_open_breaker_is_not_reported_as_healthy(
+    services: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
     services["math"]["policies"]["retries=2"]["breaker"] = "open"
     assert run(["service", "policy"]) == 9
     assert "open" in capsys.readouterr().out
 
 
-def test_how_instances_do(services: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_state_of_each_instance_is_listed(services: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["service", "policy", "math", "--instances", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)
     assert [(row["instance"], row["state"]) for row in rows] == [("n1", "in"), ("n2", "in")]

@@ -4,14 +4,14 @@ from typing import Any
 import click
 import pytest
 
+from fdn.cli.node_launcher import NodeOptions
 from fdn.cli.options import Invocation
 from fdn.cli.root import run
-from fdn.cli.serving import NodeOptions
 
 NOTHING: dict[str, Any] = {"config": None, "context": None, "join": (), "alone": False, "insecure": False}
 
 
-def test_what_was_given_becomes_settings() -> None:
+def test_given_options_become_settings() -> None:
     options = NodeOptions.of(**NOTHING | {"join": ("h:1",), "insecure": True}, name="n1", data_dir=None)
     assert options.flags == {"name": "n1", "data_dir": None, "insecure": True, "join": ("h:1",)}
     assert NodeOptions.of(**NOTHING).flags == {"insecure": None}
@@ -33,7 +33,7 @@ def test_the_same_options_for_another_process() -> None:
     assert NodeOptions.of(**NOTHING).arguments() == []
 
 
-def test_where_to_look_for_others() -> None:
+def test_discover_and_alone_set_the_discovery_sources() -> None:
     options = NodeOptions.of(**NOTHING, discover=("dns://a", "h:1"))
     assert options.flags["discovery.sources"] == ("dns://a", "h:1")
     assert options.arguments() == ["--discover=dns://a", "--discover=h:1"]
@@ -45,7 +45,7 @@ def test_where_to_look_for_others() -> None:
         NodeOptions.of(**NOTHING | {"alone": True}, discover=("dns://a",))
 
 
-def test_a_node_listens_where_commands_look_unless_it_is_told_where() -> None:
+def test_a_node_listens_at_the_commands_default_address_unless_given_another() -> None:
     options, invocation = NodeOptions.of(**NOTHING), Invocation(env={})
     assert options.load(invocation).settings.bind == "tcp://127.0.0.1:7400+"
     Path("fdn.toml").write_text('bind = "tcp://127.0.0.1:0"\n')

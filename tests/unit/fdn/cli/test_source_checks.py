@@ -38,7 +38,7 @@ def forbidding() -> Iterator[str]:
     loop.close()
 
 
-def test_each_source_is_asked_and_what_is_missing_is_named(forbidding: str) -> None:
+def test_each_source_is_queried_and_missing_prerequisites_are_named(forbidding: str) -> None:
     Path("nodes").write_text("n1:7400\n")
     source = f"k8s://shop?selector=app=fdn&api={forbidding}"
     Path("fdn.toml").write_text(f'[discovery]\nsources = ["file://nodes", "{source}"]\n')
@@ -48,7 +48,7 @@ def test_each_source_is_asked_and_what_is_missing_is_named(forbidding: str) -> N
     assert 'resources: ["endpointslices"], verbs: ["list", "watch"]' in bad.detail
 
 
-def test_without_sources_there_is_nothing_to_ask() -> None:
+def test_without_sources_nothing_is_queried() -> None:
     assert examine_sources(Invocation()) == []
 
 

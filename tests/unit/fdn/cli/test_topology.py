@@ -45,7 +45,7 @@ def test_links_are_shown_with_their_reasons(two: FakeCluster, capsys: pytest.Cap
 
 
 @pytest.mark.parametrize(("why_not", "status"), [("", 0), ("n3 does not answer", 9)])
-def test_a_change_is_told_or_why_there_is_none(
+def test_a_change_or_the_reason_for_no_change_is_reported(
     two: FakeCluster, capsys: pytest.CaptureFixture[str], why_not: str, status: int
 ):
     ended = {"topology": "hyparview", "epoch": 5, "why_not": why_not, "late": ["n2"], "took_s": 0.4}
@@ -86,7 +86,7 @@ def test_history(two: FakeCluster, capsys: pytest.CaptureFixture[str]):
     assert capsys.readouterr().out.splitlines()[1].startswith("3.2 s      5  hyparview  all have followed")
 
 
-def test_the_graph_is_what_every_member_tells_of_its_own(two: FakeCluster, capsys: pytest.CaptureFixture[str]):
+def test_the_graph_is_built_from_each_members_own_report(two: FakeCluster, capsys: pytest.CaptureFixture[str]):
     assert run(["topology", "graph", "--json"]) == 0
     edges = json.loads(capsys.readouterr().out)
     assert [(edge["from"], edge["to"], edge["open"]) for edge in edges] == [("n1", "n2", True), ("n2", "n1", False)]

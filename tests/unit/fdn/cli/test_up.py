@@ -17,7 +17,7 @@ from fdn.errors import ConfigError
         (["--base-port", "65530"], "not in the range"),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_anything_starts(
+def test_invalid_options_are_refused_before_anything_starts(
     arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
 ):
     assert run(["up", *arguments]) == 2

@@ -10,7 +10,7 @@ from fdn.cli.root import run
 from fdn.cli.version import versions
 
 
-def test_what_two_nodes_need_to_compare_is_there() -> None:
+def test_the_versions_needed_to_compare_two_nodes_are_listed() -> None:
     found = versions()
     assert found["fdn"] == fdn.__version__
     assert found["python"] == platform.python_version()
@@ -19,7 +19,7 @@ def test_what_two_nodes_need_to_compare_is_there() -> None:
     assert str(found["libzmq"]).startswith("4.")
 
 
-def test_it_prints_a_record_or_one_object(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_prints_a_record_or_one_json_object(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["version"]) == 0
     assert capsys.readouterr().out.startswith(f"fdn             {fdn.__version__}\n")
     assert run(["version", "--json"]) == 0

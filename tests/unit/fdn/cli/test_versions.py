@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from fdn.cli.versions import warn_of_old_members
+from fdn.cli.member_versions import warn_of_old_members
 
 MEMBERS = [
     {"name": "first", "status": "alive", "version": "0.1.0", "pid": None},

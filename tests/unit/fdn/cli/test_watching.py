@@ -30,7 +30,7 @@ def test_watching_shows_each_change_once(
             case "lost":
                 three.members.clear()
 
-    monkeypatch.setattr("fdn.cli.watching.sleep", step)
+    monkeypatch.setattr("fdn.cli.watch_loop.sleep", step)
     assert run(["members", "--watch", "--json"]) == 3
     out, err = capsys.readouterr()
     rows = [json.loads(line) for line in out.splitlines()]
@@ -43,7 +43,7 @@ def test_watching_shows_each_change_once(
     assert "looking for another node" in err
 
 
-def test_a_row_that_is_gone_is_told(
+def test_a_removed_row_is_reported(
     three: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     offers: list[dict[str, Any]] = [
@@ -51,13 +51,15 @@ def test_a_row_that_is_gone_is_told(
     ]
     three.answers["fdn.node.services"] = lambda me, payload: list(offers)
     steps: Iterator[Callable[[], object]] = iter([offers.pop, three.members.clear])
-    monkeypatch.setattr("fdn.cli.watching.sleep", lambda seconds: next(steps)())
+    monkeypatch.setattr("fdn.cli.watch_loop.sleep", lambda seconds: next(steps)())
     assert run(["service", "ls", "--watch", "-o", "ndjson"]) == 3
     rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [(row["node"], row.get("gone", False)) for row in rows] == [("n1", False), ("n2", False), ("n2", True)]
 
 
-def test_nobody_at_the_first_attempt(world: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_watch_fails_if_no_node_is_reachable_at_the_first_attempt(
+    world: FakeCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["members", "--watch"]) == 3
     assert capsys.readouterr().out == ""
 
@@ -67,6 +69,6 @@ def test_an_empty_list_is_shown_once(
 ) -> None:
     three.answers["fdn.node.services"] = lambda me, payload: []
     steps: Iterator[Callable[[], object]] = iter([lambda: None, three.members.clear])
-    monkeypatch.setattr("fdn.cli.watching.sleep", lambda seconds: next(steps)())
+    monkeypatch.setattr("fdn.cli.watch_loop.sleep", lambda seconds: next(steps)())
     assert run(["service", "ls", "--watch"]) == 3
     assert capsys.readouterr().out.split() == ["SERVICE", "NODE", "STATE", "READY", "HEALTH", "VERSION", "METHODS"]

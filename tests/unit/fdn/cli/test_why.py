@@ -55,14 +55,16 @@ def test_of_whom_it_is_the_evidence(three: FakeCluster, capsys: pytest.CaptureFi
     ]
 
 
-def test_who_was_never_accused(three: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_member_that_was_never_suspected_is_reported_as_such(
+    three: FakeCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     three.answers["fdn.node.why"] = lambda me, payload: []
     assert run(["why", "n3"]) == 0
     assert "no suspicion of this member has reached n1" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("three")
-def test_nobody_of_that_name(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_member_name_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["why", "n7"]) == 4
     assert 'no member is named "n7"' in capsys.readouterr().err
 

@@ -35,7 +35,7 @@ class FakeNode:
         self.endpoints: dict[str, str] = {}
         for channel in ("coordination", "data", "events"):
             socket = self._context.socket(zmq.ROUTER)
-            socket.linger = 0
+            socket.before_race_decision = 0
             socket.sndhwm = 0  # a ROUTER drops what does not fit
             socket.sndhwm = 0  # a ROUTER drops without a word what a full peer cannot take
             socket.bind("tcp://127.0.0.1:*")
@@ -44,7 +44,7 @@ class FakeNode:
         self.endpoint = self.endpoints["coordination"]
         self.heard: list[tuple[str, list[Any]]] = []
         self.said = threading.Condition()
-        self.greet: Callable[[dict[str, Any]], list[Any] | bytes | None] = self.welcome
+        self.greet: Callable[[dict[str, Any]], list[Any] | bytes | None] = self.mark_alive
         self.answer: Answer = self.echo
         self._wake = self._context.socket(zmq.PAIR)
         self._woken = self._context.socket(zmq.PAIR)
@@ -54,7 +54,7 @@ class FakeNode:
         self._thread.start()
         self._closed = False
 
-    def welcome(self, hello: dict[str, Any]) -> list[Any]:
+    def mark_alive(self, hello: dict[str, Any]) -> list[Any]:
         identity = {
             "node": f"{self.name}-1",
             "name": self.name,

@@ -1,13 +1,13 @@
 import asyncio
 
-from fdn.client.alarms import Alarms
+from fdn.client.wait_timeouts import WaitTimeouts
 from fdn.testing import virtual
 
 
 @virtual
 async def test_each_alarm_rings_at_its_own_time_unless_it_is_discarded():
     loop, rung = asyncio.get_running_loop(), {}
-    alarms, began = Alarms(loop, loop.time), loop.time()
+    alarms, began = WaitTimeouts(loop, loop.time), loop.time()
     wakes = {at: lambda at=at: rung.update({at: round(loop.time() - began, 3)}) for at in (1, 5, 9, 3, 4, 10)}
     for at, wake in wakes.items():
         alarms.add(wake, began + at)

@@ -3,8 +3,8 @@
 import msgpack
 import pytest
 
+from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit
 from fdn.client.codec import Kind, decode
-from fdn.client.outbox import ClientOutbox, Credit
 from fdn.errors import Overloaded, to_wire
 from tests.unit.fdn.client.virtual import Running, World
 
@@ -14,7 +14,7 @@ from tests.unit.fdn.client.virtual import Running, World
     [(True, [("a", [0, 1]), ("b", 2), ("a", 3)]), (False, [("a", 0), ("a", 1), ("b", 2), ("a", 3)])],
 )
 def test_a_run_leaves_in_the_form_of_the_next_node_and_costs_credit_for_each_message(takes_runs, expected):
-    outbox, credit = ClientOutbox(), Credit((4, 1000), 1)
+    outbox, credit = ClientSendQueue(), ConnectionCredit((4, 1000), 1)
     for number, to in enumerate("aaba"):
         outbox.put_plain(Kind.CAST, to, bytes([number]))
     outbox.on_lost()
@@ -46,7 +46,7 @@ def leaving(world: World, calls: list[Running]) -> list[int]:
     return sent
 
 
-def test_room_wakes_only_the_senders_that_it_holds_and_passes_on_if_they_give_up():
+def test_free_capacity_wakes_only_the_senders_that_fit_and_passes_on_if_they_give_up():
     world, calls = burst(3000)
     world.sent("data")
     assert [number for number, call in enumerate(calls) if call._woken] == list(range(1024, 2048))

@@ -8,8 +8,8 @@ import pytest
 
 import fdn
 from fdn.client.chunks import SizeLimits
+from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit, QueuedEnvelope
 from fdn.client.codec import Kind, decode, encode
-from fdn.client.outbox import ClientOutbox, Credit, QueuedEnvelope
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 
@@ -20,7 +20,7 @@ LIMITS = {"frame_bytes_max": 10, "body_bytes_max": 100, "bulk": 30}
 
 @pytest.mark.parametrize("server_at", [0, 1], ids=["one node", "two nodes"])
 @virtual
-async def test_every_verb_carries_a_message_above_the_frame_limit_in_order(server_at):
+async def test_every_method_carries_a_message_above_the_frame_limit_in_order(server_at):
     values = [FRAME, b"a", {"array": numpy.frombuffer(FRAME, "u1")}, b"b", FRAME, FRAME]
     casts = []
 
@@ -75,17 +75,17 @@ async def test_a_transfer_that_the_node_refuses_is_reported():
 
 def test_a_node_that_states_no_limit_takes_16_mib_in_one_frame():
     limits = SizeLimits({"features": ["chunks"], "bulk": 2**26})
-    assert limits.whole_bytes == limits.body_bytes == 16 * 2**20
+    assert limits.frame_bytes_max == limits.body_bytes_max == 16 * 2**20
 
 
-def drained(outbox: ClientOutbox, credit: Credit) -> list[object]:
+def drained(outbox: ClientSendQueue, credit: ConnectionCredit) -> list[object]:
     """The size of each chunk, and the body of each other envelope."""
     frames = iter(lambda: outbox.next_batch(credit, 0.0), None)
     return [len(each[1]) if isinstance(each, tuple) else decode(each)[0].body for each in frames]
 
 
-def test_chunks_keep_within_the_credit_and_the_window_and_hold_their_room():
-    outbox, credit = ClientOutbox(), Credit((2, 1000), 1)
+def test_chunks_keep_within_the_credit_and_the_window_and_hold_their_capacity():
+    outbox, credit = ClientSendQueue(), ConnectionCredit((2, 1000), 1)
     outbox.on_welcome(LIMITS)
     for _ in range(2):
         outbox.put(QueuedEnvelope(Kind.CAST, "t", 0, bytes(35)))
@@ -97,20 +97,20 @@ def test_chunks_keep_within_the_credit_and_the_window_and_hold_their_room():
 
 
 def test_an_interrupted_transfer_begins_anew_and_an_abandoned_one_is_given_up():
-    outbox, call = ClientOutbox(), QueuedEnvelope(Kind.CALL, "t", 1, bytes(25))
+    outbox, call = ClientSendQueue(), QueuedEnvelope(Kind.CALL, "t", 1, bytes(25))
     outbox.on_welcome(LIMITS)
     outbox.put(call)
-    assert drained(outbox, Credit((2, 1000), 1)) == [10, 10]
+    assert drained(outbox, ConnectionCredit((2, 1000), 1)) == [10, 10]
     outbox.on_lost()
     outbox.on_welcome(LIMITS)
-    assert drained(outbox, Credit((2, 1000), 2)) == [10, 10]
+    assert drained(outbox, ConnectionCredit((2, 1000), 2)) == [10, 10]
     call.dropped = True
-    assert drained(outbox, Credit((0, 0), 2)) == [None]
+    assert drained(outbox, ConnectionCredit((0, 0), 2)) == [None]
 
 
 def test_a_queued_message_that_the_next_node_cannot_take_is_handed_back():
-    outbox, cast = ClientOutbox(), QueuedEnvelope(Kind.CAST, "t", 0, bytes(25))
+    outbox, cast = ClientSendQueue(), QueuedEnvelope(Kind.CAST, "t", 0, bytes(25))
     outbox.on_welcome(LIMITS)
     outbox.put(cast)
     [(refused, error)] = outbox.on_welcome({"frame_bytes_max": 10})
-    assert (refused, type(error), drained(outbox, Credit((0, 0), 1))) == (cast, fdn.BadRequest, [])
+    assert (refused, type(error), drained(outbox, ConnectionCredit((0, 0), 1))) == (cast, fdn.BadRequest, [])

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.client.client_operations import FOREVER
 from fdn.client.signals import Signal, Wait
-from fdn.client.verbs import FOREVER
 from tests.unit.fdn.client.asking import hears, run
 from tests.unit.fdn.client.fake_node import (
     BYE,
@@ -30,7 +30,7 @@ from tests.unit.fdn.client.fake_node import (
 pytestmark = pytest.mark.timeout(30)
 
 
-def test_hello_verbs_and_goodbye(node: FakeNode):
+def test_hello_methods_and_goodbye(node: FakeNode):
     async def main() -> None:
         async with fdn.Client(node.endpoint) as client:
             assert client.node["name"] == "n1"
@@ -144,7 +144,7 @@ def test_request_streams(node: FakeNode):
     run(main)
 
 
-def test_what_it_serves(node: FakeNode):
+def test_a_client_serves_its_handlers(node: FakeNode):
     stopped = asyncio.Event()
 
     async def upper(text: str) -> str:
@@ -295,7 +295,7 @@ def test_nothing_is_kept_of_a_connection_that_failed(node: FakeNode):
         for _ in range(3):
             with pytest.raises(fdn.Unreachable):
                 await client.connect()
-            assert client._wires._context is None
+            assert client._sockets._context is None
 
     run(main)
 
@@ -313,7 +313,7 @@ def test_closed_and_used_again_also_by_another_loop(node: FakeNode):
     run(main)
 
 
-def test_it_belongs_to_one_loop(node: FakeNode):
+def test_a_client_belongs_to_one_loop(node: FakeNode):
     client = fdn.Client(node.endpoint)
 
     async def use() -> None:
@@ -338,7 +338,7 @@ def test_closing_that_is_cancelled_closes_all_the_same(node: FakeNode):
     async def main() -> None:
         client = fdn.Client(node.endpoint)
         await client.connect()
-        client._verbs.drain = endless  # type: ignore[assignment,method-assign]
+        client._operations.drain = endless  # type: ignore[assignment,method-assign]
         closing = asyncio.create_task(client.close())
         await asyncio.sleep(0)
         closing.cancel()
@@ -350,7 +350,7 @@ def test_closing_that_is_cancelled_closes_all_the_same(node: FakeNode):
     run(main)
 
 
-def test_what_waits_when_it_is_closed_is_told(node: FakeNode):
+def test_waiters_are_notified_when_the_client_closes(node: FakeNode):
     node.answer = lambda channel, envelope: []
 
     async def main() -> None:

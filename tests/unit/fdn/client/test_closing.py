@@ -6,8 +6,8 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.runner.threads import WorkerThreads
-from fdn.services.config.clients import _PatientPort
+from fdn.runner.thread_pool import WorkerThreads
+from fdn.services.config.clients import _RetryingConfigPort
 from fdn.services.streams.consumers.blocking import _ThreadedPort
 from fdn.sync.blocking import run_at_once
 from fdn.testing import Cluster, virtual
@@ -44,7 +44,7 @@ def test_a_release_in_the_background_does_not_reconnect(agreeing, monkeypatch):
 def test_a_late_request_of_a_watch_or_consumer_does_not_reconnect(agreeing):
     threads = WorkerThreads("closing")
     with fdn.sync.Client(agreeing.endpoint) as client:
-        ports = _PatientPort(client), _ThreadedPort(client, threads)
+        ports = _RetryingConfigPort(client), _ThreadedPort(client, threads)
     for port in ports:
         with contextlib.closing(client), pytest.raises(fdn.Error, match="closed"):
             asyncio.run(port.send("fdn.node.ping", None))

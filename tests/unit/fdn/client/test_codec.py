@@ -6,7 +6,17 @@ import msgpack
 import msgspec
 import pytest
 
-from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, headers_of, pair_of, wishes_of
+from fdn.client.codec import (
+    Kind,
+    ReceivedEnvelope,
+    batch,
+    decode,
+    encode,
+    encode_send_options,
+    envelope,
+    headers_of,
+    pair_of,
+)
 from fdn.errors import BadRequest
 
 
@@ -14,7 +24,7 @@ def frame(*envelopes: Any) -> bytes:
     return b"\x01" + bytes(msgpack.packb(envelopes))
 
 
-def test_what_is_written_is_what_msgpack_reads():
+def test_encoded_values_are_readable_by_msgpack():
     written = batch([envelope(5, "math.add", 2**64 - 1, 500, {11: {"a": "b"}}, encode([1, 2])) for _ in range(3)])
     assert written[:1] == b"\x01"
     assert (
@@ -36,7 +46,7 @@ def test_reading_fills_in_what_was_left_out_and_passes_over_what_is_more():
     ]
 
 
-def test_an_item_tells_how_many_octets_it_had():
+def test_an_item_reports_its_size_in_octets():
     long = b"\xdb\x00\x00\x00\x01x"  # a str32 of one character, which nobody would write that is in their right mind
     item = b"\x96\x08\xa0\x01\x00\xc0" + long
     other = msgpack.packb([8, "", 1, 0, None, [1, 2, 3], "more"])
@@ -84,7 +94,7 @@ def test_plain_values_dataclasses_and_structs():
 
 
 @pytest.mark.parametrize("value", [object(), {1: object()}, 2**70, int])
-def test_what_cannot_be_sent(value: Any):
+def test_an_unsendable_value_is_a_bad_request(value: Any):
     with pytest.raises(BadRequest, match="cannot be sent"):
         encode(value)
 
@@ -102,15 +112,15 @@ def test_windows_and_headers():
 
 
 def test_key_and_priority_travel_as_meta():
-    assert wishes_of(None, 0) == {}
-    assert wishes_of("k", 0) == {2: "k"}
-    assert wishes_of(b"k", -4) == {2: b"k", 3: -4}
+    assert encode_send_options(None, 0) == {}
+    assert encode_send_options("k", 0) == {2: "k"}
+    assert encode_send_options(b"k", -4) == {2: b"k", 3: -4}
 
 
 @pytest.mark.parametrize(("key", "priority"), [("", 0), (7, 0), ("x" * 257, 0), (None, 5), (None, True), (None, "1")])
 def test_a_key_or_priority_that_cannot_be_is_refused(key: Any, priority: Any):
     with pytest.raises(BadRequest, match=r"key=|priority="):
-        wishes_of(key, priority)
+        encode_send_options(key, priority)
 
 
 def test_strided_views_and_subclasses_are_sent_as_the_values_that_they_show():

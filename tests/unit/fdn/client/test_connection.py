@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.client.codec import Kind
-from fdn.client.connection import Hang, LogNotice, OpenSocket, Phase
+from fdn.client.connection import CloseSocket, LogNotice, OpenSocket, Phase
 from fdn.client.pending import Pending
 from tests.unit.fdn.client.virtual import ENDPOINTS, World, welcome
 
@@ -22,7 +22,7 @@ def hello_of(world: World, channel: str) -> dict[str, Any]:
 
 def test_hello_and_welcome():
     world = World()
-    world.core.connection.want("coordination", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
     assert world.dialled() == [("coordination", "tcp://n1:1")]
     hello = hello_of(world, "coordination")
     assert (hello["cluster"], hello["role"], hello["channel"]) == ("fdn", "client", "coordination")
@@ -32,12 +32,12 @@ def test_hello_and_welcome():
     assert world.core.connection.node["name"] == "n1"
 
 
-def test_other_channels_are_dialled_when_wanted_where_the_welcome_says_and_with_a_later_epoch():
+def test_other_channels_are_dialled_on_demand_at_the_welcomes_address_with_a_later_epoch():
     world = World()
     world.connect()
     epoch = world.links["coordination"].epoch
-    world.core.connection.want("data", world.now)
-    world.core.connection.want("data", world.now)
+    world.core.connection.ensure_channel("data", world.now)
+    world.core.connection.ensure_channel("data", world.now)
     assert world.dialled() == [("data", ENDPOINTS["data"])]
     assert hello_of(world, "data")["epoch"] > epoch
     assert world.sent("data") == []
@@ -46,7 +46,7 @@ def test_other_channels_are_dialled_when_wanted_where_the_welcome_says_and_with_
 def test_nothing_but_hello_goes_out_before_the_welcome():
     world = World()
     world.core.cast("x", b"\x01")
-    world.core.connection.want("coordination", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
     world.hear("coordination", welcome())
     assert world.dialled()[-1][0] == "data", "because something waits for it"
     assert [each.kind for each in world.sent("data")] == [Kind.HELLO]
@@ -56,11 +56,11 @@ def test_nothing_but_hello_goes_out_before_the_welcome():
 
 def test_seeds_in_turn_each_with_its_share_of_the_time():
     world = World("tcp://a:1", "tcp://b:1", timeout_s=4.0)
-    world.core.connection.want("coordination", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
     assert world.dialled() == [("coordination", "tcp://a:1")]
     assert world.core.next_deadline() == world.now + 2.0
     world.pass_time(2.0)
-    assert world.effects() == [Hang("coordination", None), OpenSocket("coordination", "tcp://b:1")]
+    assert world.effects() == [CloseSocket("coordination", None), OpenSocket("coordination", "tcp://b:1")]
     world.lose("coordination")
     assert world.core.connection.phase is Phase.IDLE
     failure = world.core.connection.failure()
@@ -82,7 +82,7 @@ def test_seeds_in_turn_each_with_its_share_of_the_time():
 )
 def test_refusals(code: str | None, error: type[fdn.Error]):
     world = World()
-    world.core.connection.want("coordination", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
     world.hear("coordination", (REFUSED, "", 0, 0, None, {"code": code, "reason": "because"}))
     assert type(world.core.connection.failure()) is error
     assert world.core.connection.failed_rounds == 1
@@ -91,15 +91,15 @@ def test_refusals(code: str | None, error: type[fdn.Error]):
 @pytest.mark.parametrize("body", [None, 7, {}, {"identity": None}, {"identity": {"endpoints": {"data": "x"}}}])
 def test_a_welcome_that_leaves_out_what_matters(body: Any):
     world = World()
-    world.core.connection.want("coordination", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
     world.hear("coordination", (2, "", 0, 0, None, body))
     assert "without its endpoints" in str(world.core.connection.failure())
 
 
 def test_an_address_that_is_none():
     world = World("nonsense")
-    world.core.connection.want("coordination", world.now)
-    world.core.connection.on_undialled("coordination", "Invalid argument", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
+    world.core.connection.on_invalid_address("coordination", "Invalid argument", world.now)
     with pytest.raises(fdn.ConfigError, match="'nonsense' cannot be dialled"):
         raise world.core.connection.failure()
 
@@ -111,7 +111,7 @@ def test_a_lost_node_is_left_for_another_at_once():
     world.core.take_effects()
     world.lose("data")
     effects = world.effects()
-    assert [effect.channel for effect in effects if isinstance(effect, Hang)] == ["coordination", "data"]
+    assert [effect.channel for effect in effects if isinstance(effect, CloseSocket)] == ["coordination", "data"]
     assert OpenSocket("coordination", "tcp://n2:1") in effects
     assert any(isinstance(effect, LogNotice) and effect.is_warning for effect in effects)
     world.hear("coordination", welcome())
@@ -133,7 +133,7 @@ def test_a_connection_that_does_not_last_is_followed_by_a_pause():
 
 
 def test_when_nobody_is_left_it_tries_again_with_pauses_that_grow():
-    world = World("tcp://a:1", chance=lambda: 1.0)
+    world = World("tcp://a:1", rand=lambda: 1.0)
     world.connect()
     world.pass_time(100)
     world.lose("coordination")
@@ -151,7 +151,7 @@ def test_when_nobody_is_left_it_tries_again_with_pauses_that_grow():
 def test_a_node_whose_data_channel_cannot_be_reached_is_none_to_stay_with():
     world = World("tcp://n1:1", "tcp://n2:1")
     world.connect()
-    world.core.connection.want("data", world.now)
+    world.core.connection.ensure_channel("data", world.now)
     world.pass_time(5.0)
     assert world.core.connection.phase is Phase.WAITING
     assert world.core.connection.failed_rounds == 1
@@ -168,7 +168,7 @@ def test_without_reconnecting_a_loss_is_the_end_until_somebody_wants_it():
     assert world.core.connection.phase is Phase.IDLE
     assert world.core.next_deadline() is None
     assert not any(isinstance(effect, LogNotice) for effect in world.effects()), "whoever waits is told"
-    world.core.connection.want("coordination", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
     assert world.dialled() == [("coordination", "tcp://n1:1")]
 
 
@@ -183,19 +183,21 @@ def test_credit_of_the_connection():
     assert len(world.sent("data")) == 1
 
 
-def test_goodbye_is_said_where_we_were_let_in():
+def test_goodbye_is_sent_on_admitted_connections():
     world = World()
     world.connect()
-    world.core.connection.want("data", world.now)
+    world.core.connection.ensure_channel("data", world.now)
     world.core.take_effects()
-    world.core.connection.hang_up()
-    farewells = {effect.channel: effect.farewell for effect in world.effects(Hang) if isinstance(effect, Hang)}
+    world.core.connection.disconnect()
+    farewells = {
+        effect.channel: effect.bye_frame for effect in world.effects(CloseSocket) if isinstance(effect, CloseSocket)
+    }
     assert farewells["coordination"] is not None
     assert farewells["data"] is None
     assert world.core.connection.phase is Phase.IDLE
 
 
-def test_what_comes_behind_a_goodbye_is_not_believed():
+def test_frames_after_a_goodbye_are_ignored():
     world = World()
     world.connect("data")
     world.hear("data", (BYE, "", 0, 0, None, {}), welcome())
@@ -203,7 +205,7 @@ def test_what_comes_behind_a_goodbye_is_not_believed():
     assert not world.links["data"].dialled
 
 
-def test_after_a_goodbye_on_one_channel_answers_on_another_get_a_moment():
+def test_after_a_goodbye_on_one_channel_replies_on_another_get_a_grace_period():
     world = World("tcp://n1:1", "tcp://n2:1")
     world.connect("data")
     world.pass_time(5.0)
@@ -234,7 +236,7 @@ def test_when_the_awaited_channel_ends_too_there_is_nothing_to_wait_for():
     assert call.over
 
 
-def test_without_anything_under_way_a_goodbye_is_the_end_at_once():
+def test_with_nothing_in_flight_a_goodbye_ends_the_connection_at_once():
     world = World("tcp://n1:1", "tcp://n2:1")
     world.connect("data")
     world.pass_time(5.0)
@@ -251,9 +253,9 @@ def test_a_frame_that_was_not_taken_is_the_next_one_again_but_not_on_another_con
     frame = link.next_frame(world.now)
     assert frame is not None
     assert not link.has_frame
-    link.hold(frame)
+    link.put_back(frame)
     assert link.has_frame
     assert link.next_frame(world.now) == frame
-    link.hold(frame)
+    link.put_back(frame)
     world.lose("data")
     assert not link.has_frame

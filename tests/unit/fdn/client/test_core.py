@@ -6,8 +6,8 @@ import pytest
 
 import fdn
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
-from fdn.client.connection import Hang, LogNotice, OpenSocket
-from fdn.client.core import StartJob, Stop
+from fdn.client.connection import CloseSocket, LogNotice, OpenSocket
+from fdn.client.core import CancelJob, StartJob
 from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ClientJob, ServedName
@@ -53,7 +53,7 @@ def kinds(received: list[ReceivedEnvelope]) -> list[int]:
     return [each.kind for each in received]
 
 
-def test_what_is_denied_is_told_once(world: World):
+def test_a_denial_is_reported_once(world: World):
     for why in ("'shop' may not call 'x'", "'shop' may not call 'x'", "'shop' may not call 'y'"):
         call = pending(world)
         world.sent("data")
@@ -74,7 +74,7 @@ def test_many_calls_at_once_on_one_connection(world: World):
     assert [call.result() for call in calls] == [0, 1, 2]
 
 
-def test_a_call_tells_its_deadline_headers_and_streams(world: World):
+def test_a_call_carries_its_deadline_headers_and_streams(world: World):
     pending(world, headers={"a": "b"}, streams=True)
     [sent] = world.sent("data")
     assert (sent.deadline_ms, sent.meta) == (5000, {Meta.HEADERS: {"a": "b"}, Meta.REQUEST_STREAM: True})
@@ -83,14 +83,14 @@ def test_a_call_tells_its_deadline_headers_and_streams(world: World):
     assert sent.meta == {Meta.WINDOW: [256, 1024 * 1024]}
 
 
-def test_an_answer_on_another_channel_or_to_nobody_is_no_answer(world: World):
+def test_a_reply_on_another_channel_or_to_no_call_is_ignored(world: World):
     call = pending(world)
     world.hear("events", (Kind.REPLY, "", call.number, 0, None, 5))
     world.hear("data", (Kind.REPLY, "", call.number + 1, 0, None, 5), (99, "", call.number, 0, None, 5))
     assert not call.over
 
 
-def test_who_gives_up_tells_the_other_side_if_it_knows(world: World):
+def test_a_caller_that_gives_up_notifies_the_peer_if_the_peer_knows_the_call(world: World):
     sent = pending(world)
     world.sent("data")
     unsent = pending(world)
@@ -139,7 +139,7 @@ def test_items_of_the_caller(world: World):
 # -- the loss
 
 
-def test_what_was_sent_fails_and_what_was_not_waits_for_the_next_node(world: World):
+def test_sent_calls_fail_and_unsent_calls_wait_for_the_next_node(world: World):
     sent = pending(world, "a")
     world.sent("data")
     unsent = pending(world, "b")
@@ -212,9 +212,9 @@ def test_events_that_were_not_sent_are_not_lost(world: World):
 # -- members
 
 
-def test_the_other_members_are_asked_for_and_remembered():
+def test_the_member_list_is_requested_and_remembered():
     fresh = World("tcp://n1:1")
-    fresh.core.connection.want("coordination", fresh.now)
+    fresh.core.connection.ensure_channel("coordination", fresh.now)
     fresh.hear("coordination", welcome())
     _hello, asked = fresh.sent("coordination")
     assert (asked.kind, asked.to) == (Kind.CALL, MEMBERS)
@@ -229,7 +229,7 @@ def test_the_other_members_are_asked_for_and_remembered():
 
 def test_a_client_of_a_starting_cluster_soon_learns_of_the_next_member():
     fresh = World("tcp://n1:1")
-    fresh.core.connection.want("coordination", fresh.now)
+    fresh.core.connection.ensure_channel("coordination", fresh.now)
     fresh.hear("coordination", welcome())
     rows = [{"endpoints": {"coordination": f"tcp://n{it}:1"}, "reachable": True, "state": "serving"} for it in (1, 2)]
     for count in (1, 1, 2):
@@ -241,9 +241,9 @@ def test_a_client_of_a_starting_cluster_soon_learns_of_the_next_member():
     assert ("coordination", "tcp://n2:1") in fresh.dialled()
 
 
-def test_without_reconnecting_nobody_is_asked():
+def test_without_reconnecting_the_member_list_is_not_requested():
     world = World(reconnect=False)
-    world.core.connection.want("coordination", world.now)
+    world.core.connection.ensure_channel("coordination", world.now)
     world.hear("coordination", welcome())
     assert kinds(world.sent("coordination")) == [Kind.HELLO]
     assert world.core.next_deadline() is None
@@ -278,7 +278,7 @@ def call_in(
     world.hear("data", (kind, to, number, 3000, meta, body))
 
 
-def test_a_call_is_run_and_answered(world: World):
+def test_a_call_is_run_and_gets_a_reply(world: World):
     service = serve(world)
     call_in(world, 5, body={"a": 1}, meta={7: "n2-1", 11: {"h": "1"}})
     [job] = jobs(world)
@@ -289,7 +289,7 @@ def test_a_call_is_run_and_answered(world: World):
     assert service.running == 0
 
 
-def test_what_the_handler_raises_and_what_cannot_be_sent(world: World):
+def test_handler_errors_and_unsendable_results_become_error_replies(world: World):
     serve(world)
     call_in(world, 5)
     call_in(world, 6)
@@ -300,7 +300,7 @@ def test_what_the_handler_raises_and_what_cannot_be_sent(world: World):
     assert bodies == ["not_found", "bad_request"]
 
 
-def test_a_cast_is_run_and_not_answered(world: World):
+def test_a_cast_is_run_and_gets_no_reply(world: World):
     service = serve(world)
     call_in(world, 0, kind=Kind.CAST)
     [job] = jobs(world)
@@ -340,19 +340,19 @@ def test_a_call_that_nobody_waits_for_any_more(world: World):
     call_in(world, 5)
     [job] = jobs(world)
     world.hear("data", (Kind.CANCEL, "", 5))
-    assert world.effects() == [Stop(job)]
+    assert world.effects() == [CancelJob(job)]
     assert job.over
     world.core.reply(job, 1, world.now)
     assert world.sent("data") == []
     assert service.running == 0
 
 
-def test_jobs_of_a_lost_connection_are_stopped_and_their_answers_dropped(world: World):
+def test_jobs_of_a_lost_connection_are_stopped_and_their_replies_dropped(world: World):
     service = serve(world)
     call_in(world, 5)
     [job] = jobs(world)
     world.lose("data")
-    assert Stop(job) in world.effects()
+    assert CancelJob(job) in world.effects()
     world.connect("data")
     world.core.reply(job, 1, world.now)
     assert Kind.REPLY not in kinds(world.sent("data"))
@@ -375,14 +375,14 @@ def test_a_request_stream_is_granted_when_the_handler_is_ready(world: World):
     assert job.request.ended
 
 
-def test_more_items_than_were_asked_for(world: World):
+def test_items_beyond_the_granted_window_are_a_bad_request(world: World):
     serve(world, takes_items=True)
     call_in(world, 5, meta={19: True})
     [job] = jobs(world)
     world.hear("data", (Kind.ITEM, "request", 5, 0, None, 1))
     [error] = world.sent("data")
     assert (error.kind, error.body["code"]) == (Kind.ERROR, "bad_request")
-    assert world.effects() == [Stop(job)]
+    assert world.effects() == [CancelJob(job)]
 
 
 def test_calls_that_do_not_fit(world: World):
@@ -445,7 +445,7 @@ def drains(world: World) -> None:
     world.hear("coordination", (Kind.CORE, "fdn.draining", 0, 0, None, None))
 
 
-def test_a_client_leaves_a_node_that_drains_once_it_has_its_answers(world: World):
+def test_a_client_leaves_a_draining_node_once_it_has_its_replies(world: World):
     first = pending(world)
     world.sent("data")
     drains(world)
@@ -456,9 +456,9 @@ def test_a_client_leaves_a_node_that_drains_once_it_has_its_answers(world: World
     assert first.result() == 1
     world.core.tick(world.now)
     effects = world.effects()
-    farewells = [effect for effect in effects if isinstance(effect, Hang)]
+    farewells = [effect for effect in effects if isinstance(effect, CloseSocket)]
     assert {effect.channel for effect in farewells} == {"coordination", "data", "events"}
-    assert all(effect.farewell for effect in farewells), "it says goodbye"
+    assert all(effect.bye_frame for effect in farewells), "it says goodbye"
     assert [effect.endpoint for effect in effects if isinstance(effect, OpenSocket)] == ["tcp://n2:1"]
     assert not later.over, "it waits for the next node"
 
@@ -472,7 +472,7 @@ def test_a_client_finishes_a_release_but_no_long_poll_at_a_node_that_drains(worl
     assert bool(world.hung()) != stays
 
 
-def test_what_takes_its_time_does_not_keep_new_work_back_for_long(world: World):
+def test_a_slow_call_to_a_draining_node_delays_new_work_only_briefly(world: World):
     pending(world)
     world.sent("data")
     drains(world)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client.memory import MemoryWire
+from fdn.client.memory_socket import MemoryClientSocket
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 
@@ -90,8 +90,8 @@ async def test_a_broken_connection_repeats_no_sent_call_and_fails_no_later_call(
         assert await goes_directly(client, cluster)
         call = asyncio.create_task(client.call("job", "hangs"))
         await asyncio.sleep(0.1)
-        (shortcut,) = client._direct._shortcuts.values()
-        shortcut.client._wires._open["data"].on_cable()
+        (shortcut,) = client._direct._connections.values()
+        shortcut.client._sockets._open["data"].on_listener_closed()
         with pytest.raises(fdn.Unreachable) as lost:
             await call
         assert lost.value.facts["maybe_carried_out"]
@@ -105,9 +105,9 @@ async def test_a_broken_connection_repeats_no_sent_call_and_fails_no_later_call(
 async def test_a_silent_member_delays_no_call(monkeypatch):
     async with scene() as (client, cluster, _):
         await client.call("job")
-        monkeypatch.setattr(MemoryWire, "connect", lambda _: None)
+        monkeypatch.setattr(MemoryClientSocket, "connect", lambda _: None)
         assert not await goes_directly(client, cluster)
-        assert client._direct._shortcuts
+        assert client._direct._connections
 
 
 @virtual
@@ -135,6 +135,6 @@ async def test_connections_are_bounded_and_an_idle_one_makes_room(monkeypatch):
         assert not await goes_directly(client, cluster, "other")
         await asyncio.sleep(70)
         assert await goes_directly(client, cluster, "other")
-        (shortcut,) = client._direct._shortcuts.values()
+        (shortcut,) = client._direct._connections.values()
         await client.close()
-        assert not shortcut.client._wires._open
+        assert not shortcut.client._sockets._open

@@ -42,14 +42,14 @@ def test_payloads_that_do_not_fit(function: Any, payload: Any):
         call(function, payload)
 
 
-def test_the_context_where_it_is_asked_for():
+def test_the_context_is_passed_to_handlers_that_declare_it():
     def handler(order: str, context: ClientContext) -> Any:
         return order, context
 
     assert call(handler, "a") == ("a", ClientContext("x", "n1-1", {"h": "1"}, 0.0))
 
 
-def test_what_streams():
+def test_streaming_handlers_are_recognized():
     def plain() -> None: ...
     def generator() -> Iterator[int]:
         yield 1
@@ -68,7 +68,7 @@ def test_what_streams():
     assert found == [(False, False), (False, True), (True, False), (True, True), (True, False)]
 
 
-def test_items_where_they_are_asked_for():
+def test_items_are_passed_to_handlers_that_declare_them():
     def total(start: int, items: Iterator[int]) -> int:
         return start + sum(items)
 

@@ -22,7 +22,7 @@ def test_in_order():
     assert [box.take(), box.take()] == [event(1), event(2)]
 
 
-def test_what_is_not_read_is_bounded_and_counted_with_the_oldest():
+def test_unread_events_are_bounded_and_drops_are_counted_with_the_oldest():
     box = inbox()
     box.put(event(0, missed=5))
     for number in range(1, 8192 + 3):
@@ -32,7 +32,7 @@ def test_what_is_not_read_is_bounded_and_counted_with_the_oldest():
     assert box.take() == event(4)
 
 
-def test_a_lost_connection_is_told_with_the_next_event():
+def test_a_lost_connection_is_reported_with_the_next_event():
     box = inbox()
     box.put(event(1))
     box.on_lost()
@@ -43,7 +43,7 @@ def test_a_lost_connection_is_told_with_the_next_event():
     assert [box.take(), box.take(), box.take()] == [event(1), event(2, missed=-1), event(3)]
 
 
-def test_what_is_unknown_stays_unknown_when_more_is_dropped():
+def test_an_unknown_loss_count_stays_unknown_when_more_is_dropped():
     box = inbox()
     box.on_lost()
     for number in range(8192 + 1):

@@ -3,10 +3,10 @@ from pathlib import Path
 
 import pytest
 
-from fdn.client.keys import ClientKeys
+from fdn.client.client_keys import ClientKeys
 from fdn.errors import ConfigError
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import AUTHORIZED, KeyFolder
+from fdn.keys.key_files import AUTHORIZED, KeyFolder
 
 ONE, TWO, THREE, SHOP = b"\1" * 32, b"\2" * 32, b"\3" * 32, b"\4" * 32
 

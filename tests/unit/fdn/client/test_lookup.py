@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 import fdn.sync
-from fdn.client.wires import Wires
+from fdn.client.client_sockets import ClientSockets
 from tests.unit.fdn.client.fake_node import FakeNode
 from tests.unit.fdn.client.virtual import World, welcome
 
@@ -34,7 +34,7 @@ def test_a_silent_name_server_is_named(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [] if ended.wait(30) else None)
     world = World("tcp://silent.test:1")
     connecting = world.run(world.verbs.connect())
-    wires = Wires(world.core, lambda: world.now, watch=id, unwatch=id, run=id, stop=id)
+    wires = ClientSockets(world.core, lambda: world.now, watch=id, unwatch=id, start_job=id, cancel_job=id)
     wires.pump()
     world.pass_time(5)
     wires.close()

@@ -1,7 +1,7 @@
+from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit, QueuedEnvelope
 from fdn.client.codec import Kind, decode, encode
-from fdn.client.outbox import ClientOutbox, Credit, QueuedEnvelope
 
-FREE = Credit((0, 0), 1)
+FREE = ConnectionCredit((0, 0), 1)
 
 
 def call(number: int, body: object = None, **settings: object) -> QueuedEnvelope:
@@ -12,8 +12,8 @@ def numbers(frame: bytes | None) -> list[int]:
     return [received.id for received in decode(frame or b"")]
 
 
-def test_what_waits_goes_out_as_one_batch():
-    outbox = ClientOutbox()
+def test_queued_envelopes_go_out_as_one_batch():
+    outbox = ClientSendQueue()
     for number in range(3):
         outbox.put(call(number))
     assert numbers(outbox.next_batch(FREE, 0)) == [0, 1, 2]
@@ -22,7 +22,7 @@ def test_what_waits_goes_out_as_one_batch():
 
 
 def test_batches_are_bounded():
-    outbox = ClientOutbox()
+    outbox = ClientSendQueue()
     for number in range(600):
         outbox.put(call(number))
     outbox.put(call(600, bytes(70_000)))
@@ -31,8 +31,8 @@ def test_batches_are_bounded():
     assert counts == [512, 89, 1, 0]
 
 
-def test_what_needs_no_credit_goes_ahead_in_a_batch_of_its_own():
-    outbox, credit = ClientOutbox(), Credit((1, 10_000), 5)
+def test_envelopes_that_need_no_credit_go_ahead_in_a_batch_of_their_own():
+    outbox, credit = ClientSendQueue(), ConnectionCredit((1, 10_000), 5)
     outbox.put(call(1))
     outbox.put(QueuedEnvelope(Kind.CANCEL, "", 9))
     assert numbers(outbox.next_batch(credit, 0)) == [9]
@@ -47,7 +47,7 @@ def test_what_needs_no_credit_goes_ahead_in_a_batch_of_its_own():
 
 
 def test_the_deadline_is_what_is_left_when_the_batch_is_written():
-    outbox = ClientOutbox()
+    outbox = ClientSendQueue()
     outbox.put(call(1, deadline_at=10.0))
     outbox.put(call(2, deadline_at=12.0005))
     outbox.put(call(3, deadline_at=12.00001))
@@ -56,8 +56,8 @@ def test_the_deadline_is_what_is_left_when_the_batch_is_written():
     assert [(received.id, received.deadline_ms) for received in found] == [(2, 1), (3, 1), (4, 0)]
 
 
-def test_what_was_given_up_is_not_sent():
-    outbox, sent = ClientOutbox(), []
+def test_a_cancelled_envelope_is_not_sent():
+    outbox, sent = ClientSendQueue(), []
     given_up = call(1, on_sent=lambda: sent.append(1))
     outbox.put(given_up)
     outbox.put(call(2, on_sent=lambda: sent.append(2)))
@@ -70,13 +70,13 @@ def test_what_was_given_up_is_not_sent():
     assert outbox.next_batch(FREE, 0) is None
 
 
-def test_full_and_room_again():
-    outbox, woken = ClientOutbox(), []
+def test_the_outbox_fills_and_regains_capacity():
+    outbox, woken = ClientSendQueue(), []
     for number in range(1024):
         assert not outbox.full
         outbox.put(call(number))
     assert outbox.full
-    outbox.room.add(lambda: woken.append(1))
+    outbox.space_freed.add(lambda: woken.append(1))
     outbox.next_batch(FREE, 0)
     assert woken
     assert not outbox.full
@@ -87,17 +87,17 @@ def test_full_and_room_again():
     assert not outbox.full
 
 
-def test_whoever_waits_hears_that_all_is_sent_also_when_nothing_of_it_needed_credit():
-    outbox, woken = ClientOutbox(), []
-    outbox.room.add(lambda: woken.append(1))
+def test_a_waiter_is_notified_when_all_is_sent_even_if_nothing_needed_credit():
+    outbox, woken = ClientSendQueue(), []
+    outbox.space_freed.add(lambda: woken.append(1))
     outbox.put(QueuedEnvelope(Kind.CANCEL, "", 9))
     outbox.next_batch(FREE, 0)
     assert woken
 
 
 def test_another_connection_gets_what_had_not_begun():
-    outbox, woken = ClientOutbox(), []
-    outbox.room.add(lambda: woken.append(1))
+    outbox, woken = ClientSendQueue(), []
+    outbox.space_freed.add(lambda: woken.append(1))
     for kind in (Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT, Kind.REPLY, Kind.CANCEL, Kind.SUBSCRIBE):
         outbox.put(QueuedEnvelope(kind, "", kind))
     outbox.on_lost()
@@ -105,22 +105,22 @@ def test_another_connection_gets_what_had_not_begun():
     assert woken
 
 
-def test_what_would_begin_something_new_rests_and_what_goes_on_does_not():
-    outbox = ClientOutbox()
+def test_a_paused_outbox_holds_new_calls_and_sends_ongoing_ones():
+    outbox = ClientSendQueue()
     outbox.put(call(1))
-    outbox.rest()
+    outbox.pause()
     outbox.put(call(2))
     outbox.put(QueuedEnvelope(Kind.ITEM, "request", 1))
     assert numbers(outbox.next_batch(FREE, 0)) == [1, 1]
     assert not outbox.ready(FREE)
     assert len(outbox) == 1
-    outbox.go_on()
+    outbox.resume()
     assert numbers(outbox.next_batch(FREE, 0)) == [2]
 
 
 def test_another_connection_gets_what_rested():
-    outbox = ClientOutbox()
-    outbox.rest()
+    outbox = ClientSendQueue()
+    outbox.pause()
     outbox.put(call(1))
     outbox.on_lost()
     outbox.put(call(2))
@@ -128,7 +128,7 @@ def test_another_connection_gets_what_rested():
 
 
 def test_credit():
-    credit = Credit((2, 1000), epoch=5)
+    credit = ConnectionCredit((2, 1000), epoch=5)
     credit.spend(1, 10)
     assert not credit.spent
     credit.spend(1, 10)

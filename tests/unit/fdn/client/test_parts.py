@@ -7,8 +7,8 @@ import msgpack
 import numpy
 import pytest
 
+from fdn.client.attachment_decoding import insert_attachments, on_ext
 from fdn.client.codec import Kind, decode, encode
-from fdn.client.parts import on_ext, put_back
 from fdn.values.arrays import describe
 
 VECTORS = json.loads((Path(__file__).parents[3] / "interop" / "vectors.json").read_text(encoding="utf-8"))
@@ -39,14 +39,14 @@ def plain(body: Any) -> Any:
 
 
 @pytest.mark.parametrize("vector", GOOD)
-def test_what_the_specification_shows_is_read(vector: dict[str, Any]):
+def test_the_specifications_valid_vectors_are_read(vector: dict[str, Any]):
     frame, *attachments = (bytes.fromhex(digits) for digits in vector["frames"])
     [received] = decode(frame, attachments)
     assert plain(received.body) == value(vector["value"])
 
 
 @pytest.mark.parametrize("vector", BAD)
-def test_what_it_refuses_is_dropped(vector: dict[str, Any]):
+def test_the_specifications_invalid_vectors_are_dropped(vector: dict[str, Any]):
     frame, *attachments = (bytes.fromhex(digits) for digits in vector["frames"])
     assert [each.kind for each in decode(frame, attachments)] == [Kind.UNDECODABLE]
 
@@ -57,7 +57,7 @@ def test_an_item_weighs_what_came_beside_it_too():
 
 
 @pytest.mark.parametrize("dtype", ["<f8", ">i2", "|b1", "<c16", "<M8[s]"])
-def test_arrays_go_in_one_piece_and_come_back(dtype: str):
+def test_arrays_round_trip_in_one_frame(dtype: str):
     rows = numpy.arange(6).reshape(2, 3).astype(dtype)
     back = msgpack.unpackb(encode({"rows": rows}), ext_hook=on_ext)["rows"]
     numpy.testing.assert_array_equal(back, rows)
@@ -78,7 +78,7 @@ def test_numbers_of_numpy_and_arrays_of_the_standard_library():
         msgpack.packb(5),
     ],
 )
-def test_what_is_no_array_stays_what_it_was(data: bytes):
+def test_a_value_that_is_not_an_array_is_unchanged(data: bytes):
     assert on_ext(2, data) == Ext(2, data)
     assert on_ext(77, data) == Ext(77, data)
 
@@ -96,11 +96,11 @@ def test_what_is_no_array_stays_what_it_was(data: bytes):
 )
 def test_a_body_cannot_take_what_is_not_there_or_take_it_twice(body: Any):
     with pytest.raises(ValueError, match=r".+"):
-        put_back(body, [0], [b"abcd"])
+        insert_attachments(body, [0], [b"abcd"])
 
 
 def test_an_array_lies_over_what_came():
     dtype, shape, order, octets = describe(numpy.arange(3.0))
-    body, size = put_back(Ext(2, msgpack.packb([dtype, shape, order, 0])), [0], [bytes(octets)])
+    body, size = insert_attachments(Ext(2, msgpack.packb([dtype, shape, order, 0])), [0], [bytes(octets)])
     assert body.tolist() == [0.0, 1.0, 2.0]
     assert size == 24

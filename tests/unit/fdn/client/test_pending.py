@@ -23,30 +23,30 @@ def items(of: ReplyStream) -> list[Any]:
     return [of.reply.take() for _ in range(len(of.reply))]
 
 
-def test_an_answer():
+def test_the_first_reply_settles_a_call():
     call, woken = pending(), []
     call.signal.add(lambda: woken.append(1))
-    assert not call.on_answer(received(Kind.REPLY, 5))
-    call.on_answer(received(Kind.REPLY, 6))
+    assert not call.on_reply(received(Kind.REPLY, 5))
+    call.on_reply(received(Kind.REPLY, 6))
     call.fail(fdn.Error("late"))
     assert (call.over, call.result(), woken) == (True, 5, [1])
 
 
 def test_an_error():
     call = pending()
-    call.on_answer(received(Kind.ERROR, {"code": "not_found", "message": "no"}))
+    call.on_reply(received(Kind.ERROR, {"code": "not_found", "message": "no"}))
     with pytest.raises(fdn.NotFound, match="no"):
         call.result()
 
 
-def test_a_stream_where_one_answer_was_wanted():
+def test_a_stream_where_one_reply_was_expected():
     call = pending()
-    assert call.on_answer(received(Kind.ITEM, 1)), "the other side is told to stop"
-    assert not call.on_answer(received(Kind.ITEM, 2))
+    assert call.on_reply(received(Kind.ITEM, 1)), "the other side is told to stop"
+    assert not call.on_reply(received(Kind.ITEM, 2))
     with pytest.raises(fdn.BadRequest, match="stream"):
         call.result()
     empty = pending()
-    assert not empty.on_answer(received(Kind.END))
+    assert not empty.on_reply(received(Kind.END))
     with pytest.raises(fdn.BadRequest, match="stream"):
         empty.result()
 
@@ -54,24 +54,24 @@ def test_a_stream_where_one_answer_was_wanted():
 def test_items_and_the_end():
     some = stream()
     for number in range(3):
-        some.on_answer(received(Kind.ITEM, number))
+        some.on_reply(received(Kind.ITEM, number))
     assert not some.over
-    some.on_answer(received(Kind.END))
-    some.on_answer(received(Kind.ITEM, "late"))
+    some.on_reply(received(Kind.END))
+    some.on_reply(received(Kind.ITEM, "late"))
     assert (some.over, some.reply.error, items(some)) == (True, None, [0, 1, 2])
 
 
-def test_one_answer_is_a_stream_of_one():
+def test_a_single_reply_is_a_stream_of_one_item():
     some = stream()
-    some.on_answer(received(Kind.REPLY, 5, size=0))
+    some.on_reply(received(Kind.REPLY, 5, size=0))
     assert (some.over, items(some)) == (True, [5])
 
 
 @pytest.mark.parametrize("kind", [Kind.ERROR, Kind.END])
 def test_a_stream_that_fails_gives_what_came_before(kind: int):
     some = stream()
-    some.on_answer(received(Kind.ITEM, 1))
-    some.on_answer(received(kind, {"code": "denied", "message": "no"}))
+    some.on_reply(received(Kind.ITEM, 1))
+    some.on_reply(received(kind, {"code": "denied", "message": "no"}))
     assert items(some) == [1]
     assert isinstance(some.reply.error, fdn.Denied)
 
@@ -79,8 +79,8 @@ def test_a_stream_that_fails_gives_what_came_before(kind: int):
 def test_more_than_the_window_is_a_fault():
     some = stream()
     for number in range(WINDOW_ITEMS):
-        assert not some.on_answer(received(Kind.ITEM, number))
-    assert some.on_answer(received(Kind.ITEM, "one more"))
+        assert not some.on_reply(received(Kind.ITEM, number))
+    assert some.on_reply(received(Kind.ITEM, "one more"))
     assert isinstance(some.reply.error, fdn.BadRequest)
     assert len(some.reply) == WINDOW_ITEMS
 

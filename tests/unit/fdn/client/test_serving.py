@@ -18,7 +18,7 @@ def job(service: ServedName, number: int = 1, **settings: Any) -> ClientJob:
     return ClientJob(service, received(number, **settings), epoch=3, now=100.0)
 
 
-def test_a_job_is_what_the_call_says():
+def test_a_job_reflects_its_call():
     service = ServedName("x", 1)
     some = job(service, 5, deadline_ms=2500, origin="n1-1", headers={"a": "b"}, window=[1, 100], streams=True)
     assert (some.number, some.payload, some.caller, some.headers) == (5, "body", "n1-1", {"a": "b"})
@@ -40,7 +40,7 @@ def test_at_most_concurrency_at_once():
     assert service.next_job(0) is jobs[2]
 
 
-def test_what_nobody_waits_for_is_not_begun():
+def test_a_job_without_a_waiting_caller_is_not_begun():
     service = ServedName("x", 1)
     late, cancelled, good = job(service, 1, deadline_ms=1000), job(service, 2), job(service, 3)
     for each in (late, cancelled, good):
@@ -59,10 +59,10 @@ def test_the_queue_is_bounded():
     assert service.next_job(0) is None
 
 
-def test_streams_only_to_those_who_take_them():
-    assert ServedName("x", 1).misfit(job(ServedName("x", 1), streams=True)) is not None
-    assert ServedName("x", 1, takes_items=True).misfit(job(ServedName("x", 1))) is not None
-    assert ServedName("x", 1).misfit(job(ServedName("x", 1))) is None
+def test_streams_go_only_to_callers_that_accept_them():
+    assert ServedName("x", 1).validate(job(ServedName("x", 1), streams=True)) is not None
+    assert ServedName("x", 1, takes_items=True).validate(job(ServedName("x", 1))) is not None
+    assert ServedName("x", 1).validate(job(ServedName("x", 1))) is None
 
 
 @pytest.mark.parametrize("name", ["", "fdn.x", "a@b", "x" * 300])

@@ -12,7 +12,7 @@ def test_wakes_everybody_once():
     assert not signal
 
 
-def test_who_left_is_not_woken():
+def test_a_removed_waiter_is_not_woken():
     signal, woken = Signal(), []
 
     def wake() -> None:
@@ -25,7 +25,7 @@ def test_who_left_is_not_woken():
     assert woken == []
 
 
-def test_who_waits_again_is_woken_next_time():
+def test_a_waiter_that_waits_again_is_woken_next_time():
     signal, woken = Signal(), []
 
     def again() -> None:

@@ -172,7 +172,7 @@ async def test_a_busy_client_leaves_a_drained_node_when_its_call_has_ended():
 @pytest.mark.long(keep_one_in=3)
 @each_kind
 @virtual
-async def test_what_a_node_accepts_during_its_stop_moves_to_another_node(kind):
+async def test_work_that_a_node_accepts_during_its_stop_moves_to_another_node(kind):
     async with founded() as cluster:
         node = await cluster.start("n2", shop())
         await cluster.settle()

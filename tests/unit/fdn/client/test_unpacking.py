@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, batch, decode, encode, envelope, wishes_of
+from fdn.client.codec import Kind, batch, decode, encode, encode_send_options, envelope
 from fdn.client.connection import LogNotice
 from fdn.client.inbox import Inbox
 from tests.unit.fdn.client.test_core import pending, stream
@@ -79,4 +79,4 @@ def test_an_unsendable_message_is_refused_before_it_is_queued(world, odd, cause)
 
 def test_a_key_must_be_utf8():
     with pytest.raises(fdn.BadRequest):
-        wishes_of("caf\udce9", 0)
+        encode_send_options("caf\udce9", 0)

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.client.client_operations import END
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope
 from fdn.client.core import StartJob
 from fdn.client.pending import ReplyStream
-from fdn.client.verbs import END
 from tests.unit.fdn.client.virtual import Running, World, welcome
 
 
@@ -54,7 +54,7 @@ def test_a_call_connects_first():
     assert call.value() == 5
 
 
-def test_nobody_answers_is_told_after_one_round():
+def test_unreachable_nodes_are_reported_after_one_round():
     world = World("tcp://a:1", "tcp://b:1")
     call = begin_call(world, timeout=60.0)
     world.lose("coordination")
@@ -82,7 +82,7 @@ def test_a_call_waits_for_the_next_node_within_its_timeout(world: World):
     assert call.value() == 5
 
 
-def test_no_answer_in_time_cancels(world: World):
+def test_a_reply_timeout_cancels_the_call(world: World):
     call = begin_call(world, timeout=2.0)
     sent = only(world.sent("data"))
     world.pass_time(2.0)
@@ -91,7 +91,7 @@ def test_no_answer_in_time_cancels(world: World):
     assert [(each.kind, each.id) for each in world.sent("data")] == [(Kind.CANCEL, sent.id)]
 
 
-def test_who_stops_waiting_cancels(world: World):
+def test_a_caller_that_stops_waiting_cancels_the_call(world: World):
     call = begin_call(world)
     world.sent("data")
     call.close()
@@ -99,7 +99,7 @@ def test_who_stops_waiting_cancels(world: World):
 
 
 @pytest.mark.parametrize("retry", [2, fdn.Retry(2, pause_s=0.1, pause_max_s=1.0)])
-def test_a_lost_call_is_made_again_where_that_was_asked_for(world: World, retry: Any):
+def test_a_lost_call_is_retried_if_retries_were_requested(world: World, retry: Any):
     plain, call = begin_call(world), begin_call(world, retry=retry, timeout=30.0)
     world.sent("data")
     world.lose("data")
@@ -118,7 +118,7 @@ def test_a_lost_call_is_made_again_where_that_was_asked_for(world: World, retry:
     assert call.value() == 5
 
 
-def test_a_call_tells_its_node_how_many_retries_are_left(world: World):
+def test_a_call_reports_its_remaining_retries_to_its_node(world: World):
     call = begin_call(world, retry=2)
     for left in (2, 1, None):
         assert call.waits
@@ -261,7 +261,7 @@ def test_items_of_the_caller_keep_to_the_window(world: World):
     assert second.waits
     answer(world, ReceivedEnvelope(0, "", number, 0, {}, None, 0), "enough")
     assert second.value() is False
-    assert world.run(world.verbs.answer(call)).value() == "enough"
+    assert world.run(world.verbs.wait_for_reply(call)).value() == "enough"
     assert world.run(world.verbs.put_item(call, 3)).value() is False
 
 
@@ -326,7 +326,7 @@ def test_events_that_came_are_read_before_the_error(world: World):
 
 
 def test_publishing_surely_waits_until_the_node_has_it(world: World):
-    publishing = world.run(world.verbs.publish_surely("a", 1, {"h": "1"}, {2: "k"}, "at_least_once"))
+    publishing = world.run(world.verbs.publish_acknowledged("a", 1, {"h": "1"}, {2: "k"}, "at_least_once"))
     event = only(world.sent("events"))
     assert (event.kind, event.to, event.body) == (Kind.EVENT, "a", 1)
     assert event.meta == {2: "k", 11: {"h": "1"}, 20: [0]}
@@ -341,7 +341,7 @@ def test_publishing_surely_waits_until_the_node_has_it(world: World):
 
 
 def test_publishing_surely_goes_on_at_the_next_node(world: World):
-    publishing = world.run(world.verbs.publish_surely("a", 1, None, None, "effectively_once"))
+    publishing = world.run(world.verbs.publish_acknowledged("a", 1, None, None, "effectively_once"))
     first = only(world.sent("events"))
     assert first.meta[7] == "client-1"
     world.lose("events")
@@ -359,22 +359,22 @@ def test_publishing_surely_goes_on_at_the_next_node(world: World):
     assert publishing.value() is None
 
 
-def test_publishing_surely_tells_what_the_node_says(world: World):
-    publishing = world.run(world.verbs.publish_surely("a", 1, None, None, "at_least_once"))
+def test_a_reliable_publish_returns_the_nodes_result(world: World):
+    publishing = world.run(world.verbs.publish_acknowledged("a", 1, None, None, "at_least_once"))
     event = only(world.sent("events"))
     world.hear("events", (Kind.ERROR, "", event.id, 0, None, {"code": "overloaded", "message": "full"}))
     with pytest.raises(fdn.Overloaded, match="full"):
         publishing.value()
-    late = world.run(world.verbs.publish_surely("a", 1, None, None, "at_least_once"))
+    late = world.run(world.verbs.publish_acknowledged("a", 1, None, None, "at_least_once"))
     world.pass_time(5.1)
     with pytest.raises(fdn.DeadlineExceeded):
         late.value()
     with pytest.raises(fdn.BadRequest, match="delivery='exactly_once'"):
-        world.run(world.verbs.publish_surely("a", 1, None, None, "exactly_once")).value()
-    assert world.run(world.verbs.publish_surely("a", 1, None, None, "at_most_once")).value() is None
+        world.run(world.verbs.publish_acknowledged("a", 1, None, None, "exactly_once")).value()
+    assert world.run(world.verbs.publish_acknowledged("a", 1, None, None, "at_most_once")).value() is None
     without = World("tcp://n1:1", reconnect=False)
     without.connect("events")
-    lost = without.run(without.verbs.publish_surely("a", 1, None, None, "at_least_once"))
+    lost = without.run(without.verbs.publish_acknowledged("a", 1, None, None, "at_least_once"))
     without.sent("events")
     without.lose("events")
     with pytest.raises(fdn.Unreachable):
@@ -395,7 +395,7 @@ def test_flushing(world: World):
         world.run(world.verbs.publish("fdn.x", 1, None)).value()
 
 
-def test_flushing_tells_what_may_be_lost(world: World):
+def test_flushing_reports_possible_losses(world: World):
     world.run(world.verbs.publish("a", 1, None)).value()
     world.sent("events")
     world.lose("events")
@@ -428,13 +428,13 @@ def test_serving_until_withdrawn(world: World):
     world.hear("data", (Kind.REPLY, "", sent.id, 0, None, None))
     service = begun.value()
     assert service.handler == "h"
-    ended = world.run(world.verbs.ended(service))
+    ended = world.run(world.verbs.wait_withdrawn(service))
     assert ended.waits
     world.core.withdraw(service)
     ended.value()
 
 
-def test_serving_that_is_refused_not_answered_or_ended(world: World):
+def test_serving_reports_a_refusal_a_timeout_and_an_end(world: World):
     refused = serve(world)
     world.hear("data", (Kind.ERROR, "", only(world.sent("data")).id, 0, None, {"code": "conflict", "message": "taken"}))
     with pytest.raises(fdn.Conflict):
@@ -448,7 +448,7 @@ def test_serving_that_is_refused_not_answered_or_ended(world: World):
     begun = serve(world)
     number = only(world.sent("data")).id
     world.hear("data", (Kind.REPLY, "", number, 0, None, None))
-    ended = world.run(world.verbs.ended(begun.value()))
+    ended = world.run(world.verbs.wait_withdrawn(begun.value()))
     world.hear("data", (Kind.ERROR, "", number, 0, None, {"code": "denied", "message": "no more"}))
     with pytest.raises(fdn.Denied):
         ended.value()

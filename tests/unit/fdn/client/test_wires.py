@@ -10,10 +10,10 @@ import psutil
 import pytest
 import zmq
 
+from fdn.client.client_sockets import ClientSockets, _ChannelSocket
 from fdn.client.codec import encode
 from fdn.client.core import Core
 from fdn.client.pending import Pending
-from fdn.client.wires import Wires, _Wire
 from tests.unit.fdn.client.fake_node import FakeNode
 
 
@@ -29,16 +29,16 @@ class Hand:
             name="",
             timeout_s=10.0,
             reconnect=reconnect,
-            chance=random.Random(7).random,
+            rand=random.Random(7).random,
             number=1,
         )
-        self.wires = Wires(
+        self.wires = ClientSockets(
             self.core,
             time.monotonic,
             watch=self.watched.add,
             unwatch=self.watched.discard,
-            run=lambda effect: None,
-            stop=lambda effect: None,
+            start_job=lambda effect: None,
+            cancel_job=lambda effect: None,
         )
 
     def pump_until(self, condition: Callable[[], object]) -> None:
@@ -49,7 +49,7 @@ class Hand:
                 select.select(self.watched, [], [], 1.0)
 
     def connect(self, channel: str = "data") -> None:
-        self.pump_until(lambda: self.core.connection.want(channel, time.monotonic()).ready)
+        self.pump_until(lambda: self.core.connection.ensure_channel(channel, time.monotonic()).ready)
 
     def call(self, payload: object) -> Pending:
         pending = Pending("x", "data", self.core.new_number(), time.monotonic() + 10)
@@ -89,7 +89,7 @@ def test_a_push_sends_without_waiting_for_a_descriptor(hand: Hand, node: FakeNod
     node.wait(lambda: [each[5] for _, each in node.heard if each[0] == 5] == ["now"])
 
 
-def test_what_came_before_the_end_is_read_before_the_end_is_believed(hand: Hand, node: FakeNode):
+def test_data_received_before_the_end_is_read_before_the_end_is_reported(hand: Hand, node: FakeNode):
     hand.connect()
     call = hand.call("answer me")
     hand.wires.push()
@@ -101,11 +101,11 @@ def test_what_came_before_the_end_is_read_before_the_end_is_believed(hand: Hand,
     assert hand.watched == set()
 
 
-def test_nobody_listens(node: FakeNode):
+def test_dialling_an_address_without_a_listener_fails(node: FakeNode):
     endpoint = node.endpoint
     node.close()
     hand = Hand(endpoint)
-    hand.core.connection.want("coordination", time.monotonic())
+    hand.core.connection.ensure_channel("coordination", time.monotonic())
     hand.pump_until(lambda: hand.core.connection.failed_rounds)
     assert "refused" in str(hand.core.connection.failure())
     hand.wires.close()
@@ -178,12 +178,12 @@ def test_the_kernel_watches_a_channel_without_pings(hand: Hand, channel: str):
 
 def test_a_lost_connection_is_reset_so_that_the_kernel_sends_nothing_later():
     with socket.create_server(("127.0.0.1", 0)) as server, zmq.Context() as context:
-        wire = _Wire(context, "data", f"tcp://127.0.0.1:{server.getsockname()[1]}", None)
+        wire = _ChannelSocket(context, "data", f"tcp://127.0.0.1:{server.getsockname()[1]}", None)
         wire.connect()
         with server.accept()[0] as peer:
             peer.settimeout(20)
             assert wire.monitor.poll(20_000)
-            assert wire.lost_how() == zmq.EVENT_CONNECTED
+            assert wire.next_monitor_event() == zmq.EVENT_CONNECTED
             wire.discard_unsent()
             wire.close()
             with pytest.raises(ConnectionResetError), peer.makefile("rb") as stream:

@@ -6,11 +6,11 @@ from typing import Any
 
 import msgpack
 
+from fdn.client.client_operations import ClientOperations
 from fdn.client.codec import ReceivedEnvelope, decode
-from fdn.client.connection import Hang, OpenSocket, Sweep
+from fdn.client.connection import CloseSocket, DrainSockets, OpenSocket
 from fdn.client.core import Core, Effect
 from fdn.client.signals import Wait
-from fdn.client.verbs import Verbs
 
 __all__ = ("Running", "World", "welcome")
 
@@ -41,16 +41,16 @@ class World:
             "name": "a test",
             "timeout_s": 5.0,
             "reconnect": True,
-            "chance": random.Random(7).random,
+            "rand": random.Random(7).random,
             "number": 1000,
         }
         self.core = Core(seeds or ("tcp://n1:1",), **defaults | settings)
-        self.verbs = Verbs(self.core, lambda: self.now, random.Random(8).random, 5.0)
+        self.verbs = ClientOperations(self.core, lambda: self.now, random.Random(8).random, 5.0)
         self.links = self.core.connection.links
 
     def effects(self, *kinds: type) -> list[Effect]:
         """What the core wants now."""
-        found = [effect for effect in self.core.take_effects() if not isinstance(effect, Sweep)]
+        found = [effect for effect in self.core.take_effects() if not isinstance(effect, DrainSockets)]
         return [effect for effect in found if not kinds or isinstance(effect, kinds)]
 
     def dialled(self) -> list[tuple[str, str]]:
@@ -59,7 +59,7 @@ class World:
         ]
 
     def hung(self) -> list[str]:
-        return [effect.channel for effect in self.effects(Hang) if isinstance(effect, Hang)]
+        return [effect.channel for effect in self.effects(CloseSocket) if isinstance(effect, CloseSocket)]
 
     def sent(self, channel: str) -> list[ReceivedEnvelope]:
         """What goes out on a channel now."""
@@ -78,7 +78,7 @@ class World:
     def settle(self) -> None:
         """What was to be swept is: nothing else had come."""
         self.core.tick(self.now)
-        self.core.connection.on_swept(self.now)
+        self.core.connection.on_sockets_drained(self.now)
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
@@ -86,10 +86,10 @@ class World:
 
     def connect(self, *channels: str, credit: tuple[int, int] = (0, 0)) -> None:
         """Until these are ready, coordination among them; nothing of it is left in `effects` and `sent`."""
-        self.core.connection.want("coordination", self.now)
+        self.core.connection.ensure_channel("coordination", self.now)
         for channel in ("coordination", *channels):
             if not self.links[channel].ready:
-                self.core.connection.want(channel, self.now)
+                self.core.connection.ensure_channel(channel, self.now)
                 self.hear(channel, welcome(credit=credit))
             self.sent(channel)
         self.core.take_effects()

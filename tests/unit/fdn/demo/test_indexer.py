@@ -7,7 +7,7 @@ from fdn.demo.source import index_source
 CONTEXT = fdn.Context("n1", "driver-1", "index.file", "", "", 0.0)
 
 
-def test_an_entry_says_who_holds_it():
+def test_an_entry_names_its_holder():
     source = b"class A: ...\n"
     assert IndexShard().file(FileSource("a.py", source), CONTEXT) == Indexed(
         index_source("a.py", source), "n1", os.getpid()

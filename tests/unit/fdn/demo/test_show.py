@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.demo.demonstration import QUERIES, Demonstration
 from fdn.demo.indexer import Indexed, IndexShard
-from fdn.demo.show import QUERIES, Demonstration
 from fdn.demo.source import index_source
-from fdn.hosting.processes.cluster import ClusterPlan, LocalCluster, LocalNode
+from fdn.hosting.processes.child_cluster import ClusterPlan, LocalCluster, LocalNode
 from fdn.runtime.diagnostics.facts import MemberDead, MemberSuspect
 
 
@@ -56,19 +56,19 @@ def test_each_file_is_dealt_once_and_half_way_is_noticed(demonstration: Demonstr
         demonstration._root, demonstration._files = tmp_path, tuple(files)
         demonstration._begin_work(0.0)
         demonstration._queue.extend(files)
-        await demonstration._deal()
+        await demonstration._index_queued()
         assert demonstration._half_way.is_set()
 
     asyncio.run(deal())
-    assert demonstration.ledger.is_complete(files)
-    assert demonstration.ledger.answers == len(files)
-    assert sum(demonstration.ledger.by_node().values()) == len(files)
+    assert demonstration.index.is_complete(files)
+    assert demonstration.index.replies == len(files)
+    assert sum(demonstration.index.by_node().values()) == len(files)
 
 
-def test_the_commands_to_try_name_a_node_that_has_the_answer(demonstration: Demonstration):
+def test_the_suggested_commands_name_a_node_that_has_the_result(demonstration: Demonstration):
     assert "@n1" in demonstration.commands()[-1]
     entry = index_source("a.py", f"class {QUERIES[0]}: ...\n".encode())
-    demonstration.ledger.record(Indexed(entry, "n3", 7))
+    demonstration.index.record(Indexed(entry, "n3", 7))
     program, *words = shlex.split(demonstration.commands()[-1])
     assert shutil.which(program, path="/nowhere")
     assert words[-4:] == ["service", "call", "index.find@n3", f'"{QUERIES[0]}"']
@@ -83,7 +83,7 @@ def test_only_the_death_that_was_ordered_is_expected(demonstration: Demonstratio
 
 def test_the_longest_time_without_a_result(demonstration: Demonstration):
     demonstration._files, demonstration._done_at = ("a.py",), [0.5, 1.1, 1.2, 1.5, 3.0]
-    demonstration._tell_of_the_meantime(killed_at=1.0, back_at=2.0)
+    demonstration._show_downtime(killed_at=1.0, back_at=2.0)
     assert demonstration.report.done_while_dead == 3
     assert demonstration.report.promises["work_went_on"]
     assert demonstration.report.gap_ms == pytest.approx(500.0)
@@ -91,12 +91,12 @@ def test_the_longest_time_without_a_result(demonstration: Demonstration):
 
 def test_silence_after_the_last_file_is_no_gap(demonstration: Demonstration):
     demonstration._done_at = [0.5, 1.1]
-    demonstration._tell_of_the_meantime(killed_at=1.0, back_at=2.0)
+    demonstration._show_downtime(killed_at=1.0, back_at=2.0)
     assert demonstration.report.gap_ms == pytest.approx(100.0)
 
 
 def test_work_that_stood_still_is_a_missed_promise(demonstration: Demonstration):
     demonstration._files, demonstration._done_at = ("a.py",), [0.5, 3.0]
-    demonstration._tell_of_the_meantime(killed_at=1.0, back_at=2.0)
+    demonstration._show_downtime(killed_at=1.0, back_at=2.0)
     assert demonstration.report.gap_ms == pytest.approx(1000.0)
     assert not demonstration.report.promises["work_went_on"]

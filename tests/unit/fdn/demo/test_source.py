@@ -38,7 +38,7 @@ def test_a_file_that_cannot_be_parsed_is_an_entry_with_the_reason(source: bytes)
     assert (entry.digest, entry.names) == (blake3(source).hexdigest(), ())
 
 
-def test_old_escape_sequences_in_other_peoples_code_are_no_news():
+def test_old_escape_sequences_in_third_party_code_cause_no_warning():
     assert index_source("old.py", b"x = '\\d'\n").error == ""
 
 
@@ -47,7 +47,7 @@ def touch(root: Path, path: str, size: int = 1) -> None:
     (root / path).write_bytes(b"#" * size)
 
 
-def test_the_library_comes_before_its_tests_and_those_before_packages(tmp_path: Path):
+def test_library_files_come_before_tests_and_tests_before_packages(tmp_path: Path):
     for path in ("site-packages/a.py", "test/b.py", "z.py", "json/y.py", "json/tests/c.py", "notes.txt"):
         touch(tmp_path, path)
     assert choose_files(tmp_path, 2) == ("json/y.py", "z.py")

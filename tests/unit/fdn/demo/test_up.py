@@ -5,7 +5,7 @@ import pytest
 
 from fdn.demo.up import ClusterReporter, UpOptions, up
 from fdn.errors import ConfigError, Error
-from fdn.hosting.processes.cluster import ClusterPlan
+from fdn.hosting.processes.child_cluster import ClusterPlan
 from fdn.hosting.processes.interrupt import Interrupt
 
 
@@ -42,7 +42,7 @@ def test_a_signal_cancels_the_task_and_waits_for_its_end():
     assert cleaned == ["yes"]
 
 
-def test_an_error_on_the_way_out_of_an_interrupted_task_is_not_news():
+def test_an_error_while_an_interrupted_task_unwinds_is_not_reported():
     async def main() -> None:
         interrupt = Interrupt()
 

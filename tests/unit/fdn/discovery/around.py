@@ -2,8 +2,8 @@
 
 import random
 
-from fdn.discovery.strategy import Surroundings
+from fdn.discovery.strategy import DiscoveryContext
 
 __all__ = ("AROUND",)
 
-AROUND = Surroundings("fdn", "tcp://127.0.0.1:7400", random.Random(1))
+AROUND = DiscoveryContext("fdn", "tcp://127.0.0.1:7400", random.Random(1))

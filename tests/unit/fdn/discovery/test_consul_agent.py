@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from fdn.discovery.consul_agent import ConsulAgent
-from fdn.discovery.strategy import Found, LookFailed
-from fdn.values.sources import parse_source
+from fdn.discovery.strategy import LookFailed, LookupResult
+from fdn.values.discovery_sources import parse_source
 from tests.doubles.serving import serving
 from tests.unit.fdn.discovery.around import AROUND
 
@@ -21,6 +21,6 @@ def test_somebody_else_at_that_port_is_an_error() -> None:
         async with serving(odd) as address:
             agent = ConsulAgent(parse_source(f"{address.replace('http', 'consul')}/fdn"), AROUND.rng)
             with pytest.raises(LookFailed, match="does not answer as Consul does"):
-                await agent.follow("/v1/kv/fdn", {}, lambda answer: Found({}))
+                await agent.watch("/v1/kv/fdn", {}, lambda answer: LookupResult({}))
 
     asyncio.run(main())

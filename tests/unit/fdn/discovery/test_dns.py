@@ -9,8 +9,8 @@ import pytest
 
 from fdn.discovery import dns as dns_module
 from fdn.discovery.dns import Addresses, Services
-from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.values.sources import parse_source
+from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
+from fdn.values.discovery_sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 from tests.unit.fdn.harness import virtual
 
@@ -42,7 +42,7 @@ def addresses() -> Addresses:
 async def test_both_families_are_found(answers: Answers) -> None:
     # libcluster PR 68 and 24: IPv6 was left out.
     answers |= {("fdn.test", "A"): [V4], ("fdn.test", "AAAA"): [V6]}
-    assert (await addresses().look()).nodes == {
+    assert (await addresses().lookup()).nodes == {
         "tcp://10.0.0.1:7400": "A of fdn.test",
         "tcp://[fd00::1]:7400": "AAAA of fdn.test",
     }
@@ -51,7 +51,7 @@ async def test_both_families_are_found(answers: Answers) -> None:
 @virtual
 async def test_one_family_that_fails_leaves_the_other_and_misses_nobody(answers: Answers) -> None:
     answers |= {("fdn.test", "A"): [V4], ("fdn.test", "AAAA"): dns.resolver.NoNameservers()}
-    found = await addresses().look()
+    found = await addresses().lookup()
     assert [*found.nodes] == ["tcp://10.0.0.1:7400"]
     assert not found.is_whole
     assert found.notes[0].startswith("AAAA of fdn.test: All nameservers failed")
@@ -59,23 +59,23 @@ async def test_one_family_that_fails_leaves_the_other_and_misses_nobody(answers:
 
 @virtual
 async def test_a_resolver_that_fails_is_an_error_and_a_name_that_is_missing_is_not(answers: Answers) -> None:
-    assert await addresses().look() == Found({})
+    assert await addresses().lookup() == LookupResult({})
     for family in ("A", "AAAA"):
         answers["fdn.test", family] = dns.resolver.NXDOMAIN()
-    assert await addresses().look() == Found({}, ("fdn.test does not exist",))
+    assert await addresses().lookup() == LookupResult({}, ("fdn.test does not exist",))
     for family in ("A", "AAAA"):
         answers["fdn.test", family] = dns.resolver.LifetimeTimeout(timeout=4.0, errors=[])
     with pytest.raises(LookFailed, match=r"^A of fdn.test: no answer from 127.0.0.1 within 4 s$"):
-        await addresses().look()
+        await addresses().lookup()
 
 
 @virtual
-async def test_a_target_without_an_answer_is_not_missed(answers: Answers) -> None:
+async def test_a_target_without_an_answer_is_not_marked_as_missing(answers: Answers) -> None:
     targets = [SimpleNamespace(target=f"n{number}.test.", port=7400 + number) for number in (1, 2)]
     answers |= {("_fdn._tcp.test", "SRV"): targets, ("n1.test", "A"): [V4]}
     for family in ("A", "AAAA"):
         answers["n2.test", family] = dns.resolver.NoNameservers()
-    found = await Services(parse_source("srv://_fdn._tcp.test?resolver=127.0.0.1:53"), AROUND).look()
+    found = await Services(parse_source("srv://_fdn._tcp.test?resolver=127.0.0.1:53"), AROUND).lookup()
     assert found.nodes == {"tcp://10.0.0.1:7401": "SRV of _fdn._tcp.test: n1.test:7401"}
     assert not found.is_whole
 
@@ -95,18 +95,18 @@ async def test_nxdomain_for_one_family_leaves_the_other_and_ends_the_search(answ
         (name, kind): [one] for name in ("fdn.test", "fdn.wild.test") for kind, one in (("A", V4), ("AAAA", V6))
     }
     answers["fdn.test", denied] = dns.resolver.NXDOMAIN()
-    found = await Addresses(parse_source("dns://fdn"), AROUND).look()
+    found = await Addresses(parse_source("dns://fdn"), AROUND).lookup()
     assert ([*found.nodes], found.is_whole) == ([left], True)
 
 
 @virtual
 async def test_nxdomain_beside_a_failure_drops_no_known_node(answers):
     answers |= {("fdn.test", "A"): dns.resolver.NoNameservers(), ("fdn.test", "AAAA"): dns.resolver.NXDOMAIN()}
-    assert not (await addresses().look()).is_whole
+    assert not (await addresses().lookup()).is_whole
 
 
 @virtual
-async def test_every_look_reads_resolv_conf(answers, resolv_conf):
+async def test_every_poll_reads_resolv_conf(answers, resolv_conf):
     for family in ("A", "AAAA"):
         answers["fdn.test", family] = dns.resolver.LifetimeTimeout(timeout=4.0, errors=[])
     strategy = Addresses(parse_source("dns://fdn.test"), AROUND)
@@ -119,7 +119,7 @@ async def test_every_look_reads_resolv_conf(answers, resolv_conf):
         if content is not None:
             resolv_conf.write_bytes(content)
         with pytest.raises(LookFailed, match=f"no answer from {asked} within"):
-            await strategy.look()
+            await strategy.lookup()
 
 
 @pytest.mark.parametrize(
@@ -130,5 +130,7 @@ async def test_every_look_reads_resolv_conf(answers, resolv_conf):
 async def test_which_ports_of_a_target_are_dialled(answers, option, own, ports):
     answers["shop.test", "SRV"] = [SimpleNamespace(target="n1.test.", port=port) for port in (0, 80, 7500)]
     answers["n1.test", "A"] = [V4]
-    found = await Services(parse_source(f"srv://shop.test{option}"), Surroundings("", f"tcp://a:{own}", None)).look()
+    found = await Services(
+        parse_source(f"srv://shop.test{option}"), DiscoveryContext("", f"tcp://a:{own}", None)
+    ).lookup()
     assert [*found.nodes] == [f"tcp://10.0.0.1:{port}" for port in ports]

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.discovery.elixir import Atom, Code, read_values
+from fdn.discovery.elixir_parser import Atom, ElixirExpression, read_values
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_values(written: str, value: Any) -> None:
     assert [*read_values(f"config :libcluster, :topologies, {written}", "topologies")] == [value]
 
 
-def test_atoms_are_told_from_strings() -> None:
+def test_atoms_are_distinguished_from_strings() -> None:
     (value,) = read_values('topologies: [:a, "a"]', "topologies")
     assert [type(one) for one in value] == [Atom, str]
 
@@ -45,10 +45,10 @@ def test_atoms_are_told_from_strings() -> None:
     "code",
     ['System.get_env("HOST")', '"a" <> suffix', "&resolve/1", 'System.fetch_env!("A", [1, 2])', '"x#{y}"', "host"],
 )
-def test_what_would_have_to_run_is_kept_as_it_is(code: str) -> None:
+def test_code_that_needs_evaluation_is_kept_verbatim(code: str) -> None:
     (value,) = read_values(f"topologies: [a: {code}, b: 1]", "topologies")
     assert value == {"a": code, "b": 1}
-    assert isinstance(value["a"], Code)
+    assert isinstance(value["a"], ElixirExpression)
 
 
 def test_a_list_without_an_end_is_named_with_its_line() -> None:
@@ -59,6 +59,6 @@ def test_a_list_without_an_end_is_named_with_its_line() -> None:
 
 
 @given(st.text(alphabet="[]{}()%,:=>ab1 \n\"'#.&-", max_size=60))
-def test_whatever_stands_there_is_read_or_refused(text: str) -> None:
+def test_arbitrary_text_is_parsed_or_refused(text: str) -> None:
     with contextlib.suppress(ValueError):
         [*read_values(f"topologies: {text}", "topologies")]

@@ -10,16 +10,16 @@ import fdn
 from fdn.bench import etcd as real
 from fdn.discovery import etcd as etcd_module
 from fdn.discovery.etcd import Etcd
-from fdn.discovery.strategy import LookFailed, Surroundings
+from fdn.discovery.strategy import DiscoveryContext, LookFailed
 from fdn.settings import DiscoverySettings
-from fdn.values.sources import parse_source
+from fdn.values.discovery_sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    if real.missing():
-        pytest.skip(real.missing())
+    if real.skip_reason():
+        pytest.skip(real.skip_reason())
     with real.cluster(tmp_path_factory.mktemp("etcd"), 1) as running:
         yield running
 
@@ -33,21 +33,21 @@ def run(main: Callable[[], Awaitable[Any]]) -> None:
 
 
 def make(port: int, prefix: str, endpoint: str = "") -> Etcd:
-    return Etcd(parse_source(f"etcd://127.0.0.1:{port}/{prefix}"), Surroundings("fdn", endpoint, AROUND.rng))
+    return Etcd(parse_source(f"etcd://127.0.0.1:{port}/{prefix}"), DiscoveryContext("fdn", endpoint, AROUND.rng))
 
 
-def test_who_comes_and_who_goes(port: int) -> None:
+def test_joining_and_leaving_nodes_are_discovered(port: int) -> None:
     async def main() -> None:
         looks, one, two = make(port, "shop"), make(port, "shop", "tcp://a:1"), make(port, "shop/", "tcp://b:1")
         other = make(port, "shopping", "tcp://c:1")
-        await other.look()
-        assert not (await looks.look()).nodes
-        assert (await one.look()).nodes == {"tcp://a:1": "shop/tcp://a:1"}
-        assert [*(await looks.look()).nodes] == ["tcp://a:1"]
-        await two.look()
-        assert [*(await looks.look()).nodes] == ["tcp://a:1", "tcp://b:1"]
+        await other.lookup()
+        assert not (await looks.lookup()).nodes
+        assert (await one.lookup()).nodes == {"tcp://a:1": "shop/tcp://a:1"}
+        assert [*(await looks.lookup()).nodes] == ["tcp://a:1"]
+        await two.lookup()
+        assert [*(await looks.lookup()).nodes] == ["tcp://a:1", "tcp://b:1"]
         await one.close()
-        assert [*(await looks.look()).nodes] == ["tcp://b:1"]
+        assert [*(await looks.lookup()).nodes] == ["tcp://b:1"]
         for each in (looks, two, other):
             await each.close()
 
@@ -56,11 +56,11 @@ def test_who_comes_and_who_goes(port: int) -> None:
 
 def test_a_lease_that_ran_out_is_taken_anew(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        monkeypatch.setattr(etcd_module, "_KEEP_S", 0.05)
+        monkeypatch.setattr(etcd_module, "_RENEW_INTERVAL_S", 0.05)
         one = make(port, "lost", "tcp://a:1")
-        await one.look()
+        await one.lookup()
         lease = one._lease
-        await one._ask("/v3/lease/revoke", {"ID": lease}, dict[str, Any])
+        await one._post("/v3/lease/revoke", {"ID": lease}, dict[str, Any])
         while one._lease == lease:  # noqa: ASYNC110 - bounded by `run`
             await asyncio.sleep(0.01)
         while not (await one._read()).nodes:
@@ -74,7 +74,7 @@ def test_an_etcd_that_is_away_is_an_error() -> None:
     async def main() -> None:
         strategy = make(1, "shop", "tcp://a:1")
         with pytest.raises(LookFailed, match=r"http://127.0.0.1:1"):
-            await strategy.look()
+            await strategy.lookup()
         await strategy.close()
 
     run(main)
@@ -93,12 +93,12 @@ def test_nodes_find_each_other(port: int) -> None:
 @pytest.mark.parametrize("edit", ["deleterange", "put"])
 def test_a_key_that_was_edited_by_hand_is_repaired(port, monkeypatch, edit):
     async def main():
-        monkeypatch.setattr(etcd_module, "_KEEP_S", 0.05)
+        monkeypatch.setattr(etcd_module, "_RENEW_INTERVAL_S", 0.05)
         one = make(port, edit, "tcp://a:1")
-        await one.look()
-        await one._ask(f"/v3/kv/{edit}", {"key": etcd_module._coded(f"{edit}/tcp://a:1")}, dict)
+        await one.lookup()
+        await one._post(f"/v3/kv/{edit}", {"key": etcd_module._to_base64(f"{edit}/tcp://a:1")}, dict)
         while not (await one._read()).nodes:
-            await one._change()
+            await one._wait_for_change()
         revision = one._revision
         await one._register()
         await one._read()

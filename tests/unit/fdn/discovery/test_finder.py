@@ -8,12 +8,12 @@ from typing import Any, ClassVar
 import pytest
 
 import fdn
-from fdn.discovery import finder as finder_module
-from fdn.discovery.finder import Finder
-from fdn.discovery.strategy import Found, LookFailed, Surroundings
+from fdn.discovery import discovery_loop as finder_module
+from fdn.discovery.discovery_loop import DiscoveryLoop
+from fdn.discovery.strategy import DiscoveryContext, LookFailed, LookupResult
 from fdn.runtime.diagnostics.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import DiscoverySettings, Settings
-from fdn.values.sources import Source
+from fdn.values.discovery_sources import Source
 from tests.unit.fdn.harness import World, until, virtual
 
 ENDPOINTS = {"coordination": "tcp://127.0.0.1:7400"}
@@ -23,19 +23,19 @@ A, B = "tcp://a:7400", "tcp://b:7400"
 class Scripted:
     """A strategy that says what it is told to: lists of addresses, or errors; the last one for ever."""
 
-    waits: ClassVar[bool] = False
+    is_watching: ClassVar[bool] = False
     script: ClassVar[list[Any]] = []
     looks: ClassVar[int] = 0
 
-    def __init__(self, source: Source, around: Surroundings) -> None:
+    def __init__(self, source: Source, around: DiscoveryContext) -> None:
         type(self).looks = 0
 
-    async def look(self) -> Found:
+    async def lookup(self) -> LookupResult:
         type(self).looks += 1
         said = self.script.pop(0) if len(self.script) > 1 else self.script[0]
         if isinstance(said, Exception):
             raise said
-        return Found(dict.fromkeys(said, "scripted"))
+        return LookupResult(dict.fromkeys(said, "scripted"))
 
     async def close(self) -> None:
         pass
@@ -50,17 +50,17 @@ class Control:
         self.seeds: tuple[str, ...] = ()
         self.facts: list[Fact] = []
 
-    async def join(self, seeds: Sequence[str], *, found: bool = False) -> None:
-        assert found
+    async def join(self, seeds: Sequence[str], *, is_discovered: bool = False) -> None:
+        assert is_discovered
         self.joined.append(tuple(seeds))
         self.seeds = tuple(seeds)
         if not self.answers:
             raise fdn.Unreachable("nobody")
 
-    def found(self, seeds: Sequence[str]) -> None:
+    def set_discovered(self, seeds: Sequence[str]) -> None:
         self.seeds = tuple(seeds)
 
-    def tell(self, fact: Fact) -> None:
+    def publish_fact(self, fact: Fact) -> None:
         self.facts.append(fact)
 
 
@@ -70,9 +70,9 @@ def scripted(monkeypatch: pytest.MonkeyPatch) -> type[Scripted]:
     return Scripted
 
 
-def make(control: Control, **settings: Any) -> Finder:
+def make(control: Control, **settings: Any) -> DiscoveryLoop:
     chosen = Settings(discovery=DiscoverySettings(sources=("dns://fdn.test",), **settings))
-    return Finder(chosen, ENDPOINTS, control, asyncio.get_running_loop(), random.Random(1).getrandbits(64))
+    return DiscoveryLoop(chosen, ENDPOINTS, control, asyncio.get_running_loop(), random.Random(1).getrandbits(64))
 
 
 @virtual
@@ -86,7 +86,7 @@ async def test_whom_it_finds_first_is_joined(scripted: type[Scripted]) -> None:
 
 
 @virtual
-async def test_nobody_there_is_no_error(scripted: type[Scripted]) -> None:
+async def test_finding_no_node_is_not_an_error(scripted: type[Scripted]) -> None:
     for script, answers in (([[]], True), ([LookFailed("no resolver")], True), ([[A]], False)):
         scripted.script = script
         finder = make(Control(answers))
@@ -110,7 +110,7 @@ async def test_an_error_is_no_empty_cluster(scripted: type[Scripted]) -> None:
 
 
 @virtual
-async def test_what_is_missing_too_often_is_gone(scripted: type[Scripted]) -> None:
+async def test_a_node_missing_too_often_is_gone(scripted: type[Scripted]) -> None:
     scripted.script = [[A, B], [A], [A, B], [A], [A], [A]]
     control = Control()
     finder = make(control, misses_max=2)
@@ -182,7 +182,7 @@ async def test_a_node_that_drains_or_has_left_is_left_alone() -> None:
 
 
 @virtual
-async def test_who_looks_for_others_begins_no_consensus_alone() -> None:
+async def test_a_node_with_discovery_does_not_bootstrap_consensus_alone() -> None:
     async with World() as world:
         node = await world.start("n1", join=(), discovery=everybody("n1", "n2"))
         with pytest.raises(fdn.NoQuorum):
@@ -190,7 +190,7 @@ async def test_who_looks_for_others_begins_no_consensus_alone() -> None:
 
 
 @virtual
-async def test_what_libcluster_tells_is_told_here() -> None:
+async def test_the_events_of_libcluster_are_reported_as_facts() -> None:
     # libcluster PR 204. Its four events: connect_node ok and error, disconnect_node ok and error.
     async with World() as world:
         first = await world.start("n1", join=(), discovery=everybody("n2"))

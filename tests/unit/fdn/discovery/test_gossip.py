@@ -9,14 +9,14 @@ import pytest
 
 import fdn
 from fdn.discovery import gossip as gossip_module
-from fdn.discovery.announcement import Announcement, sealed, secret_key
+from fdn.discovery.announcement import Announcement, encode_announcement, secret_key
 from fdn.discovery.gossip import MulticastDiscovery
-from fdn.discovery.strategy import LookFailed, Surroundings
+from fdn.discovery.strategy import DiscoveryContext, LookFailed
 from fdn.errors import ConfigError
 from fdn.hosting.processes.ports import free_port
 from fdn.settings import DiscoverySettings, Settings
 from fdn.testing import virtual
-from fdn.values.sources import parse_source
+from fdn.values.discovery_sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 
 GROUP = "239.192.74.99"
@@ -27,18 +27,18 @@ def port() -> int:
     return free_port()
 
 
-def around(endpoint: str, cluster: str = "fdn") -> Surroundings:
-    return Surroundings(cluster, endpoint, AROUND.rng)
+def around(endpoint: str, cluster: str = "fdn") -> DiscoveryContext:
+    return DiscoveryContext(cluster, endpoint, AROUND.rng)
 
 
 async def until_heard(gossip: MulticastDiscovery, *endpoints: str) -> None:
     async with asyncio.timeout(20):
-        while [*(await gossip.look()).nodes] != [*endpoints]:
+        while [*(await gossip.lookup()).nodes] != [*endpoints]:
             pass
 
 
 @pytest.mark.parametrize("where", [f"{GROUP}:%d?interface=127.0.0.1", "127.255.255.255:%d"])
-def test_those_of_one_cluster_hear_each_other(where: str, port: int) -> None:
+def test_nodes_of_one_cluster_discover_each_other(where: str, port: int) -> None:
     # libcluster 94, 184, 187, 189: two nodes of one machine, and the interface that is meant.
     async def main() -> None:
         source = parse_source(f"gossip://{where % port}")
@@ -48,10 +48,10 @@ def test_those_of_one_cluster_hear_each_other(where: str, port: int) -> None:
             for each in (around("tcp://a:1"), around("tcp://b:1"), around("tcp://c:1", "other"))
         )
         try:
-            await asyncio.gather(one.look(), other.look())
+            await asyncio.gather(one.lookup(), other.lookup())
             await until_heard(two, "tcp://a:1")
             await until_heard(one, "tcp://b:1")
-            assert not (await stranger.look()).nodes
+            assert not (await stranger.lookup()).nodes
         finally:
             for each in (one, two, other, stranger):
                 await each.close()
@@ -59,11 +59,11 @@ def test_those_of_one_cluster_hear_each_other(where: str, port: int) -> None:
     asyncio.run(main())
 
 
-def test_who_falls_silent_is_gone(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_falls_silent_is_gone(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = parse_source(f"gossip://127.255.255.255:{port}")
         one, two = MulticastDiscovery(source, around("tcp://a:1")), MulticastDiscovery(source, around("tcp://b:1"))
-        await one.look()
+        await one.lookup()
         await until_heard(two, "tcp://a:1")
         await one.close()
         monkeypatch.setattr(gossip_module, "_SILENT_S", 0.01)
@@ -84,12 +84,12 @@ def test_without_the_secret_nobody_is_believed(port: int, tmp_path: Path) -> Non
         other = MulticastDiscovery(parse_source(text), around("tcp://b:1"))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as friend:
             friend.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
-            await knows.look()
-            await other.look()
-            said = sealed(Announcement("fdn", "tcp://c:1"), secret_key(b"0123456789abcdef0123"))
+            await knows.lookup()
+            await other.lookup()
+            said = encode_announcement(Announcement("fdn", "tcp://c:1"), secret_key(b"0123456789abcdef0123"))
             friend.sendto(said, ("127.255.255.255", port))
             async with asyncio.timeout(20):
-                found = await knows.look()
+                found = await knows.lookup()
         assert [*found.nodes] == ["tcp://c:1"]
         assert "with another secret" in found.notes[0]
         await knows.close()
@@ -98,10 +98,10 @@ def test_without_the_secret_nobody_is_believed(port: int, tmp_path: Path) -> Non
     asyncio.run(main())
 
 
-def test_what_is_wrong_is_said_with_what_to_do(port: int, tmp_path: Path) -> None:
+def test_an_error_is_reported_with_a_remedy(port: int, tmp_path: Path) -> None:
     async def failure(options: str) -> str:
         with pytest.raises(LookFailed) as caught:
-            await MulticastDiscovery(parse_source(f"gossip://{GROUP}:{port}?{options}"), AROUND).look()
+            await MulticastDiscovery(parse_source(f"gossip://{GROUP}:{port}?{options}"), AROUND).lookup()
         return str(caught.value)
 
     open_secret = tmp_path / "secret"
@@ -141,19 +141,19 @@ def test_nodes_find_each_other(port: int) -> None:
 
 @virtual
 async def test_look_counts_strangers_and_reports_send_failures():
-    discovery = MulticastDiscovery(mock.Mock(stays_here=True), AROUND)
+    discovery = MulticastDiscovery(mock.Mock(is_loopback_only=True), AROUND)
     discovery._key = secret_key(b"")
     transport = discovery._transport = mock.Mock()
     for port, sender in [(7100, "127.0.0.1"), (7100, "127.0.0.1"), (7200, "192.0.2.1")]:
         said = Announcement(AROUND.cluster, f"tcp://127.0.0.9:{port}", False)
-        discovery.datagram_received(sealed(said, discovery._key), (sender, 1))
+        discovery.datagram_received(encode_announcement(said, discovery._key), (sender, 1))
     discovery.error_received(ConnectionRefusedError())
-    found = repr(await discovery.look())
+    found = repr(await discovery.lookup())
     assert ":7100" in found
     assert ":7200" not in found
     assert "1 datagrams of others" in found
     discovery.error_received(OSError(101, "no route"))
     with pytest.raises(LookFailed, match="no route"):
-        await discovery.look()
-    discovery._say(asks=True)
+        await discovery.lookup()
+    discovery._announce(wants_replies=True)
     assert transport.mock_calls == [mock.call.close()]

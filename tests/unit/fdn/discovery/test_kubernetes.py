@@ -10,8 +10,8 @@ import pytest
 
 from fdn.discovery import kubernetes as kubernetes_module
 from fdn.discovery.kubernetes import Kubernetes
-from fdn.discovery.strategy import Found, LookFailed
-from fdn.values.sources import parse_source
+from fdn.discovery.strategy import LookFailed, LookupResult
+from fdn.values.discovery_sources import parse_source
 from tests.doubles.kubernetes import KubernetesApi, pod, slice_of
 from tests.doubles.serving import serving
 from tests.unit.fdn.discovery.around import AROUND
@@ -19,7 +19,7 @@ from tests.unit.fdn.discovery.around import AROUND
 
 @pytest.fixture(autouse=True)
 def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kubernetes_module, "_AGAIN_S", 0.001)
+    monkeypatch.setattr(kubernetes_module, "_REWATCH_DELAY_S", 0.001)
     monkeypatch.setattr(kubernetes_module, "_POLL_S", 0.001)
 
 
@@ -46,7 +46,7 @@ async def until_asked(api: KubernetesApi, verb: str, times: int) -> None:
         await asyncio.sleep(0.001)
 
 
-def hosts(found: Found) -> list[str]:
+def hosts(found: LookupResult) -> list[str]:
     return [node.removeprefix("tcp://").removesuffix(":7400") for node in found.nodes]
 
 
@@ -56,16 +56,16 @@ def test_slices_are_listed_then_watched() -> None:
         await api.put("fdn-a", slice_of("10.0.0.1", "10.0.0.2"))
         await api.put("web", slice_of("10.0.0.9", app="web"))
         async with watching(api) as strategy:
-            found = await strategy.look()
+            found = await strategy.lookup()
             assert found.nodes == {
                 "tcp://10.0.0.1:7400": "pod fdn-1 in slice fdn-a",
                 "tcp://10.0.0.2:7400": "pod fdn-2 in slice fdn-a",
             }
             await api.put("fdn-b", slice_of("10.0.0.3"))
-            assert hosts(await strategy.look()) == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+            assert hosts(await strategy.lookup()) == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
             await api.end_watches()
             await api.delete("fdn-a")
-            assert hosts(await strategy.look()) == ["10.0.0.3"]
+            assert hosts(await strategy.lookup()) == ["10.0.0.3"]
             assert [verb for verb, _ in api.asked].count("list") == 1
 
     run(main)
@@ -78,7 +78,7 @@ def test_many_come_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         for number in range(1, 6):
             await api.put(f"fdn-{number}", slice_of(f"10.0.0.{number}"))
         async with watching(api) as strategy:
-            assert hosts(await strategy.look()) == [f"10.0.0.{number}" for number in range(1, 6)]
+            assert hosts(await strategy.lookup()) == [f"10.0.0.{number}" for number in range(1, 6)]
 
     run(main)
 
@@ -90,8 +90,8 @@ def test_a_past_that_is_forgotten_takes_a_new_list(extra: int) -> None:
         for _ in range(2 + extra):
             await api.put("fdn", slice_of("10.0.0.1"))
         async with watching(api) as strategy:
-            await strategy.look()
-            looking = asyncio.create_task(strategy.look())
+            await strategy.lookup()
+            looking = asyncio.create_task(strategy.lookup())
             await until_asked(api, "watch", 1)
             await api.forget()
             await until_asked(api, "list", 2)
@@ -101,14 +101,14 @@ def test_a_past_that_is_forgotten_takes_a_new_list(extra: int) -> None:
     run(main)
 
 
-def test_what_is_forbidden_is_named_and_is_no_empty_cluster() -> None:
+def test_a_forbidden_request_is_named_and_is_not_an_empty_cluster() -> None:
     # libcluster: 403 gave an empty list, and disconnected everybody. Issue 54: which permission?
     async def main() -> None:
         api = KubernetesApi()
         api.forbidden = {"list"}
         async with watching(api) as strategy:
             with pytest.raises(LookFailed) as caught:
-                await strategy.look()
+                await strategy.lookup()
             assert 'may not list endpointslices in namespace "shop"' in str(caught.value)
             assert 'apiGroups: ["discovery.k8s.io"], resources: ["endpointslices"], verbs: ["list", "watch"]' in str(
                 caught.value
@@ -117,17 +117,17 @@ def test_what_is_forbidden_is_named_and_is_no_empty_cluster() -> None:
     run(main)
 
 
-def test_without_the_right_to_watch_it_asks_again() -> None:
+def test_without_permission_to_watch_the_source_polls() -> None:
     async def main() -> None:
         api = KubernetesApi()
         api.forbidden = {"watch"}
         await api.put("fdn", slice_of("10.0.0.1"))
         async with watching(api) as strategy:
-            assert hosts(await strategy.look()) == ["10.0.0.1"]
-            found = await strategy.look()
+            assert hosts(await strategy.lookup()) == ["10.0.0.1"]
+            found = await strategy.lookup()
             assert "may not watch" in found.notes[0]
             await api.put("fdn", slice_of("10.0.0.2"))
-            assert hosts(await strategy.look()) == ["10.0.0.2"]
+            assert hosts(await strategy.lookup()) == ["10.0.0.2"]
 
     run(main)
 
@@ -139,13 +139,13 @@ def test_a_token_that_is_replaced_is_read_anew(tmp_path: Path) -> None:
         await api.put("fdn", slice_of("10.0.0.1"))
         (tmp_path / "token").write_text("first\n")
         async with watching(api, f"&account={tmp_path}") as strategy:
-            await strategy.look()
+            await strategy.lookup()
             api.tokens = {"second"}
             await api.end_watches()
             with pytest.raises(LookFailed, match="401"):
-                await strategy.look()
+                await strategy.lookup()
             (tmp_path / "token").write_text("second\n")
-            assert hosts(await strategy.look()) == ["10.0.0.1"]
+            assert hosts(await strategy.lookup()) == ["10.0.0.1"]
 
     run(main)
 
@@ -156,11 +156,11 @@ def test_pods_that_end_are_left_alone_and_ports_have_names() -> None:
         api = KubernetesApi()
         await api.put("fdn", slice_of("10.0.0.1", port=7500, terminating="10.0.0.2"))
         async with watching(api) as strategy:
-            found = await strategy.look()
+            found = await strategy.lookup()
             assert [*found.nodes] == ["tcp://10.0.0.1:7500"]
             assert found.notes == ("pod fdn-2 in slice fdn is ending",)
         async with watching(api, "&port=7600") as strategy:
-            assert [*(await strategy.look()).nodes] == ["tcp://10.0.0.1:7600"]
+            assert [*(await strategy.lookup()).nodes] == ["tcp://10.0.0.1:7600"]
 
     run(main)
 
@@ -173,8 +173,8 @@ def test_pods_by_label() -> None:
         await api.put("c", pod("10.0.0.3", phase="Succeeded"))
         await api.put("d", pod("", phase="Pending"))
         async with watching(api, "&of=pods") as strategy:
-            found = await strategy.look()
-            assert found == Found({"tcp://10.0.0.1:7400": "pod a"}, ("pod b is ending",))
+            found = await strategy.lookup()
+            assert found == LookupResult({"tcp://10.0.0.1:7400": "pod a"}, ("pod b is ending",))
 
     run(main)
 
@@ -183,8 +183,8 @@ def test_a_server_that_is_away_or_odd_is_an_error(tmp_path: Path) -> None:
     async def main() -> None:
         source = "k8s://shop?selector=app=fdn&api=http://127.0.0.1:1"
         with pytest.raises(LookFailed, match=r"http://127.0.0.1:1"):
-            await Kubernetes(parse_source(source), AROUND).look()
+            await Kubernetes(parse_source(source), AROUND).lookup()
         with pytest.raises(LookFailed, match=r"the token .*namespace cannot be read"):
-            await Kubernetes(parse_source(f"k8s://?selector=app=fdn&account={tmp_path}"), AROUND).look()
+            await Kubernetes(parse_source(f"k8s://?selector=app=fdn&account={tmp_path}"), AROUND).lookup()
 
     run(main)

@@ -6,19 +6,19 @@ from pathlib import Path
 import pytest
 
 from fdn.cli.root import run
-from fdn.config_file import load
 from fdn.discovery.libcluster import OptionVerdict, migrate, read_topologies
 from fdn.discovery.libcluster_strategies import STRATEGIES
 from fdn.discovery.strategies import sources_of
 from fdn.errors import ConfigError
 from fdn.settings import DiscoverySettings
+from fdn.settings.config_file import load
 
 FOLDER = Path(__file__).parent / "testdata" / "libcluster"
 GOLDEN = sorted(FOLDER.glob("*.exs"))
 
 
 @pytest.mark.parametrize("path", GOLDEN, ids=lambda path: path.stem)
-def test_what_each_strategy_becomes(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_strategy_is_translated(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     # To accept a change: fdn migrate libcluster X.exs > X.toml, then read the diff.
     status = run(["migrate", "libcluster", str(path)])
     out, err = capsys.readouterr()
@@ -33,7 +33,7 @@ def test_every_strategy_has_its_golden_file() -> None:
     assert [name for name in STRATEGIES if f"strategy: {name}" not in text and f"Elixir.{name}" not in text] == []
 
 
-def test_json_and_toml_say_the_same(tmp_path: Path) -> None:
+def test_json_and_toml_give_the_same_result(tmp_path: Path) -> None:
     config = {"query": "shop.test", "node_basename": "shop", "polling_interval": 2000}
     topologies = {"shop": {"strategy": "Cluster.Strategy.DNSPoll", "config": config}}
     (tmp_path / "a.json").write_text(json.dumps({"libcluster": {"topologies": topologies}}))

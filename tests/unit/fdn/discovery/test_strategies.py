@@ -6,7 +6,7 @@ import pytest
 
 from fdn.discovery.strategies import make_strategy
 from fdn.errors import ConfigError
-from fdn.values.sources import parse_source
+from fdn.values.discovery_sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 
 

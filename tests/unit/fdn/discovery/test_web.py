@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from fdn.discovery import web as web_module
+from fdn.discovery import http_client as web_module
+from fdn.discovery.http_client import DiscoveryHttpClient, read_secret
 from fdn.discovery.strategy import LookFailed
-from fdn.discovery.web import Web, read_secret
 from tests.doubles.serving import serving
 
 
@@ -30,16 +30,16 @@ async def echo(request: web.BaseRequest) -> web.StreamResponse:
     return web.Response(text=said, status=404 if request.path == "/none" else 200)
 
 
-def test_answers() -> None:
+def test_requests_return_status_and_body() -> None:
     async def main() -> None:
         async with serving(echo) as address:
-            server = Web(address)
-            assert str(await server.ask("/a", query={"b": "c d"})) == "200 GET /a?b=c+d"
-            assert str(await server.ask("/a", body=b"text")) == "200 POST /a text"
-            assert str(await server.ask("/none")) == "404 GET /none"
-            assert (await server.ask("/moved")).status == 302  # a secret goes nowhere else
+            server = DiscoveryHttpClient(address)
+            assert str(await server.request("/a", query={"b": "c d"})) == "200 GET /a?b=c+d"
+            assert str(await server.request("/a", body=b"text")) == "200 POST /a text"
+            assert str(await server.request("/none")) == "404 GET /none"
+            assert (await server.request("/moved")).status == 302  # a secret goes nowhere else
             await server.close()
-            assert (await server.ask("/a")).status == 200
+            assert (await server.request("/a")).status == 200
             await server.close()
 
     asyncio.run(main())
@@ -48,7 +48,7 @@ def test_answers() -> None:
 def test_lines_come_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with serving(echo) as address:
-            server = Web(address)
+            server = DiscoveryHttpClient(address)
             async with server.stream("/lines", silence_s=5.0) as (answer, lines):
                 assert answer.status == 200
                 assert [line async for line in lines] == [b"one", b"two", b"three"]
@@ -68,9 +68,9 @@ def test_too_much_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(web_module, "_BYTES_MAX", 5)
         async with serving(echo) as address:
-            server = Web(address)
+            server = DiscoveryHttpClient(address)
             with pytest.raises(LookFailed, match="more than 5 bytes"):
-                await server.ask("/a")
+                await server.request("/a")
             await server.close()
 
     asyncio.run(main())
@@ -79,7 +79,7 @@ def test_too_much_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_certificates_that_are_none(tmp_path: Path) -> None:
     async def main() -> None:
         with pytest.raises(LookFailed, match="cannot be used"):
-            await Web("https://127.0.0.1:1", str(tmp_path / "none")).ask("/")
+            await DiscoveryHttpClient("https://127.0.0.1:1", str(tmp_path / "none")).request("/")
 
     asyncio.run(main())
 
@@ -113,9 +113,9 @@ def test_a_cluster_ca_without_key_identifiers_is_trusted_under_the_defaults_of_p
 
     async def ask(host, ca):
         async with serving(echo, tls=tls) as address:
-            server = Web(address.replace("127.0.0.1", host), str(tmp_path / ca))
+            server = DiscoveryHttpClient(address.replace("127.0.0.1", host), str(tmp_path / ca))
             try:
-                return (await server.ask("/")).status
+                return (await server.request("/")).status
             finally:
                 await server.close()
 

@@ -95,7 +95,7 @@ async def test_a_clients_timeout_does_not_limit_the_subscribers_of_a_stored_even
 
 
 @virtual
-async def test_the_answer_of_a_call_lifts_its_expiry():
+async def test_the_reply_to_a_call_lifts_its_expiry():
     async with Cluster(1) as cluster, asyncio.TaskGroup() as tasks:
         node = cluster[0]
         done = await receive(node, 2)

@@ -1,7 +1,7 @@
 import asyncio
 
 from fdn.events.client_receipts import ClientReceipts
-from fdn.messages.receipt import Receipt
+from fdn.messages.delivery_receipt import Receipt
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Envelope
 from tests.unit.fdn.harness import body, virtual

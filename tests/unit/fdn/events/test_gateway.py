@@ -55,7 +55,7 @@ class Client:
 
 
 @virtual
-async def test_what_a_client_publishes_is_for_the_whole_cluster():
+async def test_a_clients_event_reaches_the_whole_cluster():
     async with World() as world:
         first, second = await world.cluster(2)
         subscription = await second.subscribe("a.*")
@@ -69,7 +69,7 @@ async def test_what_a_client_publishes_is_for_the_whole_cluster():
 
 
 @virtual
-async def test_what_it_publishes_is_sent_though_it_has_gone():
+async def test_a_clients_event_is_sent_though_the_client_has_gone():
     async with World() as world:
         first, second = await world.cluster(2)
         subscription = await second.subscribe("a")
@@ -105,7 +105,7 @@ async def test_a_client_subscribes_to_the_whole_cluster():
         assert (event.kind, event.to, event.id, event.meta) == (Kind.EVENT, "a.b", 1, {MetaKey.ORIGIN: second.id})
         assert client.events() == ["one"]
         client.unsubscribe()
-        await until(lambda: not second._events._wanted.route("a.b").nodes)
+        await until(lambda: not second._events._interests.route("a.b").nodes)
         assert (await first.stats()).events.subscriptions == 0
 
 
@@ -125,7 +125,7 @@ async def test_a_clients_queue_group():
 
 
 @virtual
-async def test_what_a_client_wants_ends_with_its_connection():
+async def test_a_clients_subscriptions_end_with_its_connection():
     async with World() as world:
         (node,) = await world.cluster(1)
         other = await Client(world, "c2").connect(node)
@@ -140,7 +140,7 @@ async def test_what_a_client_wants_ends_with_its_connection():
 
 
 @virtual
-async def test_what_a_client_takes_back_at_once_is_not_wanted():
+async def test_a_subscription_that_a_client_cancels_at_once_leaves_no_interest():
     async with World() as world:
         (node,) = await world.cluster(1)
         client = await Client(world).connect(node)
@@ -153,7 +153,7 @@ async def test_what_a_client_takes_back_at_once_is_not_wanted():
 
 
 @virtual
-async def test_what_cannot_be():
+async def test_an_invalid_client_subscription_is_refused():
     async with World() as world:
         (node,) = await world.cluster(1, events=EventSettings(subscriptions_max=1))
         client = await Client(world).connect(node)
@@ -201,7 +201,7 @@ async def test_nor_over_several_connections():
 
 
 @virtual
-async def test_a_client_that_does_not_read_misses_the_oldest_and_is_told():
+async def test_a_client_that_does_not_read_misses_the_oldest_events_and_is_notified():
     async with World() as world:
         (node,) = await world.cluster(1, events=EventSettings(queue_max=100))
         client = await Client(world).connect(node)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.events.handlers import HandledSubscription, OrderedBy
+from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
 from fdn.events.queue import Delivery, OverflowPolicy
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.runtime.data.data_plane import NoTicket, Ticket
@@ -120,7 +120,7 @@ async def test_concurrency():
 
 
 @virtual
-async def test_the_context_tells_the_subject_and_the_scope_is_the_publishers():
+async def test_the_context_has_the_subject_and_the_scope_is_the_publishers():
     seen: list[Any] = []
 
     async def on_order(order: Order, context: fdn.Context) -> None:
@@ -162,7 +162,7 @@ async def test_arguments_as_a_services_handler_takes_them():
 
 
 @virtual
-async def test_failures_are_counted_and_told_and_end_nothing(caplog: pytest.LogCaptureFixture):
+async def test_failures_are_counted_and_reported_and_end_nothing(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.ERROR)
 
     async def later(order: Order) -> None:
@@ -242,7 +242,7 @@ async def test_a_full_queue_drops_and_the_rest_is_handled(policy: OverflowPolicy
 
 
 @virtual
-async def test_context_variables_of_one_event_are_not_those_of_the_next():
+async def test_context_variables_do_not_leak_from_one_event_to_the_next():
     variable: contextvars.ContextVar[int] = contextvars.ContextVar("variable", default=0)
     seen: list[int] = []
 
@@ -322,7 +322,7 @@ async def test_stopping_cancels_what_runs():
 
 
 @virtual
-async def test_it_is_no_iterator():
+async def test_a_subscription_with_a_handler_is_not_iterable():
     ours = handled(lambda number: None)
     with pytest.raises(TypeError, match="go to its handler"):
         aiter(ours)
@@ -330,7 +330,7 @@ async def test_it_is_no_iterator():
 
 
 @virtual
-async def test_what_cannot_be():
+async def test_an_invalid_handler_or_concurrency_is_refused():
     with pytest.raises(fdn.ConfigError, match="concurrency=0"):
         handled(lambda number: None, concurrency=0)
     with pytest.raises(fdn.ConfigError, match=r"handler of orders\.> cannot be served"):
@@ -415,7 +415,7 @@ async def test_an_event_without_a_key_is_counted_and_holds_up_nobody(caplog: pyt
 
 
 @virtual
-async def test_what_is_held_back_for_a_key_is_bounded_and_all_of_it_is_handled():
+async def test_events_held_back_for_a_key_are_bounded_and_all_handled():
     seen: list[int] = []
 
     async def on_paid(paid: Paid) -> None:
@@ -458,7 +458,7 @@ async def test_closing_drops_what_is_held_back_for_a_key():
     ("policy", "missed"), [(OverflowPolicy.DROP_OLDEST, {8: 7}), (OverflowPolicy.DROP_NEWEST, {10: 7})]
 )
 @virtual
-async def test_the_context_tells_what_was_dropped_before(policy: OverflowPolicy, missed: dict[int, int]):
+async def test_the_context_reports_earlier_drops(policy: OverflowPolicy, missed: dict[int, int]):
     found: dict[int, int] = {}
     seen: list[int] = []
 

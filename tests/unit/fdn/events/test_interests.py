@@ -34,7 +34,7 @@ def groups(table: Interests, subject: str) -> dict[str, tuple[str, ...]]:
     return {group.name: group.nodes for group in table.route(subject).groups}
 
 
-def test_those_who_want_it_and_nobody_else():
+def test_only_interested_members_are_selected():
     table = interests({"n2": ["orders.>"], "n3": ["orders.*", "orders.eu"], "n4": ["other"], "n5": []})
     assert set(table.route("orders.eu").nodes) == {"n2", "n3"}
     assert table.route("orders.eu.created").nodes == ("n2",)
@@ -74,13 +74,13 @@ def test_a_member_that_is_not_well_is_not_picked_while_another_is(change: dict[s
     assert groups(interests({"n2": ["a q"], "n3": ["a q"]}, n2=change), "a") == {"q": ("n3",)}
 
 
-def test_those_that_may_yet_take_it_when_nobody_is_well():
+def test_members_that_may_recover_are_selected_when_none_is_healthy():
     assert groups(interests({"n2": ["a q"]}, n2={"state": NodeState.STALLED}), "a") == {"q": ("n2",)}
     assert groups(interests({"n2": ["a q"]}, n2={"status": "suspect"}), "a") == {"q": ("n2",)}
 
 
 @pytest.mark.parametrize("change", [{"status": "dead"}, {"status": "left"}, {"state": NodeState.DRAINING}], ids=str)
-def test_the_dead_and_those_who_leave_get_nothing(change: dict[str, Any]):
+def test_dead_and_leaving_members_get_nothing(change: dict[str, Any]):
     table = interests({"n2": ["a", "a q"]}, n2=change)
     assert (table.route("a").nodes, table.route("a").groups) == ((), ())
 
@@ -89,7 +89,7 @@ def test_a_stalled_plain_subscriber_still_gets_it():
     assert interests({"n2": ["a"]}, n2={"state": NodeState.STALLED}).route("a").nodes == ("n2",)
 
 
-def test_our_own_wants_count_at_once_and_as_we_say():
+def test_local_interests_count_at_once_and_as_declared():
     own: list[Interest] = []
     table = interests({ME: ["old"], "n2": ["a q"]}, own)
     assert table.route("old").nodes == ()
@@ -123,7 +123,7 @@ def test_subjects_without_end_are_not_kept_without_end():
     assert len(table.routes) <= 4096
 
 
-def test_what_is_no_pattern_is_passed_over():
+def test_an_invalid_pattern_is_skipped():
     table = interests({"n2": ["a.>.b", "a.b"]})
     assert table.route("a.b").nodes == ("n2",)
     assert table.route("a.c.b").nodes == ()
@@ -146,7 +146,7 @@ class Last:
     def of_key(self, key: Key) -> None: ...
 
 
-def test_somebody_else_may_say_whose_turn_it_is():
+def test_a_custom_chooser_may_select_the_receiver():
     table = interests({"n2": ["a q"], "n3": ["a q"]})
     table.balance = lambda group, nodes: Last(nodes) if group == "q" else None
     group = table.route("a").groups[0]

@@ -18,7 +18,7 @@ def test_one_of_a_key_at_a_time():
     assert order.begin("a")
 
 
-def test_what_is_held_back_is_bounded_and_can_be_dropped():
+def test_held_back_events_are_bounded_and_can_be_dropped():
     order: KeyOrder[int] = KeyOrder(2)
     order.begin("a")
     order.hold("a", 1)
@@ -36,7 +36,7 @@ def test_a_key_must_be_hashable():
 
 
 @given(st.lists(st.sampled_from("abc")), st.randoms(use_true_random=False))
-def test_each_key_in_order_whoever_ends_first(keys, random):
+def test_each_key_stays_in_order_whichever_handler_ends_first(keys, random):
     order: KeyOrder[int] = KeyOrder(1000)
     running: list[tuple[str, int]] = []
     begun: dict[str, list[int]] = {key: [] for key in "abc"}

@@ -40,7 +40,7 @@ def fill(of: Subscription[Any]) -> None:
 
 
 @virtual
-async def test_who_gets_what():
+async def test_a_subject_selects_its_plain_and_queue_subscriptions():
     ours = LocalSubscriptions()
     plain, wide, worker, other = [subscription(*args) for args in (("a.b",), ("a.>",), ("a.*", "q"), ("a.b", "r"))]
     for each in (plain, wide, worker, other):
@@ -53,7 +53,7 @@ async def test_who_gets_what():
 
 
 @virtual
-async def test_what_the_cluster_is_told_changes_with_the_first_and_the_last():
+async def test_announced_interests_change_with_the_first_and_the_last_subscription():
     ours = LocalSubscriptions()
     first, second, other = subscription("a"), subscription("a"), subscription("a", "q")
     assert [ours.add(each) for each in (first, second, other)] == [True, False, True]
@@ -104,12 +104,12 @@ async def test_a_member_whose_queue_is_full_is_passed_over(policy: OverflowPolic
     assert {turns.next() for _ in range(10)} == {other}
     for _ in range(100):
         fill(other)
-    assert not turns.has_room
+    assert not turns.has_space
     assert {turns.next() for _ in range(10)} == {slow, other}
 
 
 @virtual
-async def test_what_was_counted_is_kept_when_it_is_closed():
+async def test_counters_are_kept_when_a_subscription_closes():
     ours = LocalSubscriptions()
     dropping, other = subscription("a", policy=OverflowPolicy.DROP_OLDEST), subscription("a")
     for each in (dropping, other):

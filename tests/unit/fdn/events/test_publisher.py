@@ -118,7 +118,7 @@ async def test_wait_holds_the_publisher_and_loses_nothing():
 
 
 @virtual
-async def test_a_publisher_that_waits_too_long_is_told_and_the_others_have_got_it():
+async def test_a_publisher_that_waits_too_long_is_notified_and_other_receivers_get_the_event():
     async with World() as world:
         first, second, third = await world.cluster(3, data={"credit_messages": 16}, calls={"timeout_s": 1.0})
         await second.subscribe("a", queue_max=1)
@@ -131,7 +131,7 @@ async def test_a_publisher_that_waits_too_long_is_told_and_the_others_have_got_i
 
 
 @virtual
-async def test_one_that_waits_is_nobody_elses_delay():
+async def test_a_waiting_publish_delays_no_other():
     async with World() as world:
         first, second, third, fourth = await world.cluster(
             4, data={"credit_messages": 16}, calls={"timeout_s": 10.0}, links={"idle_close_s": 1.0}
@@ -164,7 +164,7 @@ async def test_a_full_subscription_on_the_publishers_own_node():
 
 
 @virtual
-async def test_what_cannot_be_published():
+async def test_an_invalid_publish_is_refused():
     async with World() as world:
         first, second = await world.cluster(2, data={"body_bytes_max": 1024})
         await second.subscribe("a")

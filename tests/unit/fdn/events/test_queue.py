@@ -36,7 +36,7 @@ def taken(queue: EventQueue) -> list[object]:
 
 
 @pytest.mark.parametrize("policy", OverflowPolicy)
-def test_in_order_and_bounded_by_nothing_while_there_is_room(policy: OverflowPolicy):
+def test_events_stay_in_order_and_none_is_dropped_while_there_is_capacity(policy: OverflowPolicy):
     ours = queue(policy)
     for number in range(3):
         ours.put(event(number), NO_TICKET)
@@ -46,7 +46,7 @@ def test_in_order_and_bounded_by_nothing_while_there_is_room(policy: OverflowPol
     assert ours.take() is None
 
 
-def test_drop_oldest_tells_the_gap_before_what_is_left():
+def test_drop_oldest_reports_the_gap_before_the_remaining_events():
     ours = queue(OverflowPolicy.DROP_OLDEST)
     for number in range(5):
         ours.put(event(number), NO_TICKET)
@@ -54,7 +54,7 @@ def test_drop_oldest_tells_the_gap_before_what_is_left():
     assert taken(ours) == [Gap(2), 2, 3, 4]
 
 
-def test_drop_newest_tells_the_gap_behind_what_was_there():
+def test_drop_newest_reports_the_gap_after_the_queued_events():
     ours = queue(OverflowPolicy.DROP_NEWEST)
     for number in range(5):
         ours.put(event(number), NO_TICKET)
@@ -116,7 +116,7 @@ def test_release_gives_the_credit_back_and_keeps_what_came():
 def test_clear_gives_the_credit_back_and_drops_what_came():
     ours, ticket = queue(OverflowPolicy.WAIT), Ticket()
     room: list[int] = []
-    ours.on_room = lambda: room.append(ours.count)
+    ours.on_space = lambda: room.append(ours.count)
     for number in range(5):
         ours.put(event(number), ticket)
     ours.clear()
@@ -124,11 +124,11 @@ def test_clear_gives_the_credit_back_and_drops_what_came():
     assert ours.take() is None
 
 
-def test_tells_when_there_is_more_and_when_there_is_room():
+def test_the_queue_signals_new_events_and_free_capacity():
     ours = queue(OverflowPolicy.WAIT, events_max=2)
     told: list[str] = []
     ours.on_more = lambda: told.append("more")
-    ours.on_room = lambda: told.append("room")
+    ours.on_space = lambda: told.append("room")
     ours.put(event(0), NO_TICKET)
     ours.put(event(1), NO_TICKET)
     ours.take()
@@ -147,7 +147,7 @@ def test_a_small_body_does_not_keep_its_batch_alive():
     assert bodies == [small, large]
 
 
-def test_drop_oldest_tells_one_gap_for_all_that_nobody_has_heard_of():
+def test_drop_oldest_merges_unreported_gaps_into_one():
     ours = queue(OverflowPolicy.DROP_OLDEST)
     for number in range(5):
         ours.put(event(number), NO_TICKET)
@@ -159,7 +159,7 @@ def test_drop_oldest_tells_one_gap_for_all_that_nobody_has_heard_of():
     assert (ours.dropped, ours.count, ours.size) == (4, 0, 0)
 
 
-def test_what_came_without_credit_is_not_kept_beyond_the_queue():
+def test_events_sent_without_credit_are_not_kept_beyond_the_queue():
     ours = queue(OverflowPolicy.WAIT)
     ticket = Ticket()
     for number in range(10):

@@ -65,7 +65,7 @@ async def test_subscribed_when_subscribe_returns():
                 assert subscription.unaware == ()
                 assert await nodes[(number + 1) % 4].publish(f"s.{number}", number) == 1
                 assert await payloads(subscription, 1) == [number]
-            await until(lambda: all(node._events._wanted.route(f"s.{number}").nodes == () for node in nodes))  # noqa: B023
+            await until(lambda: all(node._events._interests.route(f"s.{number}").nodes == () for node in nodes))  # noqa: B023
 
 
 @virtual
@@ -109,8 +109,8 @@ async def test_a_thousand_subscriptions():
         assert [(await payloads(each, 1))[0] for each in subscriptions] == list(range(1000))
         for each in subscriptions:
             await each.close()
-        await until(lambda: first._events._wanted.route("s.7").nodes == ())
-        assert second._events._here._patterns._root.empty
+        await until(lambda: first._events._interests.route("s.7").nodes == ())
+        assert second._events._local._patterns._root.empty
 
 
 @virtual
@@ -196,14 +196,14 @@ async def test_interest_ends_with_its_subscription_and_with_its_node():
         await third.subscribe("a")
         assert await first.publish("a") == 2
         await subscription.close()
-        await until(lambda: len(first._events._wanted.route("a").nodes) == 1)
+        await until(lambda: len(first._events._interests.route("a").nodes) == 1)
         await third.stop()
         assert await first.publish("a") == 0
         world.nodes.remove(third)
 
 
 @virtual
-async def test_a_member_that_does_not_answer_is_named():
+async def test_a_member_that_does_not_reply_is_named():
     async with World() as world:
         first, second, third = await world.cluster(3)
         world.cut(first, second)
@@ -211,16 +211,16 @@ async def test_a_member_that_does_not_answer_is_named():
         assert subscription.unaware == ("n2",)
         assert await third.publish("a", 1) == 1
         world.heal(first, second)
-        await until(lambda: second._events._wanted.route("a").nodes == (first.id,), "n2 learns of it")
+        await until(lambda: second._events._interests.route("a").nodes == (first.id,), "n2 learns of it")
 
 
 @virtual
-async def test_who_does_not_wait_is_told_that_nobody_knows_yet():
+async def test_a_subscriber_that_does_not_wait_sees_all_members_as_unaware():
     async with World() as world:
         first, second, _third = await world.cluster(3)
         subscription = await first.subscribe("a", timeout=0)
         assert subscription.unaware == ("n2", "n3")
-        await until(lambda: second._events._wanted.route("a").nodes == (first.id,), "n2 learns of it")
+        await until(lambda: second._events._interests.route("a").nodes == (first.id,), "n2 learns of it")
         for timeout in (-1, float("nan"), "soon"):
             with pytest.raises(fdn.ConfigError, match="timeout="):
                 await first.subscribe("b", timeout=timeout)
@@ -272,7 +272,7 @@ async def test_a_member_drained_out_of_its_group_loses_nothing():
 
 
 @virtual
-async def test_what_has_come_can_be_read_after_the_node_has_stopped():
+async def test_received_events_can_be_read_after_the_node_has_stopped():
     async with World() as world:
         first, second = await world.cluster(2)
         subscription = await second.subscribe("a")
@@ -430,7 +430,7 @@ async def test_interceptors():
 
 
 @virtual
-async def test_what_cannot_be_subscribed_to():
+async def test_an_invalid_subscription_is_refused():
     async with World() as world:
         (node,) = await world.cluster(1, events=EventSettings(subscriptions_max=2))
         for pattern, queue in (("a..b", ""), ("fdn.>", ""), ("a", "a b")):
@@ -490,7 +490,7 @@ async def test_events_that_a_peer_should_not_have_sent():
 
 
 @virtual
-async def test_who_sends_without_credit_does_not_fill_the_memory():
+async def test_a_sender_without_credit_does_not_fill_the_memory():
     async with World() as world:
         (node,) = await world.cluster(1, data={"credit_messages": 64})
         subscription = await node.subscribe("a", queue_max=10)
@@ -553,9 +553,9 @@ async def test_after_much_coming_and_going_nothing_is_left():
         assert len(asyncio.all_tasks()) == tasks
         for node in nodes:
             events = node._events
-            assert (list(events._here), events.interests()) == ([], ())
+            assert (list(events._local), events.interests()) == ([], ())
             assert (events._tasks, events._announcements) == (set(), {})
-            assert events._here._patterns._root.empty
+            assert events._local._patterns._root.empty
             for session in node._data._sessions.open_sessions():
                 grant = session.grant
                 assert (grant.messages_received, grant.bytes_received) == (

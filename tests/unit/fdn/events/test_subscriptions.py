@@ -66,7 +66,7 @@ async def test_typed():
 
 
 @virtual
-async def test_what_does_not_fit_is_counted_and_told_and_passed_over(caplog: pytest.LogCaptureFixture):
+async def test_an_invalid_payload_is_counted_reported_and_skipped(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.ERROR)
     ours = subscription(payload=Order)
     deliver(ours, {"items": "three"})
@@ -146,7 +146,7 @@ async def test_a_reader_with_plenty_to_read_lets_others_have_their_turn():
 
 
 @virtual
-async def test_close_ends_whoever_reads_and_drops_the_rest():
+async def test_close_ends_readers_and_drops_the_rest():
     ours = subscription()
     reader = asyncio.create_task(payloads(ours, 1))
     await asyncio.sleep(1)
@@ -197,7 +197,7 @@ async def test_full_only_where_a_publisher_must_wait():
 
 
 @virtual
-async def test_what_cannot_be():
+async def test_invalid_subscription_options_are_refused():
     assert policy_of("wait") is OverflowPolicy.WAIT
     with pytest.raises(fdn.ConfigError, match="policy='drop'; expected wait, drop_oldest, drop_newest"):
         policy_of("drop")

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.events.trees import EVENT_TREES
+from fdn.events.broadcast_trees import EVENT_TREES
 from fdn.settings import EventSettings, OverlaySettings
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -91,7 +91,7 @@ async def test_a_node_that_dies_costs_the_others_nothing():
 
 
 @virtual
-async def test_what_is_none_is_counted():
+async def test_a_malformed_tree_message_is_counted():
     async with World() as world:
         node = await world.start("n1", **FEW)
         mallory = Mallory(world)

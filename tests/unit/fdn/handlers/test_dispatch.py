@@ -183,7 +183,7 @@ async def test_garbage_for_handlers_of_every_kind_stops_no_worker():
 
 
 @virtual
-async def test_targets_that_are_none_are_answered_and_counted():
+async def test_invalid_targets_get_a_reply_and_are_counted():
     async with World() as world:
         first = await world.start("n1", app(ok=lambda: 1))
         mallory, line = await member(world, first)
@@ -197,7 +197,7 @@ async def test_targets_that_are_none_are_answered_and_counted():
 
 
 @virtual
-async def test_a_dispatcher_answers_pings_without_any_service():
+async def test_a_dispatcher_replies_to_pings_without_any_service():
     async with World() as world:
         first = await world.start("n1")
         mallory, line = await member(world, first)
@@ -332,7 +332,7 @@ async def test_casts_that_come_together_are_handled_in_order_each_in_a_context_o
 
 
 @virtual
-async def test_one_that_does_not_fit_costs_no_other(caplog: pytest.LogCaptureFixture):
+async def test_an_invalid_message_does_not_affect_other_messages(caplog: pytest.LogCaptureFixture):
     log: list[int] = []
 
     def plain(number: int) -> None:
@@ -354,7 +354,7 @@ async def test_one_that_does_not_fit_costs_no_other(caplog: pytest.LogCaptureFix
 
 
 @virtual
-async def test_what_finds_no_room_in_the_mailbox_is_dropped_and_the_rest_is_not():
+async def test_only_messages_that_overflow_the_mailbox_are_dropped():
     log: list[int] = []
     go = asyncio.Event()
 

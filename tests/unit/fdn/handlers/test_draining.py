@@ -11,7 +11,7 @@ async def never() -> None:
 
 
 @virtual
-async def test_stages_come_in_order_and_each_is_told():
+async def test_stages_come_in_order_and_each_is_reported():
     loop = asyncio.get_running_loop()
     order: list[str] = []
     left = {"a": 3, "b": 2}
@@ -34,7 +34,7 @@ async def test_stages_come_in_order_and_each_is_told():
 
 
 @virtual
-async def test_what_is_not_finished_in_time_is_named_and_the_rest_still_gets_a_look():
+async def test_unfinished_stages_are_named_and_later_stages_are_still_checked():
     loop = asyncio.get_running_loop()
     done = asyncio.sleep(0)
 
@@ -48,7 +48,7 @@ async def test_what_is_not_finished_in_time_is_named_and_the_rest_still_gets_a_l
 
 
 @virtual
-async def test_a_stage_that_fails_is_told_and_does_not_stop_the_others():
+async def test_a_failed_stage_is_reported_and_does_not_stop_the_others():
     async def fail() -> None:
         raise RuntimeError("no")
 

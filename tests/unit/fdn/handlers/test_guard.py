@@ -3,7 +3,7 @@ from typing import Any
 import pytest
 
 from fdn.errors import Denied, from_wire
-from fdn.handlers.guard import AccessGuard
+from fdn.handlers.access_guard import AccessGuard
 from fdn.messages.payloads import decode
 from fdn.runtime.data.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -14,7 +14,7 @@ class Peer:
         self.peer = peer
         self.is_client = is_client
         self.answers: list[Envelope] = []
-        self.answer = self.answers.append
+        self.reply = self.answers.append
         self.outlet: Any = None
 
     def withdraw(self, call_id: int) -> None: ...
@@ -34,7 +34,7 @@ class Rig:
         return None if asked[2] == "open" else Denied("no", rule="r")
 
     def give(self, peer: Peer, act: str, envelope: Envelope) -> None:
-        handler = self.guard.before(act, lambda origin, envelope, ticket: self.handled.append(envelope))
+        handler = self.guard.wrap(act, lambda origin, envelope, ticket: self.handled.append(envelope))
         handler(peer, envelope, NoTicket())
 
 
@@ -43,12 +43,12 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_what_is_allowed_is_judged_once_until_rules_change(rig: Rig):
+def test_an_allowed_action_is_checked_once_until_rules_change(rig: Rig):
     for number in range(3):
         rig.give(rig.shop, "call", Envelope(Kind.CALL, "open@n2", number + 1))
     assert len(rig.handled) == 3
     assert rig.asked == [("shop-1", "call", "open")]
-    rig.guard.forget()
+    rig.guard.clear_cache()
     rig.give(rig.shop, "call", Envelope(Kind.CALL, "open", 9))
     assert len(rig.asked) == 2
 
@@ -64,7 +64,7 @@ def test_what_is_allowed_is_judged_once_until_rules_change(rig: Rig):
         (Kind.SUBSCRIBE, True, 7, 7),
     ],
 )
-def test_what_is_denied_is_answered_and_goes_no_further(
+def test_a_denied_request_gets_a_reply_and_goes_no_further(
     rig: Rig, kind: Kind, is_client: bool, number: int, answered: int
 ):
     peer = rig.shop if is_client else rig.node
@@ -76,12 +76,12 @@ def test_what_is_denied_is_answered_and_goes_no_further(
     assert error.facts == {"rule": "r"}
 
 
-def test_what_members_want_acknowledged_is_judged_where_it_is_acknowledged(rig: Rig):
+def test_acknowledged_messages_of_members_are_checked_where_they_are_acknowledged(rig: Rig):
     cast = Envelope(Kind.CAST, "secret", 7)
     rig.give(rig.node, "call", cast)
     assert rig.handled == [cast]
-    assert rig.guard.objects_to_numbered(rig.node, cast)
-    assert not rig.guard.objects_to_numbered(rig.node, Envelope(Kind.EVENT, "open", 7))
+    assert rig.guard.check_acked_message(rig.node, cast)
+    assert not rig.guard.check_acked_message(rig.node, Envelope(Kind.EVENT, "open", 7))
     assert [act for _, act, _ in rig.asked] == ["call", "publish"]
 
 
@@ -93,7 +93,7 @@ def test_everybody_may_ping(rig: Rig):
     assert len(rig.handled) == 1, "but not answer pings, or do what else has that name"
 
 
-def test_what_is_remembered_is_bounded(rig: Rig):
+def test_the_permission_cache_is_bounded(rig: Rig):
     for number in range(5000):
         rig.give(rig.shop, "call", Envelope(Kind.CALL, f"open@{number}", 1))
     assert len(rig.guard._allowed["call"]["shop-1"]) == 1024

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.handlers import handler_tasks
-from fdn.handlers.handler_tasks import Workers, loop_pass
+from fdn.handlers import worker_tasks
+from fdn.handlers.worker_tasks import WorkerTasks, yield_to_loop
 from fdn.scopes.context import current_scope
 from tests.unit.fdn.harness import World, until, virtual
 
@@ -39,7 +39,7 @@ class Bench:
 
     def __init__(self, concurrency: int = 2, queue_max: int = 10) -> None:
         loop = asyncio.get_running_loop()
-        self.workers = Workers(self._begin, self._end, concurrency, queue_max, loop, "test")
+        self.workers = WorkerTasks(self._begin, self._end, concurrency, queue_max, loop, "test")
         self.void: list[Run] = []
 
     async def __aenter__(self) -> "Bench":
@@ -450,7 +450,7 @@ async def test_task_groups_work_inside():
 
 
 @virtual
-async def test_what_others_await_works_inside():
+async def test_common_awaitables_work_inside_a_handler():
     async def job() -> list[Any]:
         lock, event, queue = asyncio.Lock(), asyncio.Event(), asyncio.Queue[int]()
         asyncio.get_running_loop().call_later(1, event.set)
@@ -535,7 +535,7 @@ async def test_close_ends_what_runs_and_hands_back_nothing():
     async with Bench(concurrency=1) as bench:
         running, waiting = bench.put(sleep), bench.put(sleep)
         await asyncio.sleep(1)
-        assert bench.workers.refuse() == [waiting]
+        assert bench.workers.stop_accepting() == [waiting]
         assert not bench.workers.put(Run(sleep))
         await bench.workers.close()
         assert isinstance(running.error, asyncio.CancelledError)
@@ -568,7 +568,7 @@ async def test_a_worker_that_was_cancelled_by_others_is_replaced():
         second = bench.put(at_once)
         workers = asyncio.all_tasks() - {asyncio.current_task()}
         assert len(workers) == 1
-        workers.pop().cancel()  # not through `Workers.cancel`
+        workers.pop().cancel()  # not through `WorkerTasks.cancel`
         await bench.done(first, second)
         assert isinstance(first.error, asyncio.CancelledError)
         assert second.result == "done"
@@ -596,7 +596,7 @@ async def test_an_exit_fails_only_its_job(error: type[BaseException]):
 async def test_a_loop_pass_lets_others_run():
     ran: list[int] = []
     asyncio.get_running_loop().call_soon(ran.append, 1)
-    await loop_pass()
+    await yield_to_loop()
     assert ran == [1]
 
 
@@ -630,7 +630,7 @@ class Casts:
         left = iter(messages)
         self.jobs: list[Run] = []
         self.spent = 0
-        self.run = handler_tasks.Run(left, map(handler, left), self._job, self._spend)
+        self.run = worker_tasks.CastRun(left, map(handler, left), self._job, self._spend)
 
     def _job(self) -> Run:
         self.jobs.append(Run(at_once))
@@ -695,12 +695,12 @@ async def test_messages_of_a_run_do_not_see_what_others_have_set():
 
 
 @virtual
-async def test_what_is_left_of_a_run_ends_with_the_service():
+async def test_the_leftovers_of_a_run_end_with_the_service():
     seen: list[int] = []
 
     async def ends_it(number: int) -> None:
         seen.append(number)
-        bench.workers.refuse()
+        bench.workers.stop_accepting()
 
     bench = Bench()
     casts = Casts(ends_it, [1, 2, 3])

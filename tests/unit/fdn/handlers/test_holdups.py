@@ -80,7 +80,7 @@ async def test_a_handler_is_named_with_its_line_only_while_it_holds_up_messages(
         for _ in range(seconds // 5):
             now += 5
             await node._holdups.close()
-            node._holdups._look()
+            node._holdups._poll()
             for _ in range(2 * kind.endswith("Client")):  # the second ping follows the client's answer
                 await call(kind, api.ping, "data" if verb == "serve" else "events")
         return list(node._holdups.problems())
@@ -150,7 +150,7 @@ async def test_a_silent_client_is_named_while_messages_wait_for_it():
     async with Cluster(1) as cluster:
         client = cluster.client()
         await client.subscribe("work", lambda _: None)
-        client._core._on_question = lambda *_: None  # as a blocked event loop, whose heartbeats go on
+        client._core._on_backlog_request = lambda *_: None  # as a blocked event loop, whose heartbeats go on
         for expected in (0, 1):
             await cluster[0].publish("work")
             await cluster.advance(45)

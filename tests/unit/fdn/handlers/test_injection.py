@@ -4,8 +4,8 @@ from typing import Any
 import pytest
 
 from fdn.errors import ConfigError
-from fdn.handlers.injection import given
-from fdn.messages.payloads import encode, signature_of, wire
+from fdn.handlers.injection import inject
+from fdn.messages.payloads import encode, received_form, signature_of
 from fdn.scopes.context import Context
 
 
@@ -33,26 +33,26 @@ class Unreadable:
     def __init__(self, giver: "Missing") -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
 
-def test_a_class_that_asks_is_made():
-    assert given(Wants, GIVENS).giver is GIVENS[Giver]
+def test_a_class_that_declares_dependencies_is_instantiated():
+    assert inject(Wants, GIVENS).giver is GIVENS[Giver]
 
 
 @pytest.mark.parametrize("target", [WantsNothing, WantsNothing(), Wants(Giver()), len, functools.partial(int, "3")])
-def test_what_does_not_ask_stays_as_it_is(target: Any):
-    assert given(target, GIVENS) is target
+def test_a_target_without_dependencies_is_unchanged(target: Any):
+    assert inject(target, GIVENS) is target
 
 
 @pytest.mark.parametrize(("target", "said"), [(WantsMore, "path: str"), (Unreadable, "Missing")])
-def test_what_cannot_be_made(target: type, said: str):
+def test_a_class_that_cannot_be_instantiated_is_a_config_error(target: type, said: str):
     with pytest.raises(ConfigError, match=said):
-        given(target, GIVENS)
+        inject(target, GIVENS)
 
 
 def served(function: Any, payload: Any) -> Any:
     """As a service takes it: arguments by position, a context by keyword."""
-    bound = given(function, GIVENS)
+    bound = inject(function, GIVENS)
     signature = signature_of("f", bound)
-    arguments = signature.arguments(wire(encode(payload)))
+    arguments = signature.arguments(received_form(encode(payload)))
     context = {signature.context_name: None} if signature.context_name else {}
     return signature.adapt(bound)(*arguments, **context)
 
@@ -77,8 +77,8 @@ def test_a_function_has_one_parameter_less():
     assert served(with_context, 1) == (1, GIVENS[Giver], None)
 
 
-def test_what_cannot_be_read_is_left_to_who_serves_it():
+def test_a_target_with_an_unreadable_signature_is_unchanged():
     def broken(a: "Missing") -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    assert given(broken, GIVENS) is broken
-    assert given(len, GIVENS) is len
+    assert inject(broken, GIVENS) is broken
+    assert inject(len, GIVENS) is len

@@ -12,7 +12,7 @@ class Incomparable:
         raise TypeError
 
 
-def test_none_sees_what_another_has_set_and_what_fails_is_told():
+def test_runs_do_not_share_context_and_failures_are_reported():
     seen: list[object] = []
     failures: list[tuple[str, str]] = []
 
@@ -30,7 +30,7 @@ def test_none_sees_what_another_has_set_and_what_fails_is_told():
     assert VARIABLE.get() == "clean"
 
 
-def test_it_ends_with_the_service_but_not_with_an_exit():
+def test_an_inline_run_ends_with_the_service_but_not_with_an_exit():
     served = {"t"}
     assert run_inline(lambda number: served.clear(), [1, 2], "t", served, lambda *_: None) == 1
     assert run_inline(print, [1, 2], "t", served, lambda *_: None) == 0

@@ -71,7 +71,7 @@ async def test_calls_with_absurd_deadlines_and_repeated_ids():
 
 
 @virtual
-async def test_a_stream_of_one_who_lets_nobody_answer_is_refused():
+async def test_a_stream_for_a_caller_without_a_reply_address_is_refused():
     streams = Streams()
     async with World() as world:
         first = await world.start("n1", streaming_app(streams))

@@ -5,7 +5,7 @@ import msgspec
 import pytest
 
 from fdn.errors import BadRequest, Denied, RemoteError
-from fdn.handlers.request_items import RequestItems, announces_items, receive_items, take_item
+from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_stream, receive_items
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from tests.unit.fdn.harness import body, virtual
 
@@ -18,7 +18,7 @@ class Asker:
 
     def __init__(self) -> None:
         self.answers: list[Envelope] = []
-        self.answer = self.answers.append
+        self.reply = self.answers.append
         self.outlet: Any = None
 
     def withdraw(self, call_id: int) -> None:
@@ -53,7 +53,7 @@ def reading(received: Any, kind: Any = int) -> RequestItems:
     ],
 )
 def test_whether_a_call_announces_items(meta: Any, announced: bool):
-    assert announces_items(Envelope(Kind.CALL, "any", 1, 0, meta)) is announced
+    assert has_request_stream(Envelope(Kind.CALL, "any", 1, 0, meta)) is announced
 
 
 @virtual
@@ -66,9 +66,9 @@ async def test_items_are_read_as_they_come_until_the_end():
 
     async def send() -> None:
         for number in range(5):
-            assert take_item(received, item(number))
+            assert deliver_item(received, item(number))
             await asyncio.sleep(1)
-        assert take_item(received, end())
+        assert deliver_item(received, end())
 
     sending = asyncio.create_task(send())
     assert [number async for number in reading(received)] == list(range(5))
@@ -85,10 +85,10 @@ async def test_errors_of_the_caller_come_behind_its_items():
     ):
         _, received = incoming()
         received.open()
-        assert take_item(received, item(1))
+        assert deliver_item(received, item(1))
         ending = end()
         ending.body = said if isinstance(said, msgspec.Raw) else body(said)
-        assert take_item(received, ending)
+        assert deliver_item(received, ending)
         items = reading(received)
         assert await anext(items) == 1
         with pytest.raises(error):
@@ -96,13 +96,13 @@ async def test_errors_of_the_caller_come_behind_its_items():
 
 
 @virtual
-async def test_what_comes_too_early_or_does_not_fit():
+async def test_early_and_invalid_items_are_rejected():
     _, received = incoming(2)
-    assert not take_item(received, item(0))
+    assert not deliver_item(received, item(0))
     received.open()
-    assert take_item(received, item("text"))
-    assert take_item(received, item(2))
-    assert not take_item(received, item(3))
+    assert deliver_item(received, item("text"))
+    assert deliver_item(received, item(2))
+    assert not deliver_item(received, item(3))
     items = reading(received)
     with pytest.raises(BadRequest, match="does not fit"):
         await anext(items)
@@ -114,8 +114,8 @@ async def test_a_reader_that_never_waits_gives_the_loop_its_turn():
     _, received = incoming(10_000)
     received._window = received._items_granted, received._bytes_granted = 10_000, 1 << 20
     for number in range(5000):
-        assert take_item(received, item(number))
-    take_item(received, end())
+        assert deliver_item(received, item(number))
+    deliver_item(received, end())
     turns = 0
 
     async def others() -> None:

@@ -75,7 +75,7 @@ async def test_a_result_that_cannot_be_sent_is_a_bad_request():
 
 
 @virtual
-async def test_whatever_a_handler_raises_the_caller_is_answered():
+async def test_the_caller_gets_a_reply_whatever_a_handler_raises():
     class Odd(BaseException):
         pass
 

@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.errors import ConfigError
-from fdn.handlers.injection import given
+from fdn.handlers.injection import inject
 from fdn.handlers.services import Service, idempotent, valid_name
 from fdn.messages.offers import Offer
 from tests.unit.fdn.harness import World, virtual
@@ -55,7 +55,7 @@ def test_a_function_is_called_by_the_services_name_alone():
     assert list(service.methods) == ["who"]
 
 
-def test_what_has_streams_is_told_apart():
+def test_streaming_handlers_are_recognized():
     class Streams:
         async def gives(self, n: int) -> AsyncIterator[int]:
             yield n
@@ -79,7 +79,7 @@ def test_what_has_streams_is_told_apart():
     }
 
 
-def test_what_is_relayed_never_runs_itself():
+def test_a_relayed_service_never_runs_locally():
     async def stands_in(body: Any) -> None:
         raise AssertionError
 
@@ -93,7 +93,7 @@ def test_what_is_relayed_never_runs_itself():
 def test_threads_take_plain_functions_off_the_loop():
     service = make(Math, threads=2)
     assert not service.methods["s.add"].inline
-    assert service.place is not None
+    assert service.executor is not None
     service.close()
 
 
@@ -106,9 +106,9 @@ def test_inherited_methods_are_served():
     assert "s.mul" in make(More).methods
 
 
-def test_what_cannot_be_served():
+def test_an_invalid_service_is_refused():
     class Empty:
-        def _hidden(self) -> None: ...
+        def _masked_outliers(self) -> None: ...
 
     def stream(n: int) -> Any:
         yield n
@@ -117,7 +117,7 @@ def test_what_cannot_be_served():
         return 0
 
     class Stars:
-        def many(self, *values: int) -> None: ...
+        def put_concurrently(self, *values: int) -> None: ...
 
     for target, why in (
         (Empty, "no public method"),
@@ -160,7 +160,7 @@ async def test_every_kind_of_method_can_be_called():
                 await second.call(hidden)
 
 
-def test_callers_are_told_what_may_run_twice():
+def test_callers_learn_which_methods_may_run_twice():
     class Stock:
         @idempotent
         def level(self) -> int:
@@ -174,4 +174,4 @@ def test_callers_are_told_what_may_run_twice():
 
     offer = Service("stock", Stock, concurrency=1, mailbox_max=1).offer
     assert offer.idempotent == ("level",)
-    assert Service("a.now", given(now, {World: None}), concurrency=1, mailbox_max=1).offer.idempotent == ("a.now",)
+    assert Service("a.now", inject(now, {World: None}), concurrency=1, mailbox_max=1).offer.idempotent == ("a.now",)

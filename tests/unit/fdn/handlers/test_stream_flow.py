@@ -10,16 +10,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fdn.errors import BadRequest, Unreachable
-from fdn.handlers.stream_flow import (
+from fdn.handlers.stream_flow_control import (
     REPLY_STREAM,
     REQUEST_STREAM,
     StreamReceiver,
     StreamSender,
     Window,
+    concurrent_read_error,
     read_window,
-    two_readers,
 )
-from fdn.messages.payloads import decode, wire, wire_size
+from fdn.messages.payloads import decode, received_form, wire_size
 from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import body, virtual
 
@@ -39,7 +39,7 @@ class FakeOutlet:
             return True
         return False
 
-    async def wait_room(self) -> None:
+    async def wait_capacity(self) -> None:
         await self.room.wait()
         if self.lost is not None:
             raise self.lost
@@ -81,7 +81,7 @@ def test_windows_are_read_and_what_is_none_is_not(value: Any, window: Window | N
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 65535])
 def test_a_body_weighs_what_it_takes_on_the_wire(size: int):
     for value in (b"x" * size, None, body("x" * size)):
-        assert wire_size(value) == len(wire(value))
+        assert wire_size(value) == len(received_form(value))
 
 
 # -- sending
@@ -153,7 +153,7 @@ async def test_a_sender_that_never_waits_gives_the_loop_its_turn():
 
 
 @virtual
-async def test_what_goes_to_a_request_stream_says_so_and_end_needs_no_window():
+async def test_request_stream_frames_are_marked_and_end_needs_no_window():
     outlet = FakeOutlet()
     one = sender(outlet, (0, 0), REQUEST_STREAM)
     assert not one.try_send(body(1))
@@ -162,7 +162,7 @@ async def test_what_goes_to_a_request_stream_says_so_and_end_needs_no_window():
 
 
 @virtual
-async def test_who_waits_for_a_window_hears_that_the_other_side_is_gone_and_so_does_who_comes_later():
+async def test_current_and_later_window_waiters_learn_that_the_peer_is_gone():
     outlet = FakeOutlet()
     one = sender(outlet, (0, 0))
     waits = asyncio.create_task(one.send(body(1)))
@@ -210,7 +210,7 @@ async def test_a_receiver_takes_what_it_granted_and_one_item_more_in_bytes():
     assert one.put(body("abc"))  # 4
     assert one.put(body("x" * 100))
     assert not one.put(body(1))
-    assert (one.items_came, one.bytes_came) == (2, 4 + 102)
+    assert (one.items_received, one.bytes_received) == (2, 4 + 102)
 
 
 @virtual
@@ -264,7 +264,7 @@ async def test_a_stream_that_must_be_opened_takes_nothing_before():
 
 
 @virtual
-async def test_what_ended_keeps_what_came_and_its_first_failure_and_grants_no_more():
+async def test_an_ended_stream_keeps_its_items_and_first_failure_and_grants_no_more():
     one, grants = receiver((2, 100))
     one.put(body(1))
     one.end(Unreachable("first"))
@@ -277,15 +277,15 @@ async def test_what_ended_keeps_what_came_and_its_first_failure_and_grants_no_mo
 
 
 @virtual
-async def test_what_ends_at_once_drops_what_came():
+async def test_an_aborted_stream_drops_its_items():
     one, _ = receiver((2, 100))
     one.put(body(1))
-    one.end(at_once=True)
+    one.end(discard=True)
     assert one.take() is None
     two, _ = receiver((2, 100))
     two.put(body(1))
     two.end()
-    two.end(at_once=True)  # complete, but nobody wants it any more
+    two.end(discard=True)  # complete, but nobody wants it any more
     assert two.take() is None
 
 
@@ -294,7 +294,7 @@ async def test_a_reader_is_woken_by_an_item_and_by_the_end_and_there_is_one():
     one, _ = receiver((2, 100))
     reads = asyncio.create_task(one.wait())
     await asyncio.sleep(1)
-    with pytest.raises(BadRequest, match=str(two_readers())):
+    with pytest.raises(BadRequest, match=str(concurrent_read_error())):
         await one.wait()
     one.put(body(1))
     await reads
@@ -354,7 +354,7 @@ class Wire:
 
     def arrive(self) -> None:
         if self.items:
-            came = wire(self.items.popleft().body)
+            came = received_form(self.items.popleft().body)
             assert self.receiver.put(came), "a sender that keeps to its window is never refused"
             self.held += len(came)
 
@@ -369,7 +369,7 @@ class Wire:
             self.sender.grant(self.grants.popleft())
 
     def check(self) -> None:
-        held = self.receiver.items_came - len(self.read)
+        held = self.receiver.items_received - len(self.read)
         assert held <= self.window[0]
         assert self.held <= self.window[1] + self.largest
         assert len(self.sent) - len(self.read) <= self.window[0]
@@ -389,7 +389,7 @@ class Wire:
         max_size=120,
     ),
 )
-def test_whatever_happens_in_whatever_order(window: Window, opened: bool, steps: list[str | bytes]):
+def test_the_invariants_hold_for_any_sequence_of_steps(window: Window, opened: bool, steps: list[str | bytes]):
     @virtual
     async def scenario() -> None:
         line = Wire(window, opened)

@@ -6,7 +6,7 @@ import pytest
 
 from fdn.app import App
 from fdn.errors import BadRequest, ConfigError, Error
-from fdn.hosting.loading import load_app, source_folders
+from fdn.hosting.app_loader import load_app, source_folders
 
 CALC = """
 import fdn
@@ -84,7 +84,7 @@ def test_apps_are_found_from_here(name: str, app: str):
         ("nosuchmodule:app", "fdn searches .* and sys.path"),
     ],
 )
-def test_what_is_no_app_is_said(name: str, said: str):
+def test_a_target_that_is_not_an_app_is_reported(name: str, said: str):
     with pytest.raises(BadRequest, match=said):
         load_app(name)
 
@@ -114,7 +114,7 @@ def test_a_file_that_is_no_python_is_shown(caplog: pytest.LogCaptureFixture):
     assert 'unread_of_these_tests.py", line 1' in caplog.text
 
 
-def test_what_an_app_declares_wrongly_is_said_with_its_line():
+def test_an_invalid_declaration_is_reported_with_its_line():
     Path("wrong_of_these_tests.py").write_text('import fdn\napp = fdn.App()\napp.service("a b")(len)\n')
     with pytest.raises(ConfigError, match="'a b' is not a name") as caught:
         load_app("wrong_of_these_tests:app")
@@ -133,6 +133,6 @@ def test_where_the_source_is(tmp_path: Path):
 @pytest.mark.parametrize(
     ("name", "said"), [("sys:app", "no source"), ("calc_of_this_tset:app", "did you mean"), ("calc", "MODULE:APP")]
 )
-def test_what_has_no_source(name: str, said: str):
+def test_a_module_without_source_is_refused(name: str, said: str):
     with pytest.raises(BadRequest, match=said):
         source_folders([name])

@@ -4,13 +4,13 @@ import types
 
 import pytest
 
-from fdn.hosting import own_process
-from fdn.hosting.own_process import SWITCH_INTERVAL_S
+from fdn.hosting import process_tuning
+from fdn.hosting.process_tuning import SWITCH_INTERVAL_S
 
 # Large messages come in on a thread of libzmq: take and release memory on one, as it does, and count page faults.
 FAULTS = """
 import resource, sys, threading
-from fdn.hosting.own_process import settle_process
+from fdn.hosting.process_tuning import settle_process
 if sys.argv[1] == "settled":
     settle_process()
 def work():
@@ -42,7 +42,7 @@ def test_threads_take_turns_sooner_and_memory_is_kept_for_the_next_large_message
 def test_as_many_files_may_be_open_as_the_system_allows() -> None:
     code = """
 import resource
-from fdn.hosting.own_process import settle_process
+from fdn.hosting.process_tuning import settle_process
 _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, min(most, 4096)))
 settle_process()
@@ -52,11 +52,11 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE)[0] == min(most, 4096))
     assert run.stdout == "True\n"
 
 
-def test_what_was_there_before_is_not_collected_again() -> None:
+def test_objects_from_startup_are_excluded_from_garbage_collection() -> None:
     code = """
 import gc
 import fdn.node
-from fdn.hosting.own_process import settle_process
+from fdn.hosting.process_tuning import settle_process
 before = len(gc.get_objects())
 settle_process()
 print(before, len(gc.get_objects()))
@@ -66,7 +66,7 @@ print(before, len(gc.get_objects()))
     assert after < before / 100
 
 
-def test_what_is_kept_is_given_back_by_all_threads() -> None:
+def test_retained_memory_of_all_threads_is_released() -> None:
     code = """
 import threading, types
 from fdn.hosting import own_process
@@ -107,12 +107,12 @@ def test_a_process_that_is_never_calm_gives_back_all_the_same(monkeypatch: pytes
         return False
 
     asked: list[None] = []
-    monkeypatch.setattr(own_process, "time", types.SimpleNamespace(sleep=lambda _: None))
-    monkeypatch.setattr(own_process, "_is_calm", is_calm)
-    monkeypatch.setattr(own_process, "give_back", give_back)
+    monkeypatch.setattr(process_tuning, "time", types.SimpleNamespace(sleep=lambda _: None))
+    monkeypatch.setattr(process_tuning, "_is_idle", is_calm)
+    monkeypatch.setattr(process_tuning, "trim_heaps", give_back)
     with pytest.raises(Done):
-        own_process._give_back_now_and_then()
-    assert len(asked) == own_process._PATIENCE_S
+        process_tuning._trim_heaps_periodically()
+    assert len(asked) == process_tuning._IDLE_WAIT_S_MAX
 
 
 def test_a_file_of_an_imported_module_is_flushed_at_exit(tmp_path) -> None:
@@ -120,7 +120,7 @@ def test_a_file_of_an_imported_module_is_flushed_at_exit(tmp_path) -> None:
     code = """
 import sys
 from noting import note
-from fdn.hosting.own_process import settle_process
+from fdn.hosting.process_tuning import settle_process
 del sys.modules["noting"]
 settle_process()
 note()

@@ -12,7 +12,7 @@ import pytest
 
 from fdn.app import App
 from fdn.errors import Conflict, Error, Unreachable
-from fdn.hosting.running import INTERRUPTED, run_node
+from fdn.hosting.node_main import INTERRUPTED, run_node
 
 
 class FakeNode:
@@ -61,13 +61,13 @@ def run(node: FakeNode, **hooks: Any) -> int:
 def test_the_first_signal_drains(number: int) -> None:
     before = signal.getsignal(number)
     node, said = FakeNode(), list[str]()
-    assert run(node, on_ready=lambda node: send(number), say=said.append) == 0
+    assert run(node, on_ready=lambda node: send(number), notify=said.append) == 0
     assert node.done == ["start", "stop"]
     assert said == [f"{signal.Signals(number).name}: node n1 drains and leaves; once more to end at once"]
     assert signal.getsignal(number) is before
 
 
-def test_a_node_that_was_told_to_leave_ends_the_process() -> None:
+def test_a_leave_request_ends_the_process() -> None:
     node = FakeNode()
     assert run(node, on_ready=lambda _: asyncio.get_running_loop().create_task(node.stop())) == 0
 
@@ -78,7 +78,7 @@ def test_a_signal_during_the_start_gives_it_up() -> None:
         await asyncio.Event().wait()
 
     node, said = FakeNode(start), list[str]()
-    assert run(node, say=said.append) == INTERRUPTED
+    assert run(node, notify=said.append) == INTERRUPTED
     assert node.done == ["start", "cancelled"]
     assert said == ["SIGTERM: the start is given up"]
 
@@ -123,7 +123,7 @@ def test_hangup_and_usr1_go_on(caplog: pytest.LogCaptureFixture) -> None:
         heard.append("hangup")
         asyncio.get_running_loop().call_soon(send, signal.SIGTERM)
 
-    assert run(FakeNode(), on_ready=ready, on_hangup=hangup, say=lambda text: None) == 0
+    assert run(FakeNode(), on_ready=ready, on_hangup=hangup, notify=lambda text: None) == 0
     assert heard == ["hangup"]
     assert "no state to dump: no counters here" in caplog.text
 
@@ -165,7 +165,7 @@ def test_two_sigterms_at_once_drain_an_app() -> None:
 
 
 @pytest.mark.parametrize("nohup", [False, True])
-def test_an_app_ends_with_its_terminal_unless_nohup_is_asked_for(nohup: bool) -> None:
+def test_an_app_ends_with_its_terminal_unless_nohup_is_used(nohup: bool) -> None:
     """It would hold its ports, and nobody would see it."""
     master, terminal = os.openpty()
     ready = "print('ready', flush=True)"
@@ -206,7 +206,7 @@ def test_an_app_runs_neither_on_a_loop_nor_in_a_thread() -> None:
         pool.submit(App().run).result()
 
 
-def test_an_app_that_cannot_start_says_why() -> None:
+def test_an_app_that_cannot_start_reports_why() -> None:
     done = program("pass", "{'bind': 'tcp://0.0.0.0:0'}")
     assert done.returncode == 2
     assert "error: bind" in done.stderr

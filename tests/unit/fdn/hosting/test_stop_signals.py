@@ -17,4 +17,4 @@ from fdn.hosting.stop_signals import StopSignals
 )
 def test_only_a_deliberate_second_signal_aborts(signals, meanings):
     received = StopSignals()
-    assert [received.take(number, now) for number, now in signals] == meanings.split()
+    assert [received.classify(number, now) for number, now in signals] == meanings.split()

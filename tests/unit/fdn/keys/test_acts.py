@@ -2,7 +2,7 @@ from typing import Any
 
 import pytest
 
-from fdn.keys.acts import _UNTYPED, acts_of
+from fdn.keys.request_permissions import _UNTYPED, acts_of
 from fdn.parts import Permission
 
 
@@ -45,7 +45,7 @@ from fdn.parts import Permission
         ("fdn.eventual.root", None, [("admin", "eventual.root")]),
     ],
 )
-def test_what_a_request_does(request_: str, payload: Any, acts: list[tuple[str, str]]):
+def test_each_request_maps_to_its_actions(request_: str, payload: Any, acts: list[tuple[str, str]]):
     assert list(acts_of(request_, payload)) == acts
 
 

@@ -49,7 +49,7 @@ def test_entries_are_appended_over_restarts(tmp_path: Path):
     ],
     ids=["changed", "removed", "beginning gone", "swapped", "inserted", "cut short", "no entry"],
 )
-def test_what_was_tampered_with_is_found(tmp_path: Path, change: object, line: int):
+def test_tampering_is_detected(tmp_path: Path, change: object, line: int):
     path = written(tmp_path / "audit.log", "one", "two", "three")
     assert callable(change)
     path.write_text("".join(change(path.read_text().splitlines(keepends=True))))
@@ -65,7 +65,7 @@ def test_a_stranger_cannot_fill_the_disk(tmp_path: Path):
     assert (tmp_path / "audit.log").stat().st_size < 2000
 
 
-def test_what_is_no_audit_log_is_not_written_to(tmp_path: Path):
+def test_a_file_that_is_not_an_audit_log_is_not_written_to(tmp_path: Path):
     for text in ("hello\n", "hello", written(tmp_path / "good", "one").read_text() + "hello"):
         (tmp_path / "bad").write_text(text)
         with pytest.raises(ConfigError, match="does not end with a whole entry"):
@@ -124,7 +124,7 @@ def test_changes_are_written_however_often_they_come(tmp_path: Path):
     assert len(list(entries(tmp_path / "audit.log"))) == 4
 
 
-def test_what_a_full_disk_did_not_take_is_no_damage(
+def test_a_write_lost_to_a_full_disk_is_not_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     log = AuditLog(str(tmp_path / "audit.log"), "n1", lambda: 0.0)

@@ -19,32 +19,36 @@ def test_text_there_and_back():
     assert Authorized.parse("\n  # nobody\n").entries == ()
 
 
-def test_who_is_who():
+def test_keys_and_their_owners_can_be_looked_up():
     held = Authorized([N1, N1_NEW, SHOP])
     assert held.owner(b"\2" * 32) == N1_NEW
     assert held.owner(b"\4" * 32) is None
-    assert held.of("n1") == (N1, N1_NEW)
-    assert held.of("n2") == ()
-    assert held.nodes(0.0) == (N1.key, N1_NEW.key)
+    assert held.entries_of("n1") == (N1, N1_NEW)
+    assert held.entries_of("n2") == ()
+    assert held.node_keys(0.0) == (N1.key, N1_NEW.key)
 
 
-def test_who_may_what():
+def test_an_action_is_decided_by_a_rule_or_the_defaults():
     held = Authorized([N1, SHOP], 0, [Rule("allow", "shop", "hold", "lock/a"), Rule("deny", "shop", "write", ">")])
-    assert [held.judge(name, "hold", "lock/a") for name in ("shop", "n1", "nobody")] == [
+    assert [held.deciding_rule(name, "hold", "lock/a") for name in ("shop", "n1", "nobody")] == [
         Rule("allow", "shop", "hold", "lock/a"),
         DEFAULTS["node"],
         None,
     ]
-    assert [held.may_some(name, ("hold", "write")) for name in ("shop", "n1", "nobody")] == [True, True, False]
-    assert not held.may_some("shop", ("write",))
+    assert [held.has_any_permission(name, ("hold", "write")) for name in ("shop", "n1", "nobody")] == [
+        True,
+        True,
+        False,
+    ]
+    assert not held.has_any_permission("shop", ("write",))
 
 
 def test_an_end():
     entry = SHOP._replace(until=utc(1000))
     assert entry.until == "1970-01-01T00:16:40Z"
-    assert [entry.ended(now) for now in (0, 999, 1000, 1e10)] == [False, False, True, True]
-    assert not SHOP.ended(1e10)
-    assert Authorized([N1, entry]).limited == (entry,)
+    assert [entry.is_expired(now) for now in (0, 999, 1000, 1e10)] == [False, False, True, True]
+    assert not SHOP.is_expired(1e10)
+    assert Authorized([N1, entry]).expiring == (entry,)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +68,7 @@ def test_a_line_that_is_none_is_named(line: str):
         Authorized.parse(f"{SHOP}\n{line}\n", strict=True)
 
 
-def test_nobody_shares():
+def test_a_duplicate_key_or_a_name_with_two_roles_is_refused():
     with pytest.raises(ValueError, match="a key is there twice"):
         Authorized([N1, N1._replace(name="n2")])
     with pytest.raises(ValueError, match="'n1' is a node and a client"):
@@ -93,12 +97,12 @@ def test_a_text_that_may_have_lost_a_deny_rule_is_refused_whole(line):
 
 def test_a_faulty_pattern_denies_what_it_means_and_allows_nothing():
     held = Authorized.parse(f"{N1}\n{SHOP}\ndeny n1 call billing*\nallow shop call billing*\n")
-    assert [held.judge(name, "call", "billing.charge").effect for name in ("n1", "shop")] == ["deny", "deny"]
-    assert (len(held.refused), held.judge("n1", "call", "math.add")) == (2, DEFAULTS["node"])
+    assert [held.deciding_rule(name, "call", "billing.charge").effect for name in ("n1", "shop")] == ["deny", "deny"]
+    assert (len(held.refused), held.deciding_rule("n1", "call", "math.add")) == (2, DEFAULTS["node"])
 
 
 def test_an_edit_keeps_comments_in_place():
     former = f"# revision 1\n# rack 1\n{N1}  # top\n\n{SHOP} # Ann\nnode n9 typo\n???\n"
-    assert Authorized([N1, N1_NEW], 2).written_over(former) == (
+    assert Authorized([N1, N1_NEW], 2).merged_into(former) == (
         f"# revision 2\n# rack 1\n{N1}  # top\n\n# Ann\nnode n9 typo\n# unreadable: ???\n{N1_NEW}\n"
     )

@@ -9,8 +9,8 @@ import pytest
 
 import fdn
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
-from fdn.keys.patterns import admin_requests
+from fdn.keys.key_files import KeyFolder
+from fdn.keys.rule_validation import admin_requests
 from fdn.keys.rules import Rule
 from fdn.parts import PARTS
 from fdn.testing import Cluster, virtual
@@ -42,7 +42,7 @@ async def guest_of_a_node(tmp_path, *rules):
         public, secret = new_keypair()
         files[name] = str(folder.issue(AuthorizedKey(role, name, public), secret))
     for rule in rules:
-        folder.rule(Rule.parse(f"allow guest {rule}"))
+        folder.set_rule(Rule.parse(f"allow guest {rule}"))
     async with Cluster(1, key_file=files["n1"]) as cluster:
         yield cluster[0], cluster.client(key_file=files["guest"])
 
@@ -58,7 +58,7 @@ async def is_refused(client, name, payload, channel="coordination"):
 @virtual
 async def test_a_key_without_rights_is_refused_every_request_but_the_open_ones(tmp_path):
     async with guest_of_a_node(tmp_path) as (node, client):
-        names = {*node._control.requests.answers, *(name for part in PARTS for name in part.requests)}
+        names = {*node._control.requests.handlers, *(name for part in PARTS for name in part.requests)}
         assert len(names) > 150
         for payload in ({}, dict.fromkeys(("name", "key", "path", "pattern", "method", "target"), "*"), ["a"]):
             assert {name for name in names if not await is_refused(client, name, payload)} == OPEN_REQUESTS.keys()

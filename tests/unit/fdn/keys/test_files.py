@@ -7,7 +7,7 @@ import pytest
 
 from fdn.errors import ConfigError, Conflict, NotFound
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import AUTHORIZED, KeyFolder, read_authorized, read_key
+from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, read_key
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def entry(name: str, number: int, role: str = "node") -> AuthorizedKey:
     return AuthorizedKey(role, name, bytes([number]) * 32)
 
 
-def test_what_is_issued_is_authorised_and_secret(folder: KeyFolder):
+def test_an_issued_key_is_authorised_and_secret(folder: KeyFolder):
     path = folder.issue(entry("n1", 1), b"s" * 32)
     assert path.stat().st_mode & 0o777 == 0o600
     key = read_key(path)
@@ -35,8 +35,8 @@ def test_a_rotated_key_stands_beside_the_former_one(folder: KeyFolder):
     with pytest.raises(Conflict, match="has a key already"):
         folder.issue(entry("shop", 2), b"t" * 32)
     with pytest.raises(NotFound):
-        folder.issue(entry("n9", 2), b"t" * 32, anew=True)
-    folder.issue(entry("shop", 2), b"t" * 32, anew=True)
+        folder.issue(entry("n9", 2), b"t" * 32, is_rotation=True)
+    folder.issue(entry("shop", 2), b"t" * 32, is_rotation=True)
     assert folder.authorized().entries == (entry("shop", 1, "client"), entry("shop", 2, "client"))
     assert read_key(path).secret == b"t" * 32
     assert folder.revoke("01010101") == [entry("shop", 1, "client")]
@@ -44,7 +44,7 @@ def test_a_rotated_key_stands_beside_the_former_one(folder: KeyFolder):
     assert folder.authorized().entries == ()
 
 
-def test_what_cannot_be_revoked(folder: KeyFolder):
+def test_an_ambiguous_or_unknown_key_cannot_be_revoked(folder: KeyFolder):
     folder.authorize(AuthorizedKey("node", "n1", b"\1" * 32))
     folder.authorize(AuthorizedKey("node", "n2", b"\1" * 31 + b"\2"))
     with pytest.raises(Conflict, match="2 keys begin with"):
@@ -84,7 +84,7 @@ def test_files_that_others_could_use_are_refused(folder: KeyFolder):
         read_authorized(folder.path)
 
 
-def test_what_is_no_key_is_named(folder: KeyFolder, tmp_path: Path):
+def test_an_invalid_key_is_named(folder: KeyFolder, tmp_path: Path):
     with pytest.raises(Conflict, match="holds keys already"):
         folder.init()
     with pytest.raises(ConfigError, match="cannot be used: No such file"):

@@ -6,7 +6,7 @@ import pytest
 
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
-from fdn.keys.files import AUTHORIZED, KeyFolder
+from fdn.keys.key_files import AUTHORIZED, KeyFolder
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.transports.keys import OTHER_KEY
 from fdn.transports.wire.handshake import Role
@@ -30,7 +30,7 @@ def rig(tmp_path: Path) -> Rig:
     return Rig(tmp_path / "keys")
 
 
-def test_who_may_connect(rig: Rig):
+def test_only_authorized_keys_may_connect(rig: Rig):
     ring = rig.ring
     assert (ring.name, ring.public, ring.secret) == ("n1", ONE, b"s" * 32)
     assert ring.refusal(SHOP) == ""
@@ -57,16 +57,16 @@ def test_who_may_connect(rig: Rig):
         (TWO, "", Role.NODE, "may not speak for"),
     ],
 )
-def test_nobody_speaks_for_another(rig: Rig, key: bytes | None, node: str, role: Role, why: str):
-    said = rig.ring.objection(key, node, role)
+def test_a_peer_cannot_impersonate_another(rig: Rig, key: bytes | None, node: str, role: Role, why: str):
+    said = rig.ring.identity_refusal(key, node, role)
     assert why in said
     assert bool(why) == bool(said)
 
 
 def test_a_member_is_called_as_its_key_is(rig: Rig):
-    assert "may not be called 'n1'" in rig.ring.objection(TWO, "n2-1", Role.NODE, "n1")
-    assert rig.ring.objection(TWO, "n2-1", Role.NODE, "n2") == ""
-    assert rig.ring.objection(SHOP, "shop-1", Role.CLIENT, "The shop") == ""  # nobody is found by a client's
+    assert "may not be called 'n1'" in rig.ring.identity_refusal(TWO, "n2-1", Role.NODE, "n1")
+    assert rig.ring.identity_refusal(TWO, "n2-1", Role.NODE, "n2") == ""
+    assert rig.ring.identity_refusal(SHOP, "shop-1", Role.CLIENT, "The shop") == ""  # nobody is found by a client's
 
 
 def test_over_relays_any_key_of_a_name_is_good_enough(tmp_path: Path):
@@ -74,20 +74,20 @@ def test_over_relays_any_key_of_a_name_is_good_enough(tmp_path: Path):
     rig = Rig(tmp_path / "keys")
     rig.folder.authorize(AuthorizedKey("node", "n3", b"\6" * 32, utc(now)))
     ring = Keyring(rig.path, lambda who, reason: None, lambda: now)
-    assert "was authorised until" in ring.objection(None, "n3-1", Role.NODE)
+    assert "was authorised until" in ring.identity_refusal(None, "n3-1", Role.NODE)
     rig.folder.authorize(AuthorizedKey("node", "n3", b"\7" * 32))
-    assert ring.take_over()
-    assert ring.objection(None, "n3-1", Role.NODE) == ""
+    assert ring.reload()
+    assert ring.identity_refusal(None, "n3-1", Role.NODE) == ""
 
 
 def test_changes_are_taken_over(rig: Rig, caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.INFO)
-    assert not rig.ring.take_over()
+    assert not rig.ring.reload()
     rig.folder.revoke("n2")
-    assert rig.ring.take_over()
+    assert rig.ring.reload()
     assert "revoked node n2 0202020202020202..." in caplog.text
     assert rig.ring.refusal(TWO)
-    assert not rig.ring.take_over()
+    assert not rig.ring.reload()
 
 
 def test_a_broken_set_leaves_the_last_good_one_in_force(rig: Rig, caplog: pytest.LogCaptureFixture):
@@ -95,17 +95,17 @@ def test_a_broken_set_leaves_the_last_good_one_in_force(rig: Rig, caplog: pytest
     good = file.read_text()
     for broken in ("node\n", None):
         file.write_text(broken) if broken else file.unlink()
-        assert not rig.ring.take_over()
+        assert not rig.ring.reload()
         assert "the previous authorised set stays in force" in caplog.text
         assert not rig.ring.refusal(TWO)
         caplog.clear()
     file.write_text(good.replace("node n1", "node n3"))
-    assert rig.ring.take_over()
+    assert rig.ring.reload()
 
 
 def test_our_own_end_is_an_error(rig: Rig, caplog: pytest.LogCaptureFixture):
     rig.folder.revoke("n1")
-    assert rig.ring.take_over()
+    assert rig.ring.reload()
     assert "the key of this node, n1, is not authorised any more" in caplog.text
 
 
@@ -125,11 +125,11 @@ def test_a_stranger_cannot_fill_the_log(rig: Rig, caplog: pytest.LogCaptureFixtu
     assert len(caplog.records) == 2
     caplog.set_level(logging.INFO)
     rig.ring.on_refused("tcp://here:1", "", OTHER_KEY)
-    rig.ring.report_strangers(is_last=True)
+    rig.ring.report_failed_handshakes(is_last=True)
     assert caplog.records[-1].levelno == logging.INFO  # it happens whenever somebody has only an address
 
 
-def test_the_watch_tells_of_changes(rig: Rig):
+def test_the_watch_reports_changes(rig: Rig):
     async def scenario() -> None:
         changed = asyncio.Event()
         watch = KeyWatch(rig.ring, asyncio.get_running_loop(), changed.set)
@@ -148,8 +148,8 @@ def test_a_revocation_survives_a_restart_that_resets_the_key_folder(rig, tmp_pat
 
     file = rig.folder.path / "authorized"
     deployed, ring = file.read_text(), restart()
-    ring.agree(Authorized([it for it in ring.authorized.entries if it.name != "shop"], 1))
-    ring.keep()
+    ring.adopt_agreed(Authorized([it for it in ring.authorized.entries if it.name != "shop"], 1))
+    ring.persist()
     file.write_text(deployed)
     (tmp_path / "authorized").chmod(0o660)
     assert restart().refusal(SHOP)

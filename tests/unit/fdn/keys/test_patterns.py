@@ -1,7 +1,7 @@
 import pytest
 
-from fdn.keys.acts import acts_of
-from fdn.keys.patterns import admin_requests, corrections, fault
+from fdn.keys.request_permissions import acts_of
+from fdn.keys.rule_validation import admin_requests, corrections, rule_error
 from fdn.keys.rules import Rule
 from fdn.testing import Cluster, virtual
 
@@ -31,7 +31,7 @@ MEANT = {
 @pytest.mark.parametrize("written", MEANT)
 def test_a_pattern_that_cannot_match_is_refused_with_what_was_meant(written):
     rule = Rule.parse(f"deny n2 {written}")
-    assert "is refused" in fault(rule)
+    assert "is refused" in rule_error(rule)
     assert [each.what for each in corrections(rule)] == MEANT[written].split()
 
 
@@ -40,13 +40,13 @@ def test_a_pattern_that_cannot_match_is_refused_with_what_was_meant(written):
 )
 def test_a_good_pattern_is_left_alone(written):
     rule = Rule.parse(f"deny n2 {written}")
-    assert (fault(rule), corrections(rule)) == ("", [])
+    assert (rule_error(rule), corrections(rule)) == ("", [])
 
 
 @virtual
-async def test_a_rule_can_name_every_admin_request_that_a_node_answers():
+async def test_a_rule_can_name_every_admin_request_that_a_node_serves():
     async with Cluster(1) as cluster:
-        acts = [each for request in cluster[0]._control.requests.answers for each in acts_of(request, {})]
+        acts = [each for request in cluster[0]._control.requests.handlers for each in acts_of(request, {})]
     assert (
         {"topology.set"}
         <= {what for act, what in acts if act == "admin" and not what.startswith("session.")}

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.keyring import Keyring
 from fdn.keys.permissions import Permissions
 from fdn.keys.rules import Rule
@@ -22,8 +22,8 @@ class Rig:
             str(self.folder.issue(AuthorizedKey("node", "n1", b"\1" * 32), b"s" * 32)), lambda who, why: None
         )
         self.folder.authorize(AuthorizedKey("client", "shop", b"\2" * 32))
-        self.folder.rule(Rule("allow", "shop", "call", "billing.*"))
-        assert ring.take_over()
+        self.folder.set_rule(Rule("allow", "shop", "call", "billing.*"))
+        assert ring.reload()
         self.ring = ring
         self.noted: list[tuple[str, str, str]] = []
         self.permissions = Permissions(ring, lambda *note: self.noted.append(note))
@@ -35,18 +35,18 @@ def rig(tmp_path: Path) -> Rig:
 
 
 def test_a_suggested_command_holds_no_control_character_and_no_loose_quote(rig: Rig):
-    assert rig.permissions.objection("shop-1", "publish", "a\x1b[2J\n").hint.isprintable()
-    command = rig.permissions.objection("shop-1", "publish", "a';id'").hint.split("`")[1]
+    assert rig.permissions.denial("shop-1", "publish", "a\x1b[2J\n").hint.isprintable()
+    command = rig.permissions.denial("shop-1", "publish", "a';id'").hint.split("`")[1]
     assert shlex.split(command) == ["fdn", "acl", "set", "allow", "shop", "publish", "a';id'"]
 
 
 def test_a_denied_act_names_its_rule_and_is_noted_once(rig: Rig, caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.INFO)
-    assert rig.permissions.objection("shop-1", "call", "billing.charge") is None
-    assert rig.permissions.objection("n1-1", "admin", "topology.set") is None
+    assert rig.permissions.denial("shop-1", "call", "billing.charge") is None
+    assert rig.permissions.denial("n1-1", "admin", "topology.set") is None
     assert not rig.noted
     for _ in range(3):
-        denied = rig.permissions.objection("shop-1", "publish", "news")
+        denied = rig.permissions.denial("shop-1", "publish", "news")
     assert denied is not None
     assert denied.message == "'shop' may not publish 'news': the rule is `deny @client all >`"
     assert denied.facts == {"rule": "deny @client all >", "act": "publish", "what": "news"}
@@ -56,15 +56,15 @@ def test_a_denied_act_names_its_rule_and_is_noted_once(rig: Rig, caplog: pytest.
 
 
 def test_a_rule_that_was_made_on_purpose_is_not_to_be_overruled(rig: Rig):
-    rig.folder.rule(Rule("deny", "shop", "call", "billing.refund"))
-    rig.ring.take_over()
-    denied = rig.permissions.objection("shop-1", "call", "billing.refund")
+    rig.folder.set_rule(Rule("deny", "shop", "call", "billing.refund"))
+    rig.ring.reload()
+    denied = rig.permissions.denial("shop-1", "call", "billing.refund")
     assert denied is not None
     assert denied.hint == "`fdn acl ls shop` lists its permissions"
 
 
-def test_whoever_has_no_key_may_nothing(rig: Rig):
-    denied = rig.permissions.objection("gone-1", "call", "billing.charge")
+def test_a_peer_without_a_key_has_no_permissions(rig: Rig):
+    denied = rig.permissions.denial("gone-1", "call", "billing.charge")
     assert denied is not None
     assert "this name has no key" in denied.message
 
@@ -79,15 +79,15 @@ def test_whoever_has_no_key_may_nothing(rig: Rig):
     ],
 )
 def test_system_requests(rig: Rig, request_: str, payload: Any, why: str):
-    denied = rig.permissions.objection_to("shop-1", request_, payload)
+    denied = rig.permissions.request_denial("shop-1", request_, payload)
     assert why in str(denied)
     assert (denied is None) == (why == "")
-    assert rig.permissions.objection_to("n1-1", request_, payload) is None
+    assert rig.permissions.request_denial("n1-1", request_, payload) is None
 
 
-def test_a_session_is_for_whoever_may_hold_or_write_something(rig: Rig):
-    rig.folder.rule(Rule("allow", "@client", "hold", "lock/nightly"))
-    rig.ring.take_over()
-    assert rig.permissions.objection_to("shop-1", "fdn.session.open", {}) is None
-    assert rig.permissions.objection_to("shop-1", "fdn.line.enter", {"name": "nightly"}) is None
-    assert rig.permissions.objection_to("shop-1", "fdn.line.enter", {"name": "other"}) is not None
+def test_a_session_needs_some_hold_or_write_permission(rig: Rig):
+    rig.folder.set_rule(Rule("allow", "@client", "hold", "lock/nightly"))
+    rig.ring.reload()
+    assert rig.permissions.request_denial("shop-1", "fdn.session.open", {}) is None
+    assert rig.permissions.request_denial("shop-1", "fdn.line.enter", {"name": "nightly"}) is None
+    assert rig.permissions.request_denial("shop-1", "fdn.line.enter", {"name": "other"}) is not None

@@ -2,7 +2,7 @@ import itertools
 
 import pytest
 
-from fdn.keys.rules import DEFAULTS, Rule, Rules, beginning
+from fdn.keys.rules import DEFAULTS, Rule, Rules, prefix_pattern
 
 
 @pytest.mark.parametrize(
@@ -28,11 +28,11 @@ from fdn.keys.rules import DEFAULTS, Rule, Rules, beginning
         ("billing.eu", "billing.*.now", False, False),
     ],
 )
-def test_what_a_rule_speaks_of(what: str, asked: str, covers: bool, touches: bool):
+def test_a_rule_covers_or_touches_matching_patterns(what: str, asked: str, covers: bool, touches: bool):
     rule = Rule("allow", "shop", "subscribe", what)
-    assert (rule.covers("subscribe", asked), rule.touches("subscribe", asked)) == (covers, touches)
+    assert (rule.covers("subscribe", asked), rule.overlaps("subscribe", asked)) == (covers, touches)
     assert not rule.covers("publish", asked)
-    assert not rule.touches("publish", asked)
+    assert not rule.overlaps("publish", asked)
 
 
 def test_patterns_against_all_that_they_stand_for():
@@ -57,7 +57,7 @@ def test_patterns_against_all_that_they_stand_for():
         spoken = Rule("allow", "x", "publish", rule)
         if spoken.covers("publish", asked):
             assert meant[asked] <= meant[rule], (rule, asked)
-        assert spoken.touches("publish", asked) == bool(meant[asked] & meant[rule]), (rule, asked)
+        assert spoken.overlaps("publish", asked) == bool(meant[asked] & meant[rule]), (rule, asked)
 
 
 def test_keys_and_locks_have_slashes():
@@ -70,19 +70,19 @@ def test_keys_and_locks_have_slashes():
     ("prefix", "pattern"), [("", ">"), ("conf", ">"), ("config/", "config/>"), ("config/sh", "config/>")]
 )
 def test_a_prefix_is_as_wide_as_what_it_may_find(prefix: str, pattern: str):
-    assert beginning(prefix) == pattern
+    assert prefix_pattern(prefix) == pattern
 
 
 def test_a_deny_beats_every_allow_and_the_house_has_the_last_word():
     allow, deny = Rule("allow", "@client", "call", ">"), Rule("deny", "shop", "call", "billing.refund")
     for rules in (Rules([allow, deny]), Rules([deny, allow])):
-        assert rules.judge("client", "shop", "call", "billing.charge") == allow
-        assert rules.judge("client", "shop", "call", "billing.refund") == deny
-        assert rules.judge("client", "other", "call", "billing.refund") == allow
-        assert rules.judge("client", "shop", "publish", "news") == DEFAULTS["client"]
-        assert rules.judge("node", "n1", "call", "billing.refund") == DEFAULTS["node"]
+        assert rules.deciding_rule("client", "shop", "call", "billing.charge") == allow
+        assert rules.deciding_rule("client", "shop", "call", "billing.refund") == deny
+        assert rules.deciding_rule("client", "other", "call", "billing.refund") == allow
+        assert rules.deciding_rule("client", "shop", "publish", "news") == DEFAULTS["client"]
+        assert rules.deciding_rule("node", "n1", "call", "billing.refund") == DEFAULTS["node"]
     everything = Rule("allow", "ops", "all", ">")
-    assert Rules([everything]).judge("client", "ops", "admin", "topology.set") == everything
+    assert Rules([everything]).deciding_rule("client", "ops", "admin", "topology.set") == everything
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_a_deny_beats_every_allow_and_the_house_has_the_last_word():
         ("allow shop read " + "a" * 1025, "is not a pattern"),
     ],
 )
-def test_a_line_that_is_none_says_why(line: str, why: str):
+def test_an_invalid_rule_line_is_refused_with_the_reason(line: str, why: str):
     with pytest.raises(ValueError, match=why):
         Rule.parse(line)
 

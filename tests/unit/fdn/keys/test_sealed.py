@@ -1,7 +1,7 @@
 import pytest
 
 import fdn
-from fdn.keys.sealed import check_transaction, masked, seal, unseal
+from fdn.keys.sealed_secrets import check_transaction, masked, seal, unseal
 
 
 def test_sealed_values_are_masked_at_any_depth():

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from fdn.coordination.key_value.desired import DesiredRows
+from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.errors import BadRequest, Conflict, NoQuorum
 from fdn.keys.authorized import Authorized, AuthorizedKey
-from fdn.keys.files import KeyFolder, read_authorized, write_authorized
+from fdn.keys.authorized_replication import KEY, AuthorizedSetReplicator, changes_authorized_set
+from fdn.keys.key_files import KeyFolder, read_authorized, write_authorized
 from fdn.keys.keyring import Keyring, KeyWatch
-from fdn.keys.spreading import KEY, Spreading, reserved
 from fdn.runtime.membership.view import Member, Standing
 from fdn.testing.clock import until
 
@@ -66,9 +66,9 @@ class Rig:
         self.ring = Keyring(str(key_file), lambda who, reason: None)
         self.store = store or Store()
         self.changes = asyncio.Semaphore(0)
-        self.spreading = Spreading(
+        self.spreading = AuthorizedSetReplicator(
             self.ring,
-            DesiredRows(self.store.ask),
+            MetadataStore(self.store.ask),
             lambda: True,
             lambda: self.members,
             asyncio.get_running_loop(),
@@ -76,7 +76,7 @@ class Rig:
         )
 
 
-def test_what_one_puts_every_node_takes_over(tmp_path: Path):
+def test_a_change_on_one_node_spreads_to_every_node(tmp_path: Path):
     async def scenario() -> None:
         store = Store()
         one, two = Rig(tmp_path / "one", store), Rig(tmp_path / "two", store)
@@ -85,9 +85,9 @@ def test_what_one_puts_every_node_takes_over(tmp_path: Path):
             await two.changes.acquire()
         for rig in (one, two):
             assert rig.ring.refusal(N3.key) == ""
-            rig.ring.keep()  # waits for whoever writes
+            rig.ring.persist()  # waits for whoever writes
             assert read_authorized(rig.path).entries == (N1, N2, N3)
-            assert not rig.ring.take_over()  # what was written is what is in force
+            assert not rig.ring.reload()  # what was written is what is in force
         assert await one.spreading.put(await one.spreading.get()) == 2
         one.spreading.close()
         two.spreading.close()
@@ -131,14 +131,14 @@ def test_revisions_never_go_back(tmp_path: Path, caplog: pytest.LogCaptureFixtur
         assert await rig.spreading.put(str(Authorized([N1, N2, N3]))) == 1
         with pytest.raises(Conflict, match="made from revision 0"):
             await rig.spreading.put(before)
-        assert not rig.ring.agree(Authorized([N1], 1))
+        assert not rig.ring.adopt_agreed(Authorized([N1], 1))
         (rig.path / "authorized").write_text(before)
-        assert not rig.ring.take_over()
+        assert not rig.ring.reload()
         assert rig.ring.refusal(N3.key) == ""
         assert "has revision 0, and 1 is in force" in caplog.text
         loop = asyncio.get_running_loop()
         watch = KeyWatch(rig.ring, loop, lambda: None)
-        watch._look()
+        watch._poll()
         watch.close()
         await until(lambda: read_authorized(rig.path).revision, "a thread writes the file")
         assert read_authorized(rig.path).revision == 1  # by it the node would go when it starts again
@@ -180,8 +180,8 @@ def test_a_set_that_would_end_the_cluster_is_refused(tmp_path: Path):
         ("fdn.kv.get", {"key": KEY}, False),
     ],
 )
-def test_what_only_nodes_may_ask(request_: str, payload: Any, is_reserved: bool):
-    assert reserved(request_, payload) is is_reserved
+def test_node_only_requests_are_restricted_to_nodes(request_: str, payload: Any, is_reserved: bool):
+    assert changes_authorized_set(request_, payload) is is_reserved
 
 
 @pytest.mark.parametrize("own", [Standing(), Standing(role="leader", voters=("n1",))])

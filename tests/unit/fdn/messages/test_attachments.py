@@ -8,8 +8,8 @@ import numpy.typing as npt
 import pytest
 
 from fdn.errors import BadRequest
-from fdn.messages.attachments import TooLarge, encode_rest, on_ext, pack, unpack
-from fdn.messages.payloads import decode, decoder_of, encode, open_parcel, signature_of, wire
+from fdn.messages.attachments import TooLarge, encode_hook, on_ext, pack, unpack
+from fdn.messages.payloads import decode, decoder_of, encode, open_parcel, received_form, signature_of
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Parcel
 
 BIG = bytes(range(256)) * 256
@@ -43,7 +43,7 @@ def parcel(value: object) -> Parcel:
 
 
 def back(value: object, kind: Any = Any) -> Any:
-    return decode(wire(encode(value)), decoder_of(kind))
+    return decode(received_form(encode(value)), decoder_of(kind))
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_nothing_is_copied_on_the_way_out():
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview, Any])
 @pytest.mark.parametrize("size", [10, len(BIG)])
-def test_what_arrives_does_not_depend_on_the_size(kind: Any, size: int):
+def test_the_received_value_does_not_depend_on_the_size(kind: Any, size: int):
     arrived = back(BIG[:size], kind)
     assert type(arrived) is (bytes if kind is Any else kind)
     assert arrived == BIG[:size]
@@ -140,7 +140,7 @@ def test_more_parts_than_may_travel_beside():
     assert len(back(arrays)) == 70
 
 
-def test_what_cannot_be_sent_is_told_as_for_small_values():
+def test_an_unsendable_large_value_is_reported_like_a_small_one():
     for value in ([BIG, object()], numpy.array([object()] * 10_000), numpy.ma.masked_array([1], [True])):
         with pytest.raises(BadRequest, match="cannot be sent"):
             encode(value)
@@ -150,12 +150,12 @@ def test_several_parameters_and_none():
     def many(name: str, pixels: bytes, thumb: Any = None) -> None: ...
 
     signature = signature_of("s.f", many)
-    assert signature.arguments(wire(encode({"name": "a", "pixels": BIG}))) == ("a", BIG, None)
-    assert signature.arguments(wire(encode(["a", BIG, MORE]))) == ("a", BIG, MORE)
+    assert signature.arguments(received_form(encode({"name": "a", "pixels": BIG}))) == ("a", BIG, None)
+    assert signature.arguments(received_form(encode(["a", BIG, MORE]))) == ("a", BIG, MORE)
     with pytest.raises(BadRequest, match="does not fit"):
-        signature.arguments(wire(encode({"name": 5, "pixels": BIG})))
+        signature.arguments(received_form(encode({"name": 5, "pixels": BIG})))
     with pytest.raises(BadRequest, match="takes no payload"):
-        signature_of("s.g", lambda: None).arguments(wire(encode(BIG)))
+        signature_of("s.g", lambda: None).arguments(received_form(encode(BIG)))
 
 
 def test_a_text_is_no_buffer():
@@ -177,7 +177,7 @@ def test_a_type_that_holds_itself():
     assert (arrived.data, arrived.branches[0].data) == (BIG, MORE)
 
 
-def test_who_decodes_nothing_passes_the_parcel_on():
+def test_a_node_that_does_not_decode_passes_the_parcel_on():
     packed = parcel([BIG])
     assert open_parcel(packed, msgspec.msgpack.Decoder(msgspec.Raw)) is packed
     assert encode(packed) is packed
@@ -212,11 +212,11 @@ def test_extensions_of_users_stay_theirs():
 
 def test_the_hooks_themselves():
     with pytest.raises(TooLarge):
-        encode_rest(LONG)
+        encode_hook(LONG)
     with pytest.raises(TooLarge):
-        encode_rest(array.array("d", range(10_000)))
+        encode_hook(array.array("d", range(10_000)))
     with pytest.raises(TypeError, match="unsupported"):
-        encode_rest(object())
+        encode_hook(object())
     with pytest.raises(ValueError, match="did not come"):
         on_ext(EXT_BUFFER, memoryview(b"\0\0"))
     assert type(pack([1])) is msgspec.Raw

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.messages.blob import Blob, homes_of
+from fdn.messages.blob import Blob, backends_of
 from fdn.messages.blob_reference import Reference
 from tests.unit.fdn.harness import World, virtual
 
@@ -21,10 +21,10 @@ class Home:
         self.released = 0
         self.read_here = 0
 
-    def knows(self, reference: Reference) -> bool:
+    def knows_holder(self, reference: Reference) -> bool:
         return bool(set(reference.holders) & set(self.known))
 
-    def pieces(self, reference: Reference) -> Any:
+    def chunks(self, reference: Reference) -> Any:
         raise NotImplementedError
 
     async def read(self, reference: Reference, progress: Any) -> memoryview:
@@ -44,7 +44,7 @@ def test_equal_content_is_an_equal_blob():
     assert repr(Blob(reference(1, "n1-01"))) == "<fdn.Blob 010101010101 of 5 bytes, held by n1-01>"
 
 
-def test_it_is_released_as_often_as_it_is_held():
+def test_a_blob_is_released_as_often_as_it_is_held():
     home = Home()
     blob = Blob(reference(), home, times=1)
     blob.release()
@@ -54,7 +54,7 @@ def test_it_is_released_as_often_as_it_is_held():
 
 
 @virtual
-async def test_one_that_is_saved_to_be_held_is_released_too():
+async def test_a_blob_that_is_saved_to_be_held_is_released_too():
     home = Home()
     async with Blob(reference(), home) as blob:
         await blob.save("x", hold=True)
@@ -62,8 +62,8 @@ async def test_one_that_is_saved_to_be_held_is_released_too():
 
 
 @virtual
-async def test_it_fetches_by_the_node_of_the_loop_that_sees_a_holder():
-    homes = homes_of(asyncio.get_running_loop())
+async def test_a_blob_is_fetched_by_the_loops_node_that_sees_a_holder():
+    homes = backends_of(asyncio.get_running_loop())
     blob = Blob(reference(0, "n1"))
     with pytest.raises(fdn.Error, match="no node runs on this event loop"):
         await blob.read()
@@ -85,6 +85,6 @@ def test_further_holders_are_named_once():
 async def test_a_node_is_a_home_while_it_runs():
     async with World() as world:
         (one,) = await world.cluster(1)
-        assert homes_of(asyncio.get_running_loop()) == [one._blobs]
+        assert backends_of(asyncio.get_running_loop()) == [one._blobs]
         await one.stop()
-        assert homes_of(asyncio.get_running_loop()) == []
+        assert backends_of(asyncio.get_running_loop()) == []

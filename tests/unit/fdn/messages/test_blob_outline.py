@@ -4,16 +4,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fdn.messages import blob_outline as module
-from fdn.messages.blob_outline import DIGEST_BYTES, Outline, OutlineHasher, digest
+from fdn.messages.blob_outline import DIGEST_BYTES, BlobOutline, OutlineHasher, digest
 
 PIECE = 8
 
 
-def plain_outline(data: bytes) -> Outline:
+def plain_outline(data: bytes) -> BlobOutline:
     """The slow, obvious twin."""
     pieces = [data[at : at + PIECE] for at in range(0, len(data), PIECE)]
     digests = b"".join(blake3.blake3(piece).digest() for piece in pieces)
-    return Outline(blake3.blake3(data).digest(), len(data), PIECE, digests)
+    return BlobOutline(blake3.blake3(data).digest(), len(data), PIECE, digests)
 
 
 @given(st.lists(st.binary(max_size=30), max_size=10))
@@ -31,7 +31,7 @@ def test_the_id_is_that_of_the_blake3_test_vectors():
     assert hasher.finish().id.hex() == "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262"
 
 
-def test_a_piece_matches_only_itself_and_only_in_its_place():
+def test_a_chunk_matches_only_itself_and_only_in_its_place():
     outline = plain_outline(b"01234567abcdefghxyz")
     assert outline.count == 3
     assert outline.span(2) == (16, 3)
@@ -44,12 +44,12 @@ def test_a_piece_matches_only_itself_and_only_in_its_place():
 
 def test_the_outline_has_a_digest_of_its_own():
     outline = plain_outline(b"01234567abcdefghxyz")
-    assert outline.digest == digest(outline.pieces)
-    assert len(outline.pieces) == 3 * DIGEST_BYTES
+    assert outline.digest == digest(outline.chunk_digests)
+    assert len(outline.chunk_digests) == 3 * DIGEST_BYTES
 
 
-def test_the_number_of_pieces_is_bounded(monkeypatch):
-    monkeypatch.setattr(module, "PIECES_MAX", 2)
+def test_the_number_of_chunks_is_bounded(monkeypatch):
+    monkeypatch.setattr(module, "CHUNKS_MAX", 2)
     hasher = OutlineHasher(PIECE)
     hasher.update(bytes(2 * PIECE))
     with pytest.raises(ValueError, match="more than 2 pieces"):

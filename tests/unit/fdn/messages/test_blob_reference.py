@@ -13,7 +13,7 @@ def test_a_reference_survives_the_wire():
     assert Reference(bytes(32), 0, MIB, bytes(32)).count == 0
 
 
-def test_it_is_a_map_whose_unknown_keys_are_ignored():
+def test_a_reference_is_a_map_whose_unknown_keys_are_ignored():
     fields = msgspec.msgpack.decode(pack_reference(GOOD))
     assert set(fields) == {"id", "size", "piece", "outline", "holders"}
     assert unpack_reference(msgspec.msgpack.encode({**fields, "later": 1})) == GOOD
@@ -34,7 +34,7 @@ def test_it_is_a_map_whose_unknown_keys_are_ignored():
         {"id": None},
     ],
 )
-def test_what_is_no_reference_is_refused(change):
+def test_an_invalid_reference_is_refused(change):
     fields = msgspec.msgpack.decode(pack_reference(GOOD))
     with pytest.raises(ValueError):  # noqa: PT011  # msgspec words it
         unpack_reference(msgspec.msgpack.encode({**fields, **change}))

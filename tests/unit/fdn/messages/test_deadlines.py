@@ -3,7 +3,7 @@
 import asyncio
 import random
 
-from fdn.messages.deadlines import TICK_S, Deadlines
+from fdn.messages.timing_wheel import TICK_S, TimingWheel
 from fdn.testing import virtual
 
 
@@ -13,7 +13,7 @@ class Expired:
     def __init__(self):
         self.loop = asyncio.get_running_loop()
         self.at = {}
-        self.deadlines = Deadlines(self.on_expired, self.loop)
+        self.deadlines = TimingWheel(self.on_expired, self.loop)
 
     def on_expired(self, thing):
         assert thing not in self.at, "it expired twice"
@@ -37,7 +37,7 @@ async def test_each_expires_within_a_tick_and_never_early():
 
 
 @virtual
-async def test_one_that_is_added_later_and_is_due_earlier_does_not_wait_for_the_first():
+async def test_an_earlier_deadline_added_later_does_not_wait_for_the_first():
     expired = Expired()
     now = expired.loop.time()
     expired.deadlines.add("late", now + 10)
@@ -49,7 +49,7 @@ async def test_one_that_is_added_later_and_is_due_earlier_does_not_wait_for_the_
 
 
 @virtual
-async def test_what_was_forgotten_does_not_expire():
+async def test_a_removed_deadline_does_not_expire():
     expired = Expired()
     now = expired.loop.time()
     held = expired.deadlines.add("forgotten", now + 1)
@@ -70,7 +70,7 @@ async def test_one_may_forget_another_and_add_a_third_while_it_expires():
             held.difference_update({"first", "second"})
             deadlines.add("third", loop.time() + 1)
 
-    deadlines = Deadlines(on_expired, loop)
+    deadlines = TimingWheel(on_expired, loop)
     held = deadlines.add("first", loop.time() + 1)
     assert deadlines.add("second", loop.time() + 1) is held
     await asyncio.sleep(3)

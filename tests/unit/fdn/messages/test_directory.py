@@ -1,7 +1,7 @@
 from collections.abc import Callable, Collection
 from typing import Any
 
-from fdn.messages.directory import Route
+from fdn.messages.route_directory import Route
 from fdn.runtime.data.send_options import Key, node_of_key
 
 
@@ -15,7 +15,7 @@ def test_one_node_is_the_only():
     assert Route("math.add", ["a"]).only == "a"
 
 
-def test_those_that_failed_are_passed_over():
+def test_failed_nodes_are_skipped():
     route = Route("math.add", ["a", "b", "c"])
     assert {route.next_but(["a", "b"]) for _ in range(5)} == {"c"}
     assert route.next_but(["a", "b", "c"]) in ("a", "b", "c")
@@ -39,7 +39,7 @@ class Backwards:
         return self.nodes[0] if key == "first" else None
 
 
-def test_somebody_else_may_say_whose_turn_it_is():
+def test_a_custom_chooser_may_select_the_node():
     route = Route("math.add", ["a", "b", "c"], 0, Backwards("a", "b", "c"))
     assert (route.next(), route.next_but(["c"]), route.of_key("first")) == ("c", "b", "a")
     assert route.of_key("other") == node_of_key("other", ["a", "b", "c"])

@@ -81,7 +81,7 @@ async def test_the_first_is_the_outermost_on_both_sides():
 
 
 @virtual
-async def test_they_may_change_what_passes():
+async def test_interceptors_may_change_messages():
     got: list[int] = []
     app = fdn.App()
 

@@ -6,7 +6,7 @@ from typing import Any
 import pydantic
 import pytest
 
-from fdn.messages.changes import stored_changes
+from fdn.messages.lossy_values import stored_changes
 from fdn.messages.payloads import decode, decoder_for, encode
 
 

@@ -159,6 +159,6 @@ class Waits(fdn.Observer):
 
 
 @pytest.mark.parametrize("wrong", [Counts, fdn.Interceptor(), Waits()])
-def test_what_is_no_observer_is_refused(wrong):
+def test_an_invalid_observer_is_refused(wrong):
     with pytest.raises(fdn.ConfigError, match="pass an instance"):
         fdn.Node(observers=[wrong])

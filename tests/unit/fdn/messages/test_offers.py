@@ -16,7 +16,7 @@ from fdn.messages.offers import (
 )
 
 
-def test_there_and_back():
+def test_offers_round_trip():
     offers = Offers((Offer("math", ("add", "sub"), "1.2", ("cpu",)), Offer("who")))
     assert decode_offers(encode_offers(offers)) == offers
     assert encode_offers(offers) == encode_offers(Offers(offers.services))
@@ -34,7 +34,7 @@ NONSENSE = [
 
 
 @pytest.mark.parametrize("encoded", NONSENSE, ids=lambda encoded: encoded[:12].hex())
-def test_what_a_peer_of_another_version_wrote_offers_nothing(encoded: bytes):
+def test_an_unreadable_record_of_another_version_offers_nothing(encoded: bytes):
     assert decode_offers(encoded) == Offers()
 
 
@@ -63,7 +63,7 @@ def test_nonsense_has_no_parts(encoded: bytes):
     assert decode_offer(encoded) is None
 
 
-def test_what_versions_before_the_registry_must_not_call_they_do_not_see():
+def test_versions_before_the_registry_do_not_see_services_they_must_not_call():
     class Former(msgspec.Struct):
         name: str
         methods: tuple[str, ...] = ()

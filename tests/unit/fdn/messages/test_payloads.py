@@ -10,7 +10,15 @@ import msgspec
 import pytest
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.payloads import Signature, decode, does_not_fit, encode, is_async_handler, signature_of, wire
+from fdn.messages.payloads import (
+    Signature,
+    decode,
+    encode,
+    is_async_handler,
+    received_form,
+    signature_of,
+    validation_error,
+)
 from fdn.scopes.context import Context
 
 
@@ -39,8 +47,8 @@ def test_bytes_and_none_stay_what_they_are(value: object):
 
 
 @pytest.mark.parametrize("value", [1, "ä", [1, {"a": None}], Point(1), Order(2), {1, 2}, (1,), 2**64 - 1, float("inf")])
-def test_there_and_back(value: Any):
-    back = decode(wire(encode(value)), msgspec.msgpack.Decoder(type(value)))
+def test_payloads_round_trip(value: Any):
+    back = decode(received_form(encode(value)), msgspec.msgpack.Decoder(type(value)))
     assert back == value
 
 
@@ -52,12 +60,12 @@ def test_later_changes_do_not_show():
 
 
 @pytest.mark.parametrize("value", [object(), 2**64, {object(): 1}, lambda: None, "\ud800"])
-def test_what_cannot_be_sent(value: object):
+def test_an_unsendable_payload_is_refused(value: object):
     with pytest.raises(BadRequest, match="cannot be sent"):
         encode(value)
 
 
-def test_what_refers_to_itself_cannot_be_sent():
+def test_a_self_referencing_payload_cannot_be_sent():
     loop: list[Any] = []
     loop.append(loop)
     with pytest.raises(BadRequest, match="cannot be sent"):
@@ -70,8 +78,8 @@ def test_garbage_is_a_bad_request(encoded: bytes):
         decode(msgspec.Raw(encoded))
 
 
-def test_a_misfit_says_what_was_expected():
-    assert "expected" not in str(does_not_fit(ValueError("boom")))
+def test_a_validation_error_names_the_expected_type():
+    assert "expected" not in str(validation_error(ValueError("boom")))
     with pytest.raises(BadRequest, match="Expected `int`, got `str`"):
         decode(raw("x"), msgspec.msgpack.Decoder(int))
 
@@ -189,7 +197,7 @@ def test_bound_methods_have_no_self():
     assert signature_of("s.add", Service().add).arguments(raw([1, 2])) == (1, 2)
 
 
-def test_what_cannot_be_served():
+def test_an_unsupported_handler_is_refused():
     def many(*values: int) -> None: ...
     def named(**values: int) -> None: ...
     def unknown(value: "Nowhere") -> None: ...  # type: ignore[name-defined]  # noqa: F821

@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.messages.receipt import Receipt, attempt_of
+from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.transports.wire.envelope import Envelope
 
 

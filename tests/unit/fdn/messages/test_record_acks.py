@@ -13,7 +13,7 @@ async def version(of: fdn.Node) -> Any:
 
 
 @virtual
-async def test_a_member_says_whether_it_holds_a_version():
+async def test_a_member_reports_whether_it_holds_a_version():
     async with World() as world:
         first, second = await world.cluster(2)
         generation, counter = await version(first)
@@ -24,7 +24,7 @@ async def test_a_member_says_whether_it_holds_a_version():
 
 
 @virtual
-async def test_it_waits_for_what_is_under_way():
+async def test_a_member_waits_for_a_version_in_flight():
     async with World() as world:
         first, second = await world.cluster(2)
         generation, counter = await version(first)
@@ -37,7 +37,7 @@ async def test_it_waits_for_what_is_under_way():
 
 
 @virtual
-async def test_what_is_no_question():
+async def test_a_malformed_request_is_refused():
     async with World() as world:
         (node,) = await world.cluster(1)
         for payload in (None, [], ["n1", 7, 0], ["n1", ["a", 0], 0], [1, [0, 0], 0], {"node": "n1"}):
@@ -56,26 +56,26 @@ async def test_askers_without_end_are_refused():
 
 
 @virtual
-async def test_who_is_told_and_who_not():
+async def test_members_that_lack_the_record_are_named():
     async with World() as world:
         first, second, third = await world.cluster(3)
-        assert await first._record_acks.wait_told(1.0) == ()
+        assert await first._record_acks.wait_confirmed(1.0) == ()
         world.cut(first, second)
         first.serve("more", lambda: None)
-        assert await first._record_acks.wait_told(0.2) == ("n2",)
+        assert await first._record_acks.wait_confirmed(0.2) == ("n2",)
         world.heal(first, second)
-        assert await first._record_acks.wait_told(5.0) == ()
+        assert await first._record_acks.wait_confirmed(5.0) == ()
         del third
 
 
 @virtual
-async def test_one_that_dies_meanwhile_is_not_waited_for():
+async def test_a_member_that_dies_meanwhile_is_not_waited_for():
     async with World() as world:
         first, second, _third = await world.cluster(3)
         loop = asyncio.get_running_loop()
         world.crash(second)
         started = loop.time()
-        assert await first._record_acks.wait_told(60.0) == ()
+        assert await first._record_acks.wait_confirmed(60.0) == ()
         assert loop.time() - started < 30
         await until(lambda: [m.status for m in first.members() if m.name == "n2"] == ["dead"])
 
@@ -89,4 +89,4 @@ async def test_one_whose_users_loop_is_stuck_is_not_aware():
             await asyncio.get_running_loop().create_future()
 
         second._record_acks._caught_up = never
-        assert await first._record_acks.wait_told(0.5) == ("n2",)
+        assert await first._record_acks.wait_confirmed(0.5) == ("n2",)

@@ -14,7 +14,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 import fdn
 from fdn.settings import DataSettings, SharedSettings
 from fdn.testing import Cluster, virtual
-from fdn.transports.borrowed import can_change, give_to_socket, lent_parcel
+from fdn.transports.buffer_ownership import can_change, give_to_socket, lent_parcel
 from fdn.transports.parcel import Parcel
 
 NUMBERS = list(range(8))

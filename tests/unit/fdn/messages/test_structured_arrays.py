@@ -13,7 +13,7 @@ import pytest
 import fdn
 from fdn.client import codec
 from fdn.messages.encoding import encode_inline
-from fdn.services.actors.state import StateCodec
+from fdn.services.actors.state_codec import StateCodec
 from fdn.testing import Cluster, virtual
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity, Role

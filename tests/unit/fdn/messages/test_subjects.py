@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import fdn
-from fdn.messages.subjects import Patterns, is_pattern, valid_pattern, valid_queue, valid_subject
+from fdn.messages.subjects import PatternTrie, is_pattern, valid_pattern, valid_queue, valid_subject
 
 TOKENS = st.sampled_from(["a", "b", "c", "fdn"])
 SUBJECTS = st.lists(TOKENS, min_size=1, max_size=5).map(".".join)
@@ -29,7 +29,7 @@ def plainly_matches(pattern: str, subject: str) -> bool:
 
 @given(st.lists(PATTERNS, max_size=12), SUBJECTS)
 def test_the_trie_agrees_with_the_rule(patterns: list[str], subject: str):
-    trie: Patterns[int] = Patterns()
+    trie: PatternTrie[int] = PatternTrie()
     for index, pattern in enumerate(patterns):
         trie.add(pattern, index)
     wanted = [index for index, pattern in enumerate(patterns) if plainly_matches(pattern, subject)]
@@ -46,7 +46,7 @@ def plainly_overlaps(one: list[str], other: list[str]) -> bool:
 
 @given(st.lists(PATTERNS, max_size=12), PATTERNS)
 def test_the_trie_finds_the_patterns_that_share_a_subject(patterns: list[str], asked: str):
-    trie: Patterns[int] = Patterns()
+    trie: PatternTrie[int] = PatternTrie()
     for index, pattern in enumerate(patterns):
         trie.add(pattern, index)
     wanted = [index for index, it in enumerate(patterns) if plainly_overlaps(it.split("."), asked.split("."))]
@@ -54,9 +54,9 @@ def test_the_trie_finds_the_patterns_that_share_a_subject(patterns: list[str], a
 
 
 @given(st.lists(PATTERNS, max_size=12), st.data())
-def test_what_is_taken_out_leaves_the_trie_as_if_it_had_never_been(patterns: list[str], data: st.DataObject):
+def test_a_removed_pattern_leaves_no_trace_in_the_trie(patterns: list[str], data: st.DataObject):
     gone = data.draw(st.sets(st.sampled_from(range(len(patterns))))) if patterns else set()
-    trie: Patterns[int] = Patterns()
+    trie: PatternTrie[int] = PatternTrie()
     for index, pattern in enumerate(patterns):
         trie.add(pattern, index)
     for index in gone:
@@ -84,14 +84,14 @@ def test_what_is_taken_out_leaves_the_trie_as_if_it_had_never_been(patterns: lis
     ],
 )
 def test_wildcards(pattern: str, subjects: list[str], others: list[str]):
-    trie: Patterns[str] = Patterns()
+    trie: PatternTrie[str] = PatternTrie()
     trie.add(pattern, pattern)
     assert [subject for subject in (*subjects, *others) if trie.matching(subject)] == subjects
 
 
 @pytest.mark.parametrize("subject", ["*", "a.*", ">", "a..b", "..", "a.>"])
 def test_a_subject_from_a_peer_that_is_none_finds_each_value_once_at_most(subject: str):
-    trie: Patterns[str] = Patterns()
+    trie: PatternTrie[str] = PatternTrie()
     for pattern in (">", "*", "a.*", "a.>"):
         trie.add(pattern, pattern)
     found = trie.matching(subject)
@@ -107,7 +107,7 @@ def test_subjects(subject: str):
 @pytest.mark.parametrize(
     "subject", ["", ".", "a.", ".a", "a..b", "a b", "a\n", "a.\x00", "\x85", "\ud800", ".*", ">", "a>", "x" * 257]
 )
-def test_what_is_no_subject(subject: str):
+def test_an_invalid_subject_is_refused(subject: str):
     with pytest.raises(fdn.BadRequest, match="is not a subject"):
         valid_subject(subject)
 
@@ -118,7 +118,7 @@ def test_patterns(pattern: str):
 
 
 @pytest.mark.parametrize("pattern", ["", "a.>.b", ">.a", "a*", "a.b>", "**", "a..>", " a"])
-def test_what_is_no_pattern(pattern: str):
+def test_an_invalid_pattern_is_refused(pattern: str):
     assert not is_pattern(pattern)
     with pytest.raises(fdn.ConfigError, match="is not a subject or pattern"):
         valid_pattern(pattern)

@@ -11,13 +11,13 @@ import types
 from collections.abc import AsyncIterator, Callable, Generator
 from typing import Any
 
-from fdn.metrics import interpreter
-from fdn.metrics.frames import current_frames
+from fdn.metrics import interpreter_pauses
+from fdn.metrics.thread_frames import current_frames
 from fdn.runner.thread_run import ThreadRun
 from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.diagnostics.folded_stacks import folded_stacks
 from fdn.runtime.diagnostics.inspection import loop_state, thread_stacks
-from fdn.services.actors.eager import _BegunWork
+from fdn.services.actors.eager_tasks import _StartedCoroutine
 from fdn.services.debug.profile import sample
 
 EXECUTIONS = 260
@@ -60,8 +60,8 @@ async def iterate() -> None:
         await in_generator()
 
 
-def wrapped() -> _BegunWork:
-    begun = _BegunWork()
+def wrapped() -> _StartedCoroutine:
+    begun = _StartedCoroutine()
     begun.work = in_wrapped_coroutine()
     begun.is_handed_over = True
     return begun
@@ -97,9 +97,9 @@ def main() -> None:
     }
     of_threads: dict[str, Callable[[], object]] = {
         "the stacks of threads": thread_stacks,
-        "the stall watch": side.where,
+        "the stall watch": side.blocking_code,
         "the profiler": lambda: sample(1e-5, 10**5, True, is_over),
-        "the watch of the interpreter lock": lambda: interpreter._place(current_frames()[ident]),
+        "the watch of the interpreter lock": lambda: interpreter_pauses._location(current_frames()[ident]),
         "the problem of a blocked thread": run.stack,
     }
     stops = 0
@@ -116,7 +116,7 @@ def main() -> None:
     assert stops == 4 * EXECUTIONS, stops
     sys.setswitchinterval(1e-6)
     for _ in range(FREE_READS):
-        for read in (*of_tasks.values(), *of_threads.values(), side.holder):
+        for read in (*of_tasks.values(), *of_threads.values(), side.blocking_work):
             read()
     is_over.set()
     thread.join()

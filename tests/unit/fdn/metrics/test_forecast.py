@@ -3,7 +3,7 @@ import random
 
 import pytest
 
-from fdn.metrics.forecast import DAY_S, Forecaster, forecast, regular
+from fdn.metrics.forecast import DAY_S, Forecaster, forecast, resample
 from fdn.metrics.query import MetricPoint
 
 STEP_S = 1800
@@ -55,4 +55,4 @@ def test_the_bound_holds_nine_times_in_ten_and_memory_stays_bounded():
 
 def test_a_gap_repeats_the_value_before_it():
     points = [MetricPoint(at=10, value=3), MetricPoint(at=40, value=50, rate=5.0)]
-    assert regular(points, 10) == [3, 3, 3, 5]
+    assert resample(points, 10) == [3, 3, 3, 5]

@@ -67,4 +67,4 @@ def test_only_one_module_reads_await_chains_and_the_frames_of_all_threads():
     unsafe = re.compile(r"""[."](cr_await|gi_yieldfrom|ag_await|_current_frames)\b""")
     package = Path(fdn.__file__).parent
     readers = [it for it in package.rglob("*.py") if unsafe.search(it.read_text("utf-8"))]
-    assert readers == [package / "metrics/frames.py"]
+    assert readers == [package / "metrics/thread_frames.py"]

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from fdn.metrics.interpreter import GC
+from fdn.metrics.interpreter_pauses import GC
 
 # Each job grows until it is long enough on this machine.
 PROGRAM = """import asyncio, gc, random, re

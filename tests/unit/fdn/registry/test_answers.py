@@ -14,7 +14,7 @@ def who() -> str:
 
 
 @virtual
-async def test_services_are_told_with_all_that_is_known():
+async def test_services_are_reported_with_all_known_details():
     async with Cluster(2, app=app) as cluster:
         told = await cluster[0].ask("n2", "fdn.node.services")
         assert [(one["node"], one["service"], one["state"]) for one in sorted(told, key=lambda one: one["node"])] == [
@@ -49,7 +49,7 @@ async def test_services_are_registered_and_held_from_afar():
 
 
 @virtual
-async def test_what_is_refused():
+async def test_invalid_registrations_are_refused():
     async with Cluster(2, app=app) as cluster:
         for payload, why in (
             (None, "it takes a map"),

@@ -24,7 +24,7 @@ def well() -> bool:
         ("heartbeat", "heartbeat", "heartbeat"),
     ],
 )
-def test_what_can_be_looked_at(what: Any, name: str, scheme: str):
+def test_valid_check_targets_are_parsed(what: Any, name: str, scheme: str):
     check = Check(what, every="1m")
     assert (check.name, check.scheme, check.every_s, check.timeout_s) == (name, scheme, 60.0, 2.0)
 
@@ -32,13 +32,13 @@ def test_what_can_be_looked_at(what: Any, name: str, scheme: str):
 @pytest.mark.parametrize(
     "what", ["", "ping", "ftp://x", "tcp:host", "http:health", "http://", "script:", "script:'", 5, "tcp:h:99999"]
 )
-def test_what_cannot(what: Any):
+def test_invalid_check_targets_are_refused(what: Any):
     with pytest.raises(ConfigError, match="check"):
         Check(what)
 
 
 @pytest.mark.parametrize("how", [{"every": 0}, {"timeout": 0}, {"fall": 0}, {"rise": 0}, {"every": "soon"}])
-def test_how_it_cannot_be_looked_at(how: dict[str, Any]):
+def test_invalid_check_options_are_refused(how: dict[str, Any]):
     with pytest.raises(ConfigError):
         Check(well, **how)
 

@@ -3,12 +3,12 @@ from typing import Any
 import pytest
 
 from fdn.errors import ConfigError
-from fdn.registry.description import Description
+from fdn.registry.description import ServiceDescription
 
 
 @pytest.mark.parametrize("endpoint", ["", "10.0.0.5:8080", "db.example:5432", "[::1]:80"])
-def test_what_is_possible(endpoint: str):
-    assert Description("math", {"zone": "eu", "a/b.c-d": ""}, 1000, endpoint).endpoint == endpoint
+def test_valid_descriptions_are_accepted(endpoint: str):
+    assert ServiceDescription("math", {"zone": "eu", "a/b.c-d": ""}, 1000, endpoint).endpoint == endpoint
 
 
 @pytest.mark.parametrize(
@@ -26,6 +26,6 @@ def test_what_is_possible(endpoint: str):
         ({"endpoint": "host:99999"}, "endpoint="),
     ],
 )
-def test_what_is_not(said: dict[str, Any], why: str):
+def test_invalid_descriptions_are_refused(said: dict[str, Any], why: str):
     with pytest.raises(ConfigError, match=f"service 'math': {why}"):
-        Description("math", **said)
+        ServiceDescription("math", **said)

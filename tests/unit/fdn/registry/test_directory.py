@@ -5,8 +5,8 @@ import msgspec
 import pytest
 
 from fdn.errors import BadRequest, NotFound, Unreachable
-from fdn.messages.directory import Route
 from fdn.messages.offers import Offer, Offers, encode_offers
+from fdn.messages.route_directory import Route
 from fdn.registry.directory import RegistryDirectory
 from fdn.runtime.membership.view import Member, NodeState, View
 
@@ -53,7 +53,7 @@ def test_a_change_does_not_always_favour_the_same_node():
     assert len(firsts) == 2
 
 
-def test_those_that_failed_are_passed_over():
+def test_failed_instances_are_skipped():
     route = directory(member("a"), member("b"), member("c")).route("math.add")
     assert {route.next_but(["a-id", "b-id"]) for _ in range(5)} == {"c-id"}
     assert route.next_but(["a-id", "b-id", "c-id"]) in ("a-id", "b-id", "c-id")
@@ -71,18 +71,18 @@ def test_those_that_failed_are_passed_over():
         ({"status": "left"}, False),
     ],
 )
-def test_who_is_not_well_is_avoided_while_others_are(facts: dict[str, Any], serves: bool):
+def test_an_unhealthy_instance_is_avoided_while_others_are_healthy(facts: dict[str, Any], serves: bool):
     made = directory(member("a"), member("b", **facts))
     assert ("b" in taken(made.route("math.add"), 4)) is serves
 
 
 @pytest.mark.parametrize("facts", [{"status": "suspect"}, {"state": NodeState.STALLED}])
-def test_who_may_yet_answer_is_asked_when_nobody_else_serves(facts: dict[str, Any]):
+def test_an_instance_that_may_yet_reply_is_called_when_no_other_serves(facts: dict[str, Any]):
     assert taken(directory(member("a"), member("b", **facts), member("c", **facts)).route("math.add"), 2) == ["a", "a"]
     assert sorted(taken(directory(member("b", **facts), member("c", **facts)).route("math.add"), 2)) == ["b", "c"]
 
 
-def test_who_is_dead_offers_nothing():
+def test_a_dead_member_offers_nothing():
     with pytest.raises(NotFound, match=r"no node offers 'math\.add'"):
         directory(member("b", status="dead")).route("math.add")
 
@@ -208,7 +208,7 @@ def test_a_route_by_match_follows_the_view():
     assert made.route_matching("who", "gpu").only == "a-id"
 
 
-def test_who_matches_nothing_is_told_what_there_is():
+def test_a_query_without_a_match_reports_the_existing_instances():
     made = tagged(a="cpu", b="gpu")
     with pytest.raises(NotFound, match="none of the 2 that offer 'who' matches 'tpu'; they have cpu, gpu"):
         made.route_matching("who", "tpu")

@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from fdn.registry.index import Change, Index
+from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance
 
 
@@ -10,8 +10,8 @@ def one(service: str, node: str, **facts: object) -> Instance:
     return Instance(service, node, node, **facts)  # type: ignore[arg-type]
 
 
-def test_what_changes_is_told_and_the_rest_stays_the_same_object():
-    index = Index()
+def test_changes_are_reported_and_unchanged_instances_stay_the_same_object():
+    index = InstanceIndex()
     math, who = one("math", "a"), one("who", "a")
     assert index.put("a", [math, who]) == [Change(None, math), Change(None, who)]
     loaded = one("math", "a", load=0.5)
@@ -22,7 +22,7 @@ def test_what_changes_is_told_and_the_rest_stays_the_same_object():
 
 
 def test_revision_grows_with_changes_only():
-    index = Index()
+    index = InstanceIndex()
     assert index.revision == 0
     index.put("a", [one("math", "a")])
     index.put("a", [one("math", "a")])
@@ -30,7 +30,7 @@ def test_revision_grows_with_changes_only():
 
 
 def test_a_snapshot_does_not_change():
-    index = Index()
+    index = InstanceIndex()
     index.put("b", [one("math", "b")])
     before = index.services()
     assert index.services() is before
@@ -45,7 +45,7 @@ def test_a_snapshot_does_not_change():
 
 
 def test_targets_follow_the_methods():
-    index = Index()
+    index = InstanceIndex()
     index.put("a", [one("math", "a", methods=("add", "sub"))])
     assert index.hints.starting_with("", 8) == ["math.add", "math.sub"]
     index.put("a", [one("math", "a", methods=("add",))])
@@ -56,8 +56,8 @@ def test_targets_follow_the_methods():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_it_says_the_same_as_a_slow_twin(seed: int):
-    rng, index, twin = random.Random(seed), Index(), {}
+def test_the_index_agrees_with_a_slow_reference_model(seed: int):
+    rng, index, twin = random.Random(seed), InstanceIndex(), {}
     for _ in range(200):
         node = rng.choice("abcd")
         twin[node] = [

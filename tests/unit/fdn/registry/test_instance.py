@@ -12,7 +12,7 @@ def member(**facts: Any) -> Member:
     return Member(node="a-id", name="a", **given)
 
 
-def test_it_says_who_speaks_for_it_and_when_it_last_did():
+def test_an_instance_carries_its_node_and_revision():
     made = instance_of(member(), Offer("math", ("add",), "1.2", ("gpu",), {"zone": "eu"}, load=3, revision=7))
     assert (made.node, made.node_name, made.revision) == ("a-id", "a", (3, 7))
     assert (made.capabilities, made.labels, made.load) == (frozenset({"gpu"}), {"zone": "eu"}, 0.3)
@@ -30,7 +30,9 @@ def test_it_says_who_speaks_for_it_and_when_it_last_did():
         ({"state": NodeState.DRAINING}, Offer("math"), Health.PASSING, False),
     ],
 )
-def test_its_node_has_a_say_in_how_it_is(facts: dict[str, Any], offer: Offer, health: Health, ready: bool):
+def test_the_state_of_its_node_affects_an_instances_health(
+    facts: dict[str, Any], offer: Offer, health: Health, ready: bool
+):
     made = instance_of(member(**facts), offer)
     assert (made.health, made.ready) == (health, ready)
 
@@ -40,7 +42,7 @@ def test_a_peer_cannot_claim_what_is_not_possible():
     assert (made.weight, made.load) == (1, 1.0)
 
 
-def test_what_can_be_called():
+def test_which_instances_can_be_called():
     assert targets_of(instance_of(member(), Offer("math", ("add", "sub")))) == ("math.add", "math.sub")
     assert targets_of(instance_of(member(), Offer("who"))) == ("who",)
     assert targets_of(instance_of(member(), Offer("db", external=True))) == ()

@@ -1,14 +1,14 @@
 import random
 
-from fdn.registry.load import CoarseLoad
+from fdn.registry.load import QuantisedLoad
 
 
 def told(measured: list[float]) -> list[int]:
-    load = CoarseLoad()
-    return [load.told for value in measured if load.take(value)]
+    load = QuantisedLoad()
+    return [load.published for value in measured if load.update(value)]
 
 
-def test_it_follows_in_steps():
+def test_reported_load_follows_in_steps():
     steps = told([1.0] * 20 + [0.0] * 20)
     assert steps[0] == 4
     assert max(steps) == 10
@@ -16,7 +16,7 @@ def test_it_follows_in_steps():
     assert len(steps) <= 10
 
 
-def test_noise_is_not_told():
+def test_noise_is_not_reported():
     rng = random.Random(1)
     assert len(told([rng.uniform(0.4, 0.6) for _ in range(1000)])) <= 3
 

@@ -2,7 +2,7 @@ import pytest
 
 from fdn.errors import BadRequest
 from fdn.registry.instance import Health, Instance
-from fdn.registry.matching import match_of
+from fdn.registry.matching import parse_match
 
 ONE = Instance(
     "math",
@@ -48,8 +48,8 @@ ONE = Instance(
         ("tpu? & mars", False),
     ],
 )
-def test_what_it_means(text: str, fits: bool):
-    assert match_of(text).test(ONE) is fits
+def test_each_expression_matches_as_expected(text: str, fits: bool):
+    assert parse_match(text).test(ONE) is fits
 
 
 def test_wishes_and_state_rank_what_matches():
@@ -64,7 +64,7 @@ def test_wishes_and_state_rank_what_matches():
         one("e", "cpu", "ssd", ready=False),
         one("f", "cpu", "ssd", "gpu", health=Health.CRITICAL),
     ]
-    ranked = sorted(found, key=match_of("cpu & ssd? & gpu?").rank)
+    ranked = sorted(found, key=parse_match("cpu & ssd? & gpu?").rank)
     assert [instance.node for instance in ranked] == ["c", "b", "d", "a", "f", "e"]
 
 
@@ -83,11 +83,11 @@ def test_wishes_and_state_rank_what_matches():
 )
 def test_an_error_shows_where(text: str, what: str, position: int):
     with pytest.raises(BadRequest) as caught:
-        match_of(text)
+        parse_match(text)
     assert caught.value.message == f"this match cannot be read: {what}"
     assert caught.value.hint.splitlines()[-1] == f"  {' ' * position}^"
 
 
 def test_a_book_is_no_match():
     with pytest.raises(BadRequest, match="of 501 characters"):
-        match_of("a" * 501)
+        parse_match("a" * 501)

@@ -7,7 +7,7 @@ import pytest
 from fdn.errors import BadRequest, Conflict, NotFound
 from fdn.messages.offers import Offer
 from fdn.registry.check import Check
-from fdn.registry.description import Description
+from fdn.registry.description import ServiceDescription
 from fdn.registry.own_services import OwnServices
 from fdn.settings import RegistrySettings
 from fdn.testing import virtual
@@ -39,7 +39,7 @@ class House:
 
 
 @virtual
-async def test_a_few_changes_are_told_at_once_and_a_storm_is_not():
+async def test_a_few_changes_are_announced_at_once_and_a_storm_is_not():
     house = House(change_interval_s=0.1, load_interval_s=0)
     await house.upkeep.start(1)
     began = house.loop.time()
@@ -54,9 +54,9 @@ async def test_a_few_changes_are_told_at_once_and_a_storm_is_not():
 
 
 @virtual
-async def test_nothing_is_told_before_the_start_and_after_the_end():
+async def test_nothing_is_announced_before_the_start_or_after_the_end():
     house = House()
-    house.upkeep.begin(Description("math"), [Check(lambda: True)])
+    house.upkeep.begin(ServiceDescription("math"), [Check(lambda: True)])
     house.upkeep.set_held("math", True)
     assert house.told == []
     await house.upkeep.start(1)
@@ -68,7 +68,7 @@ async def test_nothing_is_told_before_the_start_and_after_the_end():
 
 
 @virtual
-async def test_load_is_measured_and_told_in_steps():
+async def test_load_is_measured_and_announced_in_steps():
     house = House(load_interval_s=1)
     await house.upkeep.start(1)
     house.loads["math"] = 3.0
@@ -87,24 +87,24 @@ async def test_load_is_measured_only_while_there_is_a_service():
     house.loads["math"] = 3.0
     await asyncio.sleep(20)
     assert house.told == []
-    house.upkeep.begin(Description("math"), [])
+    house.upkeep.begin(ServiceDescription("math"), [])
     await asyncio.sleep(20)
     assert house.upkeep.compose([MATH]).services[0].load == 10
     await house.upkeep.close()
 
 
 @virtual
-async def test_what_may_be_registered():
+async def test_external_registrations_can_be_replaced_and_are_limited():
     house = House(external_max=1)
     await house.upkeep.start(1)
     db = Offer("db", external=True)
-    house.upkeep.register(db, Description("db"), [])
-    house.upkeep.register(db, Description("db", weight=3), [])
+    house.upkeep.register(db, ServiceDescription("db"), [])
+    house.upkeep.register(db, ServiceDescription("db", weight=3), [])
     assert house.upkeep.compose([MATH]).aside[0].weight == 3
     with pytest.raises(BadRequest, match="1 services are registered here"):
-        house.upkeep.register(Offer("mail", external=True), Description("mail"), [])
+        house.upkeep.register(Offer("mail", external=True), ServiceDescription("mail"), [])
     with pytest.raises(Conflict):
-        house.upkeep.register(Offer("math", external=True), Description("math"), [])
+        house.upkeep.register(Offer("math", external=True), ServiceDescription("math"), [])
     house.upkeep.deregister("db")
     with pytest.raises(NotFound):
         house.upkeep.set_held("db", True)
@@ -112,12 +112,12 @@ async def test_what_may_be_registered():
 
 
 @virtual
-async def test_what_is_told_at_once_takes_with_it_what_was_to_be_told_soon():
+async def test_an_immediate_announcement_includes_the_deferred_changes():
     house = House(change_interval_s=1.0, load_interval_s=0)
     await house.upkeep.start(1)
     for number in range(8):
         house.upkeep.set_held("math", number % 2 == 0)
-    house.upkeep.register(Offer("db", external=True), Description("db", endpoint="10.0.0.5:5432"), ())
+    house.upkeep.register(Offer("db", external=True), ServiceDescription("db", endpoint="10.0.0.5:5432"), ())
     told = len(house.told)
     await asyncio.sleep(60)
     assert len(house.told) == told

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from fdn.registry.instance import Health
-from fdn.registry.probes import ask_http, brief, connect_tcp, run_script
+from fdn.registry.probes import brief, connect_tcp, probe_http, run_script
 
 
 @contextlib.asynccontextmanager
@@ -52,7 +52,7 @@ def test_tcp() -> None:
 def test_http(answer: bytes, health: Health) -> None:
     async def main() -> None:
         async with answering(answer) as port:
-            assert (await ask_http(f"http://127.0.0.1:{port}/health?deep=1"))[0] is health
+            assert (await probe_http(f"http://127.0.0.1:{port}/health?deep=1"))[0] is health
 
     asyncio.run(main())
 
@@ -61,7 +61,7 @@ def test_http_where_nobody_listens() -> None:
     async def main() -> None:
         async with answering(b"") as port:
             pass
-        assert (await ask_http(f"http://127.0.0.1:{port}/"))[0] is Health.CRITICAL
+        assert (await probe_http(f"http://127.0.0.1:{port}/"))[0] is Health.CRITICAL
 
     asyncio.run(main())
 

@@ -48,7 +48,7 @@ async def test_every_node_reads_the_instances_of_all():
 
 
 @virtual
-async def test_who_is_not_well_is_asked_last_and_all_know_why():
+async def test_an_unhealthy_instance_is_called_last_and_all_members_know_why():
     app, work = calc(checks=[fdn.Check("call:ping", every=1, fall=2)])
     async with Cluster(1, app=app) as cluster:
         second = await cluster.start("n2", calc()[0])
@@ -103,7 +103,7 @@ async def test_external_services_are_known_to_all_and_called_by_nobody():
 
 
 @virtual
-async def test_what_no_member_would_accept_is_refused_and_the_rest_is_told():
+async def test_a_description_that_no_member_would_accept_is_refused_and_the_rest_is_announced():
     async with Cluster(2, app=calc()[0]) as cluster:
         first, second = cluster[0], cluster[1]
         labels = {f"label-{number}": "x" * 250 for number in range(32)}
@@ -159,7 +159,7 @@ async def test_changes_are_followed():
 
 
 @virtual
-async def test_load_is_told_in_steps():
+async def test_load_is_announced_in_steps():
     app, _ = calc(concurrency=2)
     async with Cluster(2, app=app) as cluster:
         revision = cluster[1].registry.revision
@@ -171,7 +171,7 @@ async def test_load_is_told_in_steps():
 
 
 @virtual
-async def test_a_storm_of_changes_is_told_together():
+async def test_a_storm_of_changes_is_announced_together():
     async with Cluster(2, app=calc()[0]) as cluster:
         before = await cluster[0].stats()
         for _ in range(500):
@@ -190,7 +190,7 @@ class Math(Protocol):
 
 
 @virtual
-async def test_a_proxy_asks_those_that_match():
+async def test_a_proxy_calls_matching_instances():
     async with Cluster(2, app=calc()[0]) as cluster:
         assert await cluster[0].proxy(Math, "math", match="cpu & node=n2").add(1, 2) == 3
         with pytest.raises(fdn.NotFound, match="none of the 2"):
@@ -210,7 +210,7 @@ async def test_beats():
 
 
 @virtual
-async def test_a_node_that_does_not_run_looks_after_nothing():
+async def test_a_node_that_does_not_run_maintains_no_services():
     async with Cluster(1) as cluster:
         registry = cluster[0].registry
         await cluster[0].stop()

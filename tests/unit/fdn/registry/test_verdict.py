@@ -1,7 +1,7 @@
 import pytest
 
+from fdn.registry.debounce import CheckState
 from fdn.registry.instance import Health
-from fdn.registry.verdict import CheckState
 
 RESULTS = {"p": Health.PASSING, "w": Health.WARNING, "c": Health.CRITICAL}
 
@@ -22,7 +22,7 @@ def test_results_in_a_row(results: str, standings: str):
     verdict = CheckState(fall=3, rise=2)
     seen, former = "", None
     for result in results:
-        changed = verdict.take(RESULTS[result])
+        changed = verdict.update(RESULTS[result])
         assert verdict.health is not None
         assert changed is (verdict.health is not former)
         former = verdict.health
@@ -32,9 +32,9 @@ def test_results_in_a_row(results: str, standings: str):
 
 def test_doubt_lasts_until_it_is_settled():
     verdict = CheckState(fall=2, rise=2)
-    verdict.take(Health.PASSING)
+    verdict.update(Health.PASSING)
     assert not verdict.in_doubt
-    verdict.take(Health.CRITICAL)
+    verdict.update(Health.CRITICAL)
     assert verdict.in_doubt
-    verdict.take(Health.CRITICAL)
+    verdict.update(Health.CRITICAL)
     assert not verdict.in_doubt

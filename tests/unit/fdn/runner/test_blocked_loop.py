@@ -18,7 +18,7 @@ async def test_a_late_result_is_kept_and_only_a_later_wait_is_cancelled(waits_ag
 
     async def block(kind: str) -> str:
         runs.append(kind)
-        loop.stand_still(1)
+        loop.advance_clock(1)
         if waits_again:
             await asyncio.sleep(0.1)
         return kind

@@ -58,7 +58,7 @@ async def test_twice_the_capacity_keeps_the_goodput_and_every_cast(kind: str, sp
 
 
 @virtual
-async def test_a_caller_keeps_most_calls_that_would_be_refused_and_sends_a_patient_one():
+async def test_a_caller_keeps_most_calls_that_would_be_refused_and_sends_one_that_can_wait():
     async with Cluster(1, app=busy_app([])) as cluster:
         caller, calls = await cluster.start("caller", fdn.App()), []
         await cluster.settle()

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runner.runner import Runner
-from fdn.runner.surroundings import entered
+from fdn.runner.function_runner import Runner
+from fdn.runner.run_hooks import enter_hooks
 from fdn.testing import Cluster, virtual
 
 
@@ -59,7 +59,7 @@ def skips(self: object, run: fdn.FunctionRun) -> Any:
 def test_a_hook_of_the_wrong_form_is_named(hook: Any, fault: str):
     interceptor = type("Hooked", (fdn.Interceptor,), {"on_run": hook})()
     with pytest.raises(fdn.ConfigError, match=f"the hook {hook.__name__} {fault}"):
-        entered(Runner([interceptor]).hooks, fdn.FunctionRun("task", "work"))
+        enter_hooks(Runner([interceptor]).hooks, fdn.FunctionRun("task", "work"))
 
 
 class NoException(BaseException):

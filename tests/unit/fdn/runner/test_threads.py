@@ -2,7 +2,7 @@ import subprocess
 import sys
 import threading
 
-from fdn.runner.threads import WorkerThreads
+from fdn.runner.thread_pool import WorkerThreads
 
 
 def test_as_many_threads_as_acts_at_once_and_then_the_same_again():
@@ -48,7 +48,7 @@ def test_the_end_waits_for_nothing_and_ends_the_threads():
 def test_the_exit_waits_for_a_thread_that_a_handler_has_started_but_not_for_the_handler():
     program = """
 import threading
-from fdn.runner.threads import WorkerThreads
+from fdn.runner.thread_pool import WorkerThreads
 def send():
     threading.main_thread().join()
     print("sent")

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.greeter import Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
 from fdn.transports.transport import Batch, ListenerStats, OnEvent, Receive
@@ -98,8 +98,8 @@ class FakeListener:
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
 
-    def blame(self, source: bytes, messages: int) -> None:
-        """See `Listener.blame`."""
+    def count_unexpected(self, source: bytes, messages: int) -> None:
+        """See `Listener.count_unexpected`."""
         self.blamed.append((source, messages))
 
     def stats(self) -> ListenerStats:

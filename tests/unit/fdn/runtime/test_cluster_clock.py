@@ -93,8 +93,8 @@ async def test_one_wrong_clock_of_three_changes_nothing_and_is_a_problem(wrong, 
         assert await wrong_clocks(cluster["n2"]) == []
         for each in cluster.nodes:
             assert (await stored(each), each._wall()) == ([0, 1], pytest.approx(cluster.now.timestamp(), abs=0.3))
-            holder = each._parts.get("streaming")._holder
-            assert holder.disk.store.base_index(holder.copies["orders"].row.uid) == 0
+            holder = each._parts.get("streaming")._driver
+            assert holder.disk.store.base_index(holder.replicas["orders"].row.uid) == 0
 
 
 @pytest.mark.long
@@ -111,8 +111,8 @@ async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
             cluster.kill(node)
         await cluster.start("n3", join=())
         await asyncio.sleep(10)
-        holder = cluster["n3"]._parts.get("streaming")._holder
-        assert holder.disk.store.base_index(holder.copies["orders"].row.uid) == 0
+        holder = cluster["n3"]._parts.get("streaming")._driver
+        assert holder.disk.store.base_index(holder.replicas["orders"].row.uid) == 0
         for name in ("n1", "n2"):
             await cluster.start(name, join=(cluster["n3"].endpoint,))
         await asyncio.sleep(15)

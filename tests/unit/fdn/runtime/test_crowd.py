@@ -10,7 +10,7 @@ import pytest
 from fdn.errors import Unreachable
 from fdn.runtime.control.control_bulk import BULK_FEATURE
 from fdn.runtime.control.control_plane import ControlPlane
-from fdn.runtime.membership.admitting import SWIM
+from fdn.runtime.membership.batch_admission import SWIM
 from fdn.settings import EventSettings, OverlaySettings, Settings
 from fdn.testing import Cluster, until, virtual
 
@@ -31,7 +31,7 @@ def accusations(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @virtual
-async def test_a_crowd_outgrows_the_mesh_with_few_links_and_still_notices_deaths(caplog):
+async def test_a_join_storm_outgrows_the_mesh_with_few_links_and_still_notices_deaths(caplog):
     caplog.set_level(logging.INFO, "fdn.runtime.member_facts")
     async with Cluster(1, preset="lan", overlay=OverlaySettings(mesh_members_max=18)) as cluster:
         await start_at_once(cluster, [""] * 21)
@@ -84,7 +84,7 @@ async def test_a_cluster_that_outgrew_the_mesh_keeps_its_guarantees_for_events()
 
 @virtual
 async def test_a_joiner_starts_although_the_member_list_of_its_seed_is_lost(monkeypatch):
-    take_in = ControlPlane._take_in
+    take_in = ControlPlane._dispatch
 
     def lose_lists_of_seed(plane, sender, protocol, body):
         if not (plane.node.startswith("late") and sender == seed and protocol == SWIM and b"PushPull" in bytes(body)):
@@ -92,7 +92,7 @@ async def test_a_joiner_starts_although_the_member_list_of_its_seed_is_lost(monk
 
     async with Cluster(3) as cluster:
         seed = cluster[0].id
-        monkeypatch.setattr(ControlPlane, "_take_in", lose_lists_of_seed)
+        monkeypatch.setattr(ControlPlane, "_dispatch", lose_lists_of_seed)
         late = await cluster.start("late", join=[cluster[0].endpoint])
         assert len(late.members()) == 4
 
@@ -118,7 +118,7 @@ async def test_a_large_message_reaches_a_member_whose_link_has_closed():
         one = cluster[0]
         far = next(it for it in cluster.nodes[1:] if it.name not in {member.name for member in one.neighbours()})
         one._control.send_core(far.id, "fdn.unknown", b"\xc0")
-        await until(lambda: one._control.links.speaks(far.id, BULK_FEATURE), "the link has opened")
+        await until(lambda: one._control.links.supports(far.id, BULK_FEATURE), "the link has opened")
         await until(lambda: not one._control.links.has(far.id) and not far._control.links.has(one.id), "it closed", 60)
         ended = asyncio.get_running_loop().create_future()
         one._control.bulk.send(far.id, "fdn.unknown", bytes(200_000), ended.set_result)
@@ -128,11 +128,11 @@ async def test_a_large_message_reaches_a_member_whose_link_has_closed():
 
 @pytest.mark.parametrize("is_starved", [True, False])
 @virtual
-async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_answered(monkeypatch, is_starved):
-    take_in, loop = ControlPlane._take_in, asyncio.get_running_loop()
+async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_replied(monkeypatch, is_starved):
+    take_in, loop = ControlPlane._dispatch, asyncio.get_running_loop()
     heard_from = loop.time() + 5
     monkeypatch.setattr(ControlPlane, "is_starved", lambda _: is_starved)
-    monkeypatch.setattr(ControlPlane, "_take_in", lambda *given: loop.call_at(heard_from, take_in, *copied(*given)))
+    monkeypatch.setattr(ControlPlane, "_dispatch", lambda *given: loop.call_at(heard_from, take_in, *copied(*given)))
 
     def copied(plane, sender, protocol, body):
         return plane, sender, protocol, bytearray(body)
@@ -144,7 +144,7 @@ async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_answer
 
 @pytest.mark.long
 @virtual
-async def test_a_large_cluster_replaces_a_neighbour_after_the_news_of_its_death():
+async def test_a_large_cluster_replaces_a_neighbour_after_its_death_is_announced():
     async with Cluster(1, preset="lan", topology="hyparview") as cluster:
         await start_at_once(cluster, [""] * 21)
         await cluster.advance(40)
@@ -194,7 +194,7 @@ async def test_a_start_keeps_a_view_that_has_overtaken_its_own(monkeypatch):
 
 @virtual
 async def test_a_member_that_joins_another_cluster_waits_for_its_member_list(monkeypatch):
-    take_in, loop = ControlPlane._take_in, asyncio.get_running_loop()
+    take_in, loop = ControlPlane._dispatch, asyncio.get_running_loop()
 
     def take_in_late(plane, sender, protocol, body):
         loop.call_later(0.05, take_in, plane, sender, protocol, bytearray(body))
@@ -202,6 +202,6 @@ async def test_a_member_that_joins_another_cluster_waits_for_its_member_list(mon
     async with Cluster(2) as cluster:
         seed = await cluster.start("seed", join=[])
         await cluster.start("other", join=[seed.endpoint])
-        monkeypatch.setattr(ControlPlane, "_take_in", take_in_late)
+        monkeypatch.setattr(ControlPlane, "_dispatch", take_in_late)
         await cluster[0].join(seed.endpoint)
         assert len(cluster[0]._control.view().members) == 4

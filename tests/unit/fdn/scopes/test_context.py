@@ -67,7 +67,7 @@ def test_a_deadline_that_is_none(seconds: float):
         pass
 
 
-def test_ids_are_unique_and_as_long_as_w3c_says():
+def test_ids_are_unique_and_have_the_w3c_length():
     assert {len(id_) for id_ in {new_trace() for _ in range(1000)}} == {16}
     assert len({new_trace() for _ in range(1000)}) == 1000
     assert {len(id_) for id_ in {new_span() for _ in range(1000)}} == {8}
@@ -89,12 +89,12 @@ NO_TRACES: list[object] = [
 
 
 @pytest.mark.parametrize("packed", NO_TRACES, ids=repr)
-def test_what_is_no_trace_counts_as_none(packed: object):
+def test_an_invalid_trace_counts_as_none(packed: object):
     assert unpack_trace(packed) == (b"", b"")
 
 
 @virtual
-async def test_what_is_left_of_a_context():
+async def test_a_context_reports_its_remaining_time():
     now = asyncio.get_running_loop().time()
     context = Context("n1", "n2-1", "math.add", "", "", now + 2.0)
     assert context.remaining_s() == pytest.approx(2.0)
@@ -102,7 +102,7 @@ async def test_what_is_left_of_a_context():
     assert context.remaining_s() == pytest.approx(-1.0)
 
 
-def test_headers_add_to_those_outside_and_leave_with_the_block():
+def test_headers_add_to_the_outer_headers_and_end_with_the_block():
     with headers({"tenant": "a", "locale": "de"}):
         with headers({"tenant": "b", "job": "7"}):
             scope = current_scope()

@@ -54,7 +54,7 @@ def test_the_sdk_may_be_imported_until_the_start_and_another_version_only_warns(
 
 def join_privately(runtime):
     with mock.patch.object(otel, "context", mock.Mock(_RUNTIME_CONTEXT=runtime)):
-        otel.join_contexts.__wrapped__()
+        otel.wrap_otel_context.__wrapped__()
 
 
 def test_unknown_runtime_is_reported():

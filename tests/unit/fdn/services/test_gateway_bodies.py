@@ -1,8 +1,8 @@
-from fdn.services.gateway.bodies import typed
+from fdn.services.gateway.bodies import from_json
 
 
-def test_the_tag_chooses_the_member_of_a_union_that_a_misfit_is_judged_as():
+def test_the_tag_chooses_the_union_member_that_an_invalid_body_is_validated_against():
     one = {"type": "object", "properties": {"type": {"enum": ["one"]}}}
     two = {"type": "object", "properties": {"type": {"enum": ["two"]}, "id": {"type": "string"}}}
     body = {"type": "two", "id": 2**70}
-    assert typed(body, {"anyOf": [one, two]}, {}) == body  # a dropped field would take its default
+    assert from_json(body, {"anyOf": [one, two]}, {}) == body  # a dropped field would take its default

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from fdn.problems import Problem
-from fdn.services.healing.evidence import BlockedNode, hang_explanations, leak_explanations
+from fdn.services.healing.explanations import BlockedNode, hang_explanations, leak_explanations
 from fdn.services.healing.planning import Situation, halt_problem, plan_of
 from fdn.services.healing.requests import ComparedCalls, HealingAction, HealingPolicy, HealingStep
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings
+from fdn.warnings.problems import Problem
 
 SETTINGS = HealingSettings()
 TEXTS = {"action": "", "why": "", "expect": "", "within_s": 60.0}

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from fdn.services.config.comparison import CallSample
+from fdn.services.config.canary_analysis import CallSample
 from fdn.services.healing.experiment import CallGauge, RemedyExperiment, Unproven
 from fdn.services.healing.settings import HealingSettings
 from fdn.testing import virtual
@@ -37,7 +37,7 @@ async def convicted(seed, nodes, fails, suspects=(1,), per_s=3.0):
 
     experiment = RemedyExperiment([CallGauge("pay", ("in",), names)], read, switch, HealingSettings(), rng)
     try:
-        if await experiment.finds_fault():
+        if await experiment.measure_baseline():
             await experiment.prove(dict.fromkeys(suspects, 2))
             return tuple(experiment.suspects)
     except Unproven:

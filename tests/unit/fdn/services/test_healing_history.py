@@ -1,6 +1,6 @@
+from fdn.services.healing.healing_store import kept_actions
 from fdn.services.healing.requests import HealingAction
 from fdn.services.healing.settings import HealingSettings
-from fdn.services.healing.store import kept_actions
 
 
 def action(number, at, *, enabled=True, is_open=False):

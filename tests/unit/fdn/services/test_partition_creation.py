@@ -16,7 +16,7 @@ async def double(number: int) -> int:
 
 
 @virtual
-async def test_partitions_that_wait_for_consensus_get_their_copies_from_the_nodes_that_run_then(monkeypatch):
+async def test_partitions_that_wait_for_consensus_get_replicas_on_the_nodes_that_run_then(monkeypatch):
     ask_all = PartitionsPart.ask_all
     has_asked = asyncio.Event()
 

@@ -3,8 +3,8 @@ import re
 
 import pytest
 
-from fdn.services.schema.forms import choice, enum_of, keys_of
-from fdn.services.schema.stubs import to_python
+from fdn.services.schema.python_stubs import to_python
+from fdn.services.schema.scalar_schemas import choice, enum_of, keys_of
 
 
 @pytest.mark.parametrize("boundary", enum.FlagBoundary)

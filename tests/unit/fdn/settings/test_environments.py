@@ -3,12 +3,12 @@ import asyncio
 import pytest
 
 import fdn
-from fdn.config_file import load
+from fdn.settings.config_file import load
 from fdn.settings.environments import ENVIRONMENTS
 
 
 @pytest.mark.parametrize("name", ENVIRONMENTS)
-def test_each_fills_in_what_is_not_said(name: str) -> None:
+def test_each_environment_fills_in_unset_settings(name: str) -> None:
     found = load({"environment": name}, files=[])
     assert {key for key, origin in found.origins.items() if origin == f"environment {name}"} == {*ENVIRONMENTS[name]}
     assert load({"environment": name, "bind": "tcp://127.0.0.1:7500"}, files=[]).origins["bind"] == "flag"

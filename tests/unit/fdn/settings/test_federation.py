@@ -20,7 +20,7 @@ def test_clusters_that_are_linked_need_names_of_their_own() -> None:
     assert Settings(cluster="east", federation={"west": west}).federation["west"] is west
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_invalid_federation_settings_are_refused() -> None:
     for given, said in [
         ({"exports": "math"}, "expected a list of strings"),
         ({"imports": ("a..b",)}, "expected a name, or parts joined by dots"),

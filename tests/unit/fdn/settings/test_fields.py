@@ -20,7 +20,7 @@ FIELDS = {field.name: field for field in dataclasses.fields(Made)}
 @pytest.mark.parametrize(
     ("name", "value"), [("count", 9), ("share", 1), ("kind", "fast"), ("names", ("a", "b")), ("size_bytes", 512)]
 )
-def test_what_fits(name: str, value: object) -> None:
+def test_valid_values_are_accepted(name: str, value: object) -> None:
     check_field(name, FIELDS[name], value)
 
 
@@ -36,7 +36,7 @@ def test_what_fits(name: str, value: object) -> None:
         ("size_bytes", 1, "512B to 2KiB"),
     ],
 )
-def test_what_does_not(name: str, value: object, expected: str) -> None:
+def test_invalid_values_are_refused(name: str, value: object, expected: str) -> None:
     with pytest.raises(ValueError, match=expected):
         check_field(name, FIELDS[name], value)
 

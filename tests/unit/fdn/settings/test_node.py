@@ -87,7 +87,7 @@ def test_every_section_is_found_by_its_key() -> None:
         ({"calls": {"timeout_s": 1}}, "expected a CallSettings"),
     ],
 )
-def test_what_does_not_fit_is_refused(changed: dict[str, Any], said: str) -> None:
+def test_invalid_settings_are_refused(changed: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Settings(**changed)
 
@@ -123,7 +123,7 @@ def test_the_pace_follows_the_address_unless_it_is_named() -> None:
     assert Settings(preset="wan").pace == "wan"
 
 
-def test_addresses_are_taken_apart_for_those_who_bind() -> None:
+def test_addresses_are_parsed_for_binding() -> None:
     settings = Settings(bind="tcp://127.0.0.1:7400+", advertise="::1")
     assert settings.bind_address.search
     assert settings.advertise_address == "[::1]"
@@ -137,7 +137,7 @@ def test_importing_the_settings_is_cheap() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_who_looks_for_others_joins() -> None:
+def test_a_node_with_discovery_counts_as_joining() -> None:
     assert not Settings().joins
     assert Settings(join=("h:1",)).joins
     assert Settings(discovery=DiscoverySettings(sources=("h:1",))).joins

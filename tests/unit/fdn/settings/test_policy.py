@@ -4,7 +4,7 @@ import fdn
 from fdn.settings.policy import Policy
 
 
-def test_it_says_what_is_not_as_usual() -> None:
+def test_a_policy_prints_only_its_non_default_values() -> None:
     assert str(Policy()) == "defaults"
     assert str(Policy(retries=2, balance="p2c")) == "balance=p2c retries=2"
 
@@ -16,7 +16,7 @@ def test_a_wrong_value_is_named() -> None:
         Policy(balance="nearest")
 
 
-def test_who_is_next_needs_no_guard() -> None:
+def test_balancing_options_alone_need_no_guard() -> None:
     assert not Policy(balance="peak-ewma", prefer="zone", eject_after=3).guards
     assert Policy(retries=1).guards
     assert Policy(hedge_percentile=95).guards

@@ -88,7 +88,7 @@ def test_errors_come_back_as_what_they_are(node: FakeNode):
         assert made.call("x") == "well again"
 
 
-def test_answers_to_others_are_passed_over(node: FakeNode):
+def test_replies_to_other_calls_are_skipped(node: FakeNode):
     def answer(channel: str, envelope: list[Any]) -> list[list[Any]]:
         return [
             [REPLY, "", envelope[2] - 1, 0, None, "an older call"],
@@ -101,7 +101,7 @@ def test_answers_to_others_are_passed_over(node: FakeNode):
         assert made.call("x") == "this one"
 
 
-def test_no_answer_in_time(node: FakeNode):
+def test_a_call_without_a_reply_times_out(node: FakeNode):
     node.answer = lambda channel, envelope: []
     with client(node) as made:
         with pytest.raises(fdn.DeadlineExceeded, match="no answer to x"):
@@ -110,7 +110,7 @@ def test_no_answer_in_time(node: FakeNode):
         assert made.call("x") == 5
 
 
-def test_a_node_that_stops_says_goodbye(node: FakeNode):
+def test_a_node_that_stops_sends_goodbye(node: FakeNode):
     node.answer = lambda channel, envelope: [[BYE, "", 0, 0, None, {"reason": "stopping"}]]
     made = client(node)
     with pytest.raises(fdn.Unreachable, match="is stopping"):
@@ -148,24 +148,24 @@ def test_a_node_that_is_gone_is_noticed_before_the_timeout(node: FakeNode):
         ("something new", fdn.Unreachable),
     ],
 )
-def test_a_refusal_says_why(node: FakeNode, code: str, error: type[fdn.Error]):
+def test_a_refusal_gives_the_reason(node: FakeNode, code: str, error: type[fdn.Error]):
     node.greet = lambda hello: [REFUSED, "", 0, 0, None, {"code": code, "reason": "because"}]
     made = client(node)
     for _ in range(2):
         with pytest.raises(error, match="because"):
             made.connect()
-    node.greet = node.welcome
+    node.greet = node.mark_alive
     made.connect()
     made.close()
 
 
-def test_somebody_who_does_not_answer(node: FakeNode):
+def test_a_peer_that_does_not_reply_is_an_error(node: FakeNode):
     node.greet = lambda hello: None
     with pytest.raises(fdn.Unreachable, match="no node answers at"):
         client(node, timeout=0.05).connect()
 
 
-def test_somebody_who_answers_something_else(node: FakeNode):
+def test_a_peer_that_replies_with_something_else_is_an_error(node: FakeNode):
     node.greet = lambda hello: [REPLY, "", 0, 0, None, None]
     with pytest.raises(fdn.Unreachable, match="answered a HELLO with kind 6"):
         client(node).connect()
@@ -188,7 +188,7 @@ def test_garbage_is_never_believed_and_never_a_strange_exception(node: FakeNode,
     node.greet = lambda hello: frame
     with pytest.raises(fdn.Unreachable):
         client(node, timeout=0.1).connect()
-    node.greet = node.welcome
+    node.greet = node.mark_alive
     node.answer = lambda channel, envelope: frame
     with client(node) as made, pytest.raises(fdn.Error):
         made.call("x", timeout=0.1)
@@ -202,7 +202,7 @@ def test_a_welcome_that_leaves_out_what_matters(node: FakeNode):
             made.call("x")
 
 
-def test_nobody_listens_there(node: FakeNode):
+def test_an_address_without_a_listener_is_an_error(node: FakeNode):
     free = FakeNode()
     endpoint = free.endpoints["coordination"]
     free.close()
@@ -216,7 +216,7 @@ def test_addresses_that_are_none(endpoint: str):
         Client(endpoint, timeout=1.0).connect()
 
 
-def test_what_cannot_be_sent(node: FakeNode):
+def test_an_unsendable_message_is_refused(node: FakeNode):
     with client(node) as made:
         for payload in (object(), {1: object()}, 2**70):
             with pytest.raises(fdn.BadRequest, match="cannot be sent"):
@@ -323,10 +323,10 @@ def test_closing_that_is_interrupted_closes_all_the_same(node: FakeNode):
         raise KeyboardInterrupt
         yield
 
-    made._verbs.drain = interrupted  # type: ignore[assignment]
+    made._operations.drain = interrupted  # type: ignore[assignment]
     with pytest.raises(KeyboardInterrupt):
         made.close()
-    assert made._waiter is None
+    assert made._io_thread is None
     node.hears("coordination", BYE)
 
 
@@ -359,7 +359,7 @@ def test_request_streams(node: FakeNode):
             list(made.stream("double", items=broken()))
 
 
-def test_what_it_serves(node: FakeNode):
+def test_a_blocking_client_serves_its_handlers(node: FakeNode):
     together = threading.Barrier(2)
 
     def meet() -> str:
@@ -442,7 +442,7 @@ def test_another_node_when_its_own_is_gone(node: FakeNode):
         other.close()
 
 
-def test_without_reconnecting_who_waits_is_told(node: FakeNode):
+def test_without_reconnecting_waiters_are_notified(node: FakeNode):
     made = client(node, reconnect=False)
     subscription, service = made.subscribe("a"), made.serve("x", lambda: 5)
     threading.Thread(target=node.close).start()

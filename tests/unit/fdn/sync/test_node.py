@@ -126,7 +126,7 @@ def test_events(nodes: Nodes):
     assert list(subscription) == []
 
 
-def test_what_is_acknowledged(nodes: Nodes):
+def test_acknowledged_publishes_are_delivered(nodes: Nodes):
     first, second = nodes
     with second.subscribe("sure.*", payload=int) as subscription:
         assert first.publish("sure.a", 1, delivery="effectively_once", key="k", confirm=True) == 1
@@ -179,7 +179,7 @@ def test_serving_a_function_that_blocks(nodes: Nodes):
         second.withdraw("meet")
 
 
-def test_what_it_knows(nodes: Nodes):
+def test_a_blocking_node_exposes_members_offers_and_endpoints(nodes: Nodes):
     first, second = nodes
     assert [member.name for member in second.members()] == ["n1", "n2"]
     assert [member.name for member in second.reachable()] == ["n1", "n2"]
@@ -204,7 +204,7 @@ def test_the_registry(nodes: Nodes):
         second.call("math.add", {"a": 2, "b": 3}, match="gpu")
 
 
-def test_a_blocking_verb_on_its_own_loop_is_refused(nodes: Nodes):
+def test_a_blocking_method_on_its_own_loop_is_refused(nodes: Nodes):
     first, _ = nodes
     first.serve("deadlock", lambda: first.call("math.add", [1, 2]), threads=0)
     with pytest.raises(fdn.Error, match="would wait for itself"):
@@ -221,7 +221,7 @@ def test_a_node_is_not_stopped_from_its_own_loop(nodes: Nodes):
     assert first.call("math.add", [1, 2]) == 3
 
 
-def test_a_verb_that_comes_while_the_node_ends_does_not_wait_for_ever():
+def test_a_method_called_while_the_node_stops_does_not_wait_forever():
     node, begun, cancelled, ended = fdn.sync.Node(), threading.Event(), threading.Event(), threading.Event()
 
     async def block() -> None:  # the end of a loop waits for its threads
@@ -255,7 +255,7 @@ def test_a_verb_that_comes_while_the_node_ends_does_not_wait_for_ever():
         thread.join(30)
 
 
-def test_a_life():
+def test_the_lifecycle_of_a_blocking_node():
     node = fdn.sync.Node(name="n3")
     with pytest.raises(fdn.Error, match="does not run"):
         node.call("x")

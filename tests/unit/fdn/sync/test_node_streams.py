@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from fdn.sync.node_streams import aside
+from fdn.sync.node_streams import iterate_on_thread
 
 
 def test_items_are_not_read_on_the_thread_of_the_loop():
@@ -16,20 +16,20 @@ def test_items_are_not_read_on_the_thread_of_the_loop():
             yield number
 
     async def main() -> None:
-        assert [item async for item in aside(numbers())] == [0, 1, 2]
+        assert [item async for item in iterate_on_thread(numbers())] == [0, 1, 2]
 
     asyncio.run(main())
     assert len(threads) == 3
     assert threading.current_thread() not in threads
 
 
-def test_what_an_iterator_raises_is_raised_behind_its_items():
+def test_an_iterators_exception_is_raised_after_its_items():
     def broken() -> Iterator[int]:
         yield 1
         raise ValueError("no more")
 
     async def main() -> None:
-        items = aside(broken())
+        items = iterate_on_thread(broken())
         assert await anext(items) == 1
         with pytest.raises(ValueError, match="no more"):
             await anext(items)

@@ -24,7 +24,7 @@ def test_nothing_is_kept_of_a_connection_that_failed():
     give_up_at = time.monotonic() + 20
     while threading.active_count() > before:
         assert time.monotonic() < give_up_at
-    assert all(made._wires._context is None for made in some)
+    assert all(made._sockets._context is None for made in some)
 
 
 def test_closing_from_another_thread_wakes_who_waits(node: FakeNode):

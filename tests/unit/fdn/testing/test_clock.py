@@ -23,7 +23,7 @@ async def test_an_hour_passes():
 
 
 @virtual
-async def test_what_is_due_first_comes_first():
+async def test_the_earliest_timer_fires_first():
     order: list[int] = []
 
     async def after(seconds: int) -> None:
@@ -36,7 +36,7 @@ async def test_what_is_due_first_comes_first():
 
 @pytest.mark.parametrize("number", [1])
 @virtual
-async def test_fixtures_and_parameters_are_those_of_the_test(number: int, tmp_path: object):
+async def test_the_decorated_test_keeps_its_fixtures_and_parameters(number: int, tmp_path: object):
     assert number == 1
     assert tmp_path
 
@@ -68,7 +68,7 @@ async def test_a_service_on_threads_is_waited_for():
         assert await cluster[0].call("work@n2", timeout=0.001) == "done"
 
 
-def test_a_loop_that_nothing_can_wake_says_so():
+def test_a_loop_that_nothing_can_wake_reports_it():
     @virtual
     async def test() -> None:
         await asyncio.get_running_loop().create_future()
@@ -95,7 +95,7 @@ async def test_until_gives_up():
     assert asyncio.get_running_loop().time() >= begun + 5
 
 
-def test_what_it_makes_is_no_coroutine_function():
+def test_the_decorated_test_is_not_a_coroutine_function():
     assert not inspect.iscoroutinefunction(test_an_hour_passes)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import fdn
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import Cluster, until, virtual
 
@@ -187,7 +187,7 @@ def told(seed: int, hash_seed: str) -> str:
 
 
 @pytest.mark.long
-def test_a_seed_tells_the_whole_story_again():
+def test_a_seed_replays_the_whole_run():
     story = told(42, "1")
     assert len(story.splitlines()) > 20
     assert told(42, "2") == story
@@ -204,7 +204,7 @@ async def test_nodes_with_keys_keep_the_rules(tmp_path: Path):
         return keys
 
     keys, others = issue("keys", "n1", "n2", "n3"), issue("others", "n1", "n3")
-    keys.rule(Rule("deny", "n2", "call", "who"))
+    keys.set_rule(Rule("deny", "n2", "call", "who"))
     async with Cluster(app=app) as cluster:
         one, two = [await cluster.start(name, key_file=str(keys.path / f"{name}.key")) for name in ("n1", "n2")]
         await cluster.settle()

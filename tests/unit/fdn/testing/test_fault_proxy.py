@@ -72,7 +72,7 @@ def pair(request: pytest.FixtureRequest, proxy: FaultProxy, tmp_path_factory: py
         context.destroy(0)
 
 
-def test_faults_are_for_those_that_they_name(proxy: FaultProxy, pair: Pair) -> None:
+def test_faults_affect_only_the_named_nodes(proxy: FaultProxy, pair: Pair) -> None:
     proxy.change("a", "b", cut=True)
     client = pair.dial()
     client.send(hello("a", Role.CLIENT))  # of whatever name

@@ -59,7 +59,7 @@ async def test_a_simulated_disk_keeps_no_copy_of_a_deleted_file():
 
 @pytest.mark.parametrize(("synchronous", "rows"), [(None, [1]), ("OFF", [])])
 @virtual
-async def test_a_crash_tears_the_commit_under_way_and_keeps_only_synced_commits(synchronous, rows, monkeypatch):
+async def test_a_crash_tears_the_commit_in_progress_and_keeps_only_synced_commits(synchronous, rows, monkeypatch):
     if synchronous:
         monkeypatch.setattr("fdn.consensus.storage.database._DURABLE", ("journal_mode=WAL", "synchronous=OFF"))
     async with Cluster(1) as cluster:
@@ -192,7 +192,7 @@ async def test_a_crash_undoes_neither_flipped_bits_nor_the_sync_before_them():
 
 
 @virtual
-async def test_the_nemesis_knows_of_a_stream_whose_row_is_under_way():
+async def test_the_nemesis_knows_of_a_stream_whose_metadata_record_is_in_flight():
     async with Cluster(3) as cluster:
         await cluster[0].streams.create("first", "first.>")
         nemesis = Nemesis(cluster, [])

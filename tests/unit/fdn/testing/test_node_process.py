@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 import fdn
-from fdn.testing.node_process import LaunchPlan, NodeProcess, audible_interrupts, eventually, first_line, tail_of
+from fdn.testing.node_process import LaunchPlan, NodeProcess, eventually, first_line, sigint_enabled, tail_of
 
 
-def test_eventually_returns_the_answer_and_takes_an_error_for_no():
+def test_eventually_returns_the_result_and_treats_an_error_as_false():
     answers = iter([0, fdn.Unreachable("not yet"), "yes"])
 
     def probe() -> object:
@@ -23,7 +23,7 @@ def test_eventually_returns_the_answer_and_takes_an_error_for_no():
     assert eventually("an answer", probe) == "yes"
 
 
-def test_eventually_tells_the_last_answer():
+def test_eventually_reports_the_last_result():
     with pytest.raises(AssertionError, match=r"not within 0\.05 s: the moon; last: \[\]"):
         eventually("the moon", list, 0.05)
 
@@ -39,7 +39,7 @@ def test_first_line_of_a_command():
         assert first_line(process, 0.01) == ""
 
 
-def test_a_node_that_cannot_start_says_why(tmp_path: Path):
+def test_a_node_that_cannot_start_reports_why(tmp_path: Path):
     environment = {"PYTHONPATH": str(Path(fdn.__file__).parents[1])}
     plan = LaunchPlan(tmp_path, environment, "test", "tcp://127.0.0.1:0", app="nowhere:app")
     node = NodeProcess("n1", plan, lambda node: [])
@@ -55,7 +55,7 @@ def test_a_node_that_cannot_start_says_why(tmp_path: Path):
 def test_processes_hear_an_interrupt_that_this_one_ignores():
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        with audible_interrupts():
+        with sigint_enabled():
             assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
         assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     finally:

@@ -38,7 +38,7 @@ def test_a_fault_strikes_a_plain_def_between_its_effect_and_its_stored_result(na
 
 
 @virtual
-async def test_the_clock_waits_for_each_answer_of_a_server_and_jumps_over_an_idle_connection():
+async def test_the_clock_waits_for_each_reply_of_a_server_and_jumps_over_an_idle_connection():
     def echo():
         with listener.accept()[0] as connection:
             while request := connection.recv(1):

@@ -32,7 +32,7 @@ def test_the_fixture_is_documented(tmp_path: Path):
     assert "none of which outlives the test" in run(tmp_path, "", "--fixtures")
 
 
-def test_nothing_is_imported_before_a_test_asks(tmp_path: Path):
+def test_nothing_is_imported_before_a_test_needs_it(tmp_path: Path):
     said = run(
         tmp_path,
         "import sys\n\ndef test_it():\n    assert not {'fdn.node', 'zmq', 'msgspec'} & set(sys.modules)\n",

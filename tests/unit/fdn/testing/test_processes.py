@@ -9,7 +9,7 @@ import fdn
 from fdn.testing.processes import ProcessCluster
 
 
-def test_its_environment_leads_nowhere_else(monkeypatch: pytest.MonkeyPatch):
+def test_a_process_cluster_isolates_its_environment(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FDN_JOIN", "127.0.0.1:7400")
     with ProcessCluster(environment={"FDN_DATA_STALL_MAX_S": "1"}) as cluster:
         kept = {key for key in cluster.environment if key.startswith("FDN_")}
@@ -18,7 +18,7 @@ def test_its_environment_leads_nowhere_else(monkeypatch: pytest.MonkeyPatch):
         assert str(Path(fdn.__file__).parents[1]) in cluster.environment["PYTHONPATH"].split(os.pathsep)
 
 
-def test_its_folder_is_temporary_unless_it_is_given(tmp_path: Path):
+def test_the_clusters_folder_is_temporary_unless_it_is_given(tmp_path: Path):
     with ProcessCluster() as own, ProcessCluster(tmp_path / "given") as given:
         assert own.folder.is_dir()
         assert given.folder == tmp_path / "given"

@@ -5,7 +5,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.testing.zmtp import PieceKind, ZmtpSegment, ZmtpStream, frames_of
+from fdn.testing.zmtp import ZmtpSegment, ZmtpSegmentKind, ZmtpStream, frames_of
 
 GREETING = bytes.fromhex("ff00000000000000017f03014e554c4c" + "00" * 48)
 READY = bytes.fromhex("04290552454144590b536f636b65742d54797065000000064445414c4552084964656e7469747900000000")
@@ -17,18 +17,18 @@ LONG = bytes.fromhex("02000000000000012c") + b"x" * 300
 # A DEALER's side of a connection: its handshake, one message of a frame, one of three, one of 300 bytes, a heartbeat.
 DEALER = GREETING + READY + HELLO + PARTS + LONG + PING
 WHOLE = [
-    (PieceKind.GREETING, GREETING),
-    (PieceKind.COMMAND, READY),
-    (PieceKind.MESSAGE, HELLO),
-    (PieceKind.MESSAGE, PARTS),
-    (PieceKind.MESSAGE, LONG),
-    (PieceKind.COMMAND, PING),
+    (ZmtpSegmentKind.GREETING, GREETING),
+    (ZmtpSegmentKind.COMMAND, READY),
+    (ZmtpSegmentKind.MESSAGE, HELLO),
+    (ZmtpSegmentKind.MESSAGE, PARTS),
+    (ZmtpSegmentKind.MESSAGE, LONG),
+    (ZmtpSegmentKind.COMMAND, PING),
 ]
 
 
-def joined(pieces: list[ZmtpSegment]) -> list[tuple[PieceKind, bytes]]:
+def joined(pieces: list[ZmtpSegment]) -> list[tuple[ZmtpSegmentKind, bytes]]:
     """Greetings, commands and messages, each put together from its pieces."""
-    found: list[tuple[PieceKind, bytes]] = []
+    found: list[tuple[ZmtpSegmentKind, bytes]] = []
     for piece in pieces:
         if piece.first:
             found.append((piece.kind, piece.data))
@@ -44,7 +44,7 @@ def split(data: bytes, cuts: list[int]) -> list[bytes]:
     return [data[begin:end] for begin, end in itertools.pairwise(edges)]
 
 
-def test_what_a_dealer_sends():
+def test_a_dealers_stream_is_parsed():
     stream = ZmtpStream()
     assert joined(stream.feed(DEALER)) == WHOLE
     assert stream.mechanism == "NULL"
@@ -75,10 +75,10 @@ def test_a_heartbeat_between_the_frames_of_a_message():
     stream.feed(GREETING + READY)
     kinds = [(piece.kind, piece.first, piece.last) for piece in stream.feed(PARTS[:5] + PING + PARTS[5:])]
     assert kinds == [
-        (PieceKind.MESSAGE, True, False),
-        (PieceKind.COMMAND, True, True),
-        (PieceKind.MESSAGE, False, False),
-        (PieceKind.MESSAGE, False, True),
+        (ZmtpSegmentKind.MESSAGE, True, False),
+        (ZmtpSegmentKind.COMMAND, True, True),
+        (ZmtpSegmentKind.MESSAGE, False, False),
+        (ZmtpSegmentKind.MESSAGE, False, True),
     ]
 
 
@@ -99,7 +99,7 @@ def test_a_long_message_is_not_held_back():
 
 
 @given(st.binary(max_size=200), st.lists(st.integers(0, 10_000), max_size=10))
-def test_whatever_comes_in_goes_out(data: bytes, cuts: list[int]):
+def test_all_input_bytes_come_out_again(data: bytes, cuts: list[int]):
     for begin in (b"", GREETING):
         stream = ZmtpStream()
         out = b"".join(piece.data for part in split(begin + data, cuts) for piece in stream.feed(part))
@@ -107,9 +107,9 @@ def test_whatever_comes_in_goes_out(data: bytes, cuts: list[int]):
         assert len(begin + data) - len(out) <= 8  # a header that is not whole
 
 
-def test_what_is_no_zmtp_3_is_passed_on_as_it_is():
+def test_a_stream_that_is_not_zmtp_3_is_passed_on_unchanged():
     for begin in (b"GET / HTTP/1.1\r\n\r\n", GREETING[:10] + b"\x01\x05" + GREETING[12:], GREETING + b"\x80\x01\x01"):
         stream = ZmtpStream()
         pieces = [*stream.feed(begin), *stream.feed(b"anything")]
-        assert pieces[-1] == ZmtpSegment(PieceKind.OPAQUE, b"anything", False, False)
+        assert pieces[-1] == ZmtpSegment(ZmtpSegmentKind.OPAQUE, b"anything", False, False)
         assert b"".join(piece.data for piece in pieces) == begin + b"anything"

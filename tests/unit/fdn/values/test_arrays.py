@@ -6,7 +6,7 @@ from typing import Any
 import numpy
 import pytest
 
-from fdn.values.arrays import describe, is_array, is_array_type, own_octets, plain_scalar, rebuild
+from fdn.values.arrays import copy_array_bytes, describe, is_array, is_array_type, plain_scalar, rebuild
 
 POINT = numpy.dtype([("flag", "?"), ("at", ">f8", (2,))], align=True)
 DTYPES = [
@@ -53,7 +53,7 @@ def there_and_back(array: Any) -> Any:
     ],
     ids=lambda array: f"{array.dtype.str}{array.shape}",
 )
-def test_there_and_back(array: Any):
+def test_arrays_round_trip(array: Any):
     back = there_and_back(array)
     assert back.dtype == array.dtype
     assert back.shape == array.shape
@@ -68,7 +68,7 @@ def test_a_contiguous_array_is_not_copied_on_either_side():
     assert rebuild(dtype, shape, order, octets)[0, 0] == 99.0
 
 
-def test_what_arrives_cannot_be_written_to():
+def test_a_received_array_is_read_only():
     back = rebuild("<i4", [2], "C", memoryview(bytearray(8)))
     assert not back.flags.writeable
     with pytest.raises(ValueError, match="read-only"):
@@ -89,7 +89,7 @@ def test_text_and_structures_keep_their_layout_and_are_not_copied(dtype, kind):
 
 def test_a_copy_has_zeros_between_its_fields():
     rows = numpy.array([(1, b"secret", 2)] * 4, [("a", "u1"), ("key", "S6"), ("b", "u1")])[["a", "b"]]
-    assert own_octets(describe(rows)[3], rows.dtype) == b"\1\0\0\0\0\0\0\2" * 4
+    assert copy_array_bytes(describe(rows)[3], rows.dtype) == b"\1\0\0\0\0\0\0\2" * 4
     assert bytes(describe(rows[::2])[3]) == b"\1\0\0\0\0\0\0\2" * 2
 
 

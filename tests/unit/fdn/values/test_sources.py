@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.values.sources import KINDS, parse_source
+from fdn.values.discovery_sources import KINDS, parse_source
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from fdn.values.sources import KINDS, parse_source
         ("etcd://127.0.0.1/shop/nodes", "etcd", "127.0.0.1", 2379, "shop/nodes"),
     ],
 )
-def test_what_people_write(text: str, kind: str, host: str, port: int, path: str) -> None:
+def test_valid_sources_are_parsed(text: str, kind: str, host: str, port: int, path: str) -> None:
     source = parse_source(text)
     assert (source.kind, source.host, source.port, source.path) == (kind, host, port, path)
     assert str(source) == text
@@ -58,7 +58,7 @@ def test_options_are_read() -> None:
         ("etcd://127.0.0.1/", "expected etcd://HOST:PORT/PREFIX"),
     ],
 )
-def test_what_is_wrong_is_said(text: str, says: str) -> None:
+def test_an_invalid_source_is_refused_with_the_reason(text: str, says: str) -> None:
     with pytest.raises(ValueError, match=r".") as caught:
         parse_source(text)
     assert says in str(caught.value)

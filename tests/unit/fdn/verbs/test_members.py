@@ -5,7 +5,7 @@ from tests.unit.fdn.harness import World, until, virtual
 
 
 @virtual
-async def test_facts_begin_when_they_are_asked_for_and_end_with_the_node():
+async def test_facts_begin_on_request_and_end_with_the_node():
     async with World() as world:
         first = await world.start("n1")
         facts = first.facts()

@@ -4,14 +4,14 @@ import fdn
 from fdn.verbs.options import check_timeout, send_options
 
 
-def test_what_is_not_said_is_decided_by_the_settings():
+def test_unset_options_come_from_the_settings():
     assert not send_options(None, None, None, None, "wait").refuse
     assert send_options(None, None, None, None, "refuse").refuse
     assert not send_options(None, None, None, "wait", "refuse").refuse
     assert send_options(None, None, None, "refuse", "wait").refuse
 
 
-def test_what_is_said_of_a_message():
+def test_send_options_are_parsed_and_validated():
     options = send_options("k", 2, "l", None, "wait")
     assert (options.key, options.priority, options.latest) == ("k", 2, "l")
     with pytest.raises(fdn.BadRequest, match="expected 'wait' or 'refuse'"):

@@ -18,7 +18,7 @@ class Seen(fdn.Interceptor):
 
 
 @virtual
-async def test_every_way_of_asking_passes_the_interceptors_once():
+async def test_every_request_method_passes_the_interceptors_once():
     async def items(n: int):
         for number in range(n):
             yield number

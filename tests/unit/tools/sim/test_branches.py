@@ -33,7 +33,7 @@ def test_results_come_in_the_order_of_the_plays_however_many_there_are():
 
 
 @pytest.mark.long
-def test_a_branch_that_fails_is_told_and_ends_the_others(capfd):
+def test_a_branch_that_fails_is_reported_and_ends_the_others(capfd):
     def fail():
         raise ArithmeticError("no such future")
 

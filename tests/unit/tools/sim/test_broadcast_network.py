@@ -32,7 +32,7 @@ def test_a_broadcast_is_delivered_once_and_counted(broadcasts):
     assert broadcasts.sent["Gossip"] == 3
 
 
-def test_reliability_is_of_those_who_live(broadcasts):
+def test_reliability_counts_only_live_nodes(broadcasts):
     network = broadcasts.network
     network.cut = lambda one, other: "n3" in (one, other)
     id = broadcasts.broadcast(A)
@@ -42,7 +42,7 @@ def test_reliability_is_of_those_who_live(broadcasts):
     assert broadcasts.reliability(id) == 1.0
 
 
-def test_who_joins_later_takes_part(broadcasts):
+def test_a_late_joiner_takes_part(broadcasts):
     host = broadcasts.network.start_member("n4")
     broadcasts.adopt(host)
     broadcasts.network.run(1.0)

@@ -40,7 +40,7 @@ def seen(simulation, name):
     return simulation.processes[name].program.seen
 
 
-def test_what_one_does_the_other_waits_for(simulation):
+def test_processes_on_one_loop_wait_for_each_other(simulation):
     for message, name in enumerate("abab"):
         simulation.network.send("far", name, message)
     simulation.run(1.0)
@@ -57,7 +57,7 @@ def test_a_timer_waits_behind_what_has_come_and_runs_once(simulation):
     assert seen(simulation, "a") == [(0, 0.01), (1, 0.11), (2, 0.21), ("tick", 0.31)]
 
 
-def test_one_that_is_stopped_costs_the_loop_nothing_and_then_has_it_all_to_do(simulation):
+def test_a_stopped_process_costs_the_loop_nothing_and_then_works_off_its_backlog(simulation):
     simulation.processes["a"].stop()
     for message, name in enumerate("aaab"):
         simulation.network.send("far", name, message)
@@ -68,7 +68,7 @@ def test_one_that_is_stopped_costs_the_loop_nothing_and_then_has_it_all_to_do(si
     assert seen(simulation, "a") == [(0, 1.0), (1, 1.1), (2, 1.2)]
 
 
-def test_what_waits_for_one_that_has_ended_is_lost(simulation):
+def test_input_waiting_for_an_ended_process_is_lost(simulation):
     for message in range(3):
         simulation.network.send("far", "a", message)
     simulation.run(0.05)

@@ -56,6 +56,6 @@ def test_when_a_timer_is_due_the_clock_shows_it(world, rate):
         assert clock.now >= due
 
 
-def test_what_is_past_is_due_now(world):
+def test_a_past_deadline_is_due_now(world):
     clock = Clock(world)
     assert clock.when(clock.now - 1.0) == world.now

@@ -45,7 +45,7 @@ def test_each_drill_holds(feature):
     assert (summary["failed"], summary["unreached_states"]) == (0, []), errors
 
 
-def test_a_restore_keeps_later_writes_and_tells_of_discarded_ones():
+def test_a_restore_keeps_later_writes_and_reports_discarded_ones():
     summary, errors = simulate("--seed", str(RESTORE_SEED), "--kinds", "restore", "--no-shrink")
     assert summary["failed"] == 0, errors
     discards = {f"restore: writes of a {noun} log were discarded" for noun in ("consensus", "stream", "partition")}

@@ -43,7 +43,7 @@ def test_a_tenth_more_work_is_a_regression(times, verdict):
 
 @pytest.mark.long
 def test_an_event_that_wakes_every_group_is_found(monkeypatch):
-    monkeypatch.setattr(tail, "_FEW", 1000)
+    monkeypatch.setattr(tail, "_WAKE_ALL_MAX", 1000)
     [row] = compare("groups", ["operation"], 8)
     assert row["verdict"] == "superlinear"
     assert any("consumers" in function for function in row["grown"])

@@ -1,7 +1,7 @@
 from tools.sim.crowd_study import play
 
 
-def test_the_guards_keep_a_crowd_from_feeding_itself():
+def test_the_guards_keep_a_join_storm_from_feeding_itself():
     guarded, unguarded = (play(60, 1, is_guarded=it) for it in (True, False))
     assert guarded["formed_s"] is not None
     assert guarded["false_suspicions"] == guarded["false_deaths"] == 0

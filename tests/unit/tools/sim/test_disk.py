@@ -37,13 +37,13 @@ def test_syncs_take_their_turns(world, disk):
     assert disk.records() == [b"\0", b"\1", b"\2"]
 
 
-def test_what_was_synced_survives_a_crash(world, disk):
+def test_synced_writes_survive_a_crash(world, disk):
     assert write(world, disk, b"one", b"two") is DiskOutcome.DURABLE
     disk.crash()
     assert disk.records() == [b"one", b"two"]
 
 
-def test_what_was_not_synced_is_kept_lost_or_torn_and_nobody_is_told():
+def test_unsynced_writes_are_silently_kept_lost_or_torn():
     fates: collections.Counter[str] = collections.Counter()
     for seed in range(300):
         world = World(seed)
@@ -86,7 +86,7 @@ def test_a_rewrite_is_whole_or_not_at_all():
     assert disk.records() == [b"newest"]
 
 
-def test_after_a_failed_sync_the_next_says_yes_and_means_only_itself():
+def test_after_a_failed_sync_the_next_succeeds_and_covers_only_its_own_writes():
     seen = set()
     for seed in range(30):
         world = World(seed)

@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from fdn.testing import virtual
-from fdn.testing.nemesis import Injected
+from fdn.testing.nemesis import InjectedFault
 from tools.sim.cluster.workloads._excuses import doubts_a_copied_directory, may_be_cut_off, may_be_in_minority
 from tools.sim.cluster.workloads._messages import Message, Messages
 from tools.sim.cluster.world import Process, World
@@ -33,13 +33,15 @@ def world_with(faults, loop=None):
     [("older_copy", 30.0, True), ("older_copy", 20.0, False), ("older_copy", 0.0, False), ("crash", 30.0, False)],
 )
 def test_only_a_recent_start_on_a_copied_directory_excuses_a_wait(kind, started_at, is_doubted):
-    world, processes = world_with([Injected(number=0, kind=kind, names=("n1",), began_at=1.0, ended_at=2.0)])
+    world, processes = world_with([InjectedFault(number=0, kind=kind, names=("n1",), began_at=1.0, ended_at=2.0)])
     processes["n1"].started_at = started_at
     assert doubts_a_copied_directory(world, 40.0, 44.0) == is_doubted
 
 
 def lasting(faults):
-    return [Injected(number=0, kind=kind, names=names, began_at=0.0, peers=("n3",)) for kind, names in faults.items()]
+    return [
+        InjectedFault(number=0, kind=kind, names=names, began_at=0.0, peers=("n3",)) for kind, names in faults.items()
+    ]
 
 
 @pytest.mark.parametrize(
@@ -55,7 +57,9 @@ def lasting(faults):
     ],
 )
 def test_only_resets_of_one_node_in_a_row_are_a_cut(resets, is_cut):
-    faults = [Injected(number=0, kind="reset", names=(name,), began_at=at, ended_at=at + 0.5) for name, at in resets]
+    faults = [
+        InjectedFault(number=0, kind="reset", names=(name,), began_at=at, ended_at=at + 0.5) for name, at in resets
+    ]
     world, processes = world_with(faults)
     assert may_be_cut_off(world, 2.0, 2.0, among=[processes["n1"]]) == is_cut
 

@@ -38,7 +38,7 @@ def test_a_plan_is_the_seeds_and_ends_in_time():
     assert all(fault.at_s >= 0.0 and fault.at_s + fault.lasts_s <= 60.0 for fault in plans[0])
 
 
-def test_a_plan_has_the_kinds_that_were_asked_for():
+def test_a_plan_has_the_requested_fault_kinds():
     made = faults.plan(random.Random(1), NAMES, 600.0, ("crash", "drift"))
     assert {type(fault) for fault in made} == {Crash, ClockFault}
     with pytest.raises(ValueError, match="no fault 'flood'"):

@@ -19,7 +19,7 @@ def played(network, origin):
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_what_is_read_off_the_graph_is_what_a_flood_does(is_frozen):
+def test_figures_computed_from_the_graph_match_a_flood(is_frozen):
     one, other = grow(60, seed=3, cycles=5), grow(60, seed=3, cycles=5)
     for network in (one, other):
         network.is_frozen = is_frozen

@@ -37,7 +37,7 @@ def test_others_can_read_it(history):
     assert "return_ns" not in lines[2]
 
 
-def test_what_was_written_is_read_back(history):
+def test_a_written_history_is_read_back(history):
     again = from_json_lines(["", *history.json_lines()])
     assert [str(it) for it in again] == [str(it) for it in history.operations]
 

@@ -98,7 +98,7 @@ def played(is_stale):
     return history, simulation
 
 
-def test_clients_use_everything_and_write_down_what_they_were_told():
+def test_clients_use_every_operation_and_record_the_replies():
     history, simulation = played(is_stale=False)
     operations = history.operations
     assert len(operations) > 300
@@ -117,7 +117,7 @@ def test_a_server_that_reads_an_old_copy_is_found_out():
     assert 0 < len(verdict.window) < 20
 
 
-def test_what_was_always_refused_has_failed():
+def test_an_operation_that_was_always_refused_has_failed():
     simulation = Simulation(1)
     history = History(simulation.world)
 

@@ -10,7 +10,7 @@ from tools.sim.raft_watch import RaftWatch
 from tools.sim.simulation import Simulation
 
 
-def test_it_writes_down_what_it_was_told():
+def test_the_client_records_its_replies():
     simulation = Simulation(1)
     history = History(simulation.world)
     members = RaftMemberSettings(voters=("n",), store=MachineStore)
@@ -27,4 +27,4 @@ def test_it_writes_down_what_it_was_told():
     assert client.counted == len(writes) == int(store.machine.get(Get(COUNTER))[0].value) > 0
     acquired = [it.output for it in history.operations if it.op == "acquire"]
     assert acquired == sorted(set(acquired))
-    assert len(store.machine.lines) == 0
+    assert len(store.machine.wait_queues) == 0

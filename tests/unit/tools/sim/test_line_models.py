@@ -53,13 +53,13 @@ LOCK_BAD = {
 
 
 @pytest.mark.parametrize("name", LOCK_GOOD)
-def test_what_a_lock_may_do(name):
+def test_the_lock_model_accepts_legal_histories(name):
     verdict = check(LOCK_GOOD[name], Holders())
     assert verdict.linearizable, str(verdict)
 
 
 @pytest.mark.parametrize("name", LOCK_BAD)
-def test_what_a_lock_may_not_do(name):
+def test_the_lock_model_rejects_illegal_histories(name):
     verdict = check(LOCK_BAD[name], Holders())
     assert verdict.linearizable is False
     assert verdict.window

@@ -162,7 +162,7 @@ def test_many_unanswered_operations_take_few_steps():
     assert check([*unanswered, get(40, 99, 1, 2)], steps_max=10_000).linearizable is False
 
 
-def test_what_cannot_be_decided_is_said():
+def test_an_undecidable_history_is_reported():
     operations = [put(number, number, 0, 100) for number in range(12)] + [get(20, 99, 200, 201)]
     verdict = check(operations, steps_max=1000)
     assert verdict.linearizable is None

@@ -1,8 +1,8 @@
 import pytest
 
-from fdn.consensus.claims import ClaimKind, Enter
+from fdn.consensus.claims import AddClaim, ClaimKind
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.machine import Command, Do, OpenSession, Put, Txn, encode_command
+from fdn.consensus.machine import Command, OpenSession, Put, SessionCommand, Txn, encode_command
 from fdn.consensus.raft import Entry, EntryKind
 from tools.sim.machine_store import MachineStore
 from tools.sim.state_machine import Request
@@ -21,11 +21,11 @@ def ask(store: MachineStore, op: str, key: str = "", input: object = None, now: 
     return store.read(request, now)
 
 
-def test_it_answers_from_the_real_machine():
+def test_the_store_replies_from_the_real_state_machine():
     store = MachineStore()
     apply(store, OpenSession("me", 10.0))
-    apply(store, Do(LogIndex(1), 1, 0, Txn(then=(Put("k", b"v"),))))
-    claim = apply(store, Do(LogIndex(1), 2, 1, Enter(ClaimKind.LOCK, "x", value=b"me")))
+    apply(store, SessionCommand(LogIndex(1), 1, 0, Txn(then=(Put("k", b"v"),))))
+    claim = apply(store, SessionCommand(LogIndex(1), 2, 1, AddClaim(ClaimKind.LOCK, "x", value=b"me")))
     other = MachineStore(store.dump())
     assert ask(other, "get", "k") == b"v"
     assert ask(other, "claim", input=[ClaimKind.LOCK, "x", claim.number]) == claim

@@ -43,7 +43,7 @@ def test_members_find_each_other_through_a_seed(settings):
         assert linked == (set(simulation.processes) - {name} if settings.overlay else set())
 
 
-def test_one_that_is_killed_is_dead_to_all_and_comes_back_in_another_life(settings):
+def test_a_killed_node_is_dead_to_all_and_returns_in_a_new_incarnation(settings):
     simulation = put_up(settings)
     simulation.run(10.0, lambda: all_alive(simulation))
     simulation.processes["n3"].crash()

@@ -113,7 +113,7 @@ def test_ordered_means_that_nothing_overtakes(make):
         assert (arrived == sorted(arrived)) == ordered
 
 
-def test_a_cut_has_a_direction_and_takes_what_is_on_its_way(make):
+def test_a_cut_has_a_direction_and_drops_messages_in_flight(make):
     simulation = make()
     simulation.processes["a"].send("b", "on its way")
     rule = simulation.network.impose(["a"], ["b"], None)
@@ -143,7 +143,7 @@ def test_of_several_rules_the_latest_holds_unless_one_cuts(make):
     assert network.path("b", "a") == QUICK
 
 
-def test_a_dial_is_answered_refused_or_times_out(make):
+def test_a_dial_is_accepted_refused_or_times_out(make):
     simulation = make()
     outcomes = []
     dial = simulation.processes["a"].dial
@@ -164,7 +164,7 @@ def test_a_dial_is_answered_refused_or_times_out(make):
     assert begun + 2.0 == simulation.world.now
 
 
-def test_the_kernel_tells_of_a_process_that_ended(make):
+def test_the_kernel_reports_a_process_that_ended(make):
     simulation = make()
     connect(simulation, "a", "b")
     simulation.processes["b"].crash()
@@ -172,7 +172,7 @@ def test_the_kernel_tells_of_a_process_that_ended(make):
     assert got(simulation, "a")[-1][1:] == ("closed", "b")
 
 
-def test_behind_a_cut_nobody_tells_until_the_connection_is_used(make):
+def test_behind_a_cut_nothing_is_reported_until_the_connection_is_used(make):
     simulation = make()
     connect(simulation, "a", "b")
     rules = [simulation.network.impose([one], [other], None) for one, other in (("a", "b"), ("b", "a"))]
@@ -189,7 +189,7 @@ def test_behind_a_cut_nobody_tells_until_the_connection_is_used(make):
     assert got(simulation, "b") == []
 
 
-def test_one_that_hangs_up_is_heard(make):
+def test_a_hang_up_reaches_the_peer(make):
     simulation = make()
     connect(simulation, "a", "b")
     simulation.processes["b"].hang_up("a")
@@ -199,7 +199,7 @@ def test_one_that_hangs_up_is_heard(make):
     assert messages(simulation, "b") == ["hello"]
 
 
-def test_one_that_gave_up_its_link_hears_nothing_more(make):
+def test_a_process_that_gave_up_its_link_receives_nothing_more(make):
     simulation = make()
     connect(simulation, "a", "b")
     simulation.processes["a"].unlink("b")

@@ -22,7 +22,7 @@ def network():
     return network
 
 
-def test_members_are_linked_as_their_overlay_says(network):
+def test_members_are_linked_according_to_their_overlay(network):
     assert network.graph() == {A: (B, C), B: (A, C), C: (A, B)}
     assert all(link.open for host in network.living() for link in host.links.values())
 
@@ -70,7 +70,7 @@ def test_a_closed_link_loses_what_is_on_it(network):
     assert got == [(2,)]
 
 
-def test_what_membership_says():
+def test_membership_claims_carry_status_tags_and_endpoints():
     claim = claim_of("n4", Status.DEAD, 2, "silent")
     assert (claim.status, claim.incarnation, claim.reason) == (Status.DEAD, (2, 0), "silent")
     assert claim.tags == {"server": ""}

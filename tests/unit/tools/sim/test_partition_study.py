@@ -47,7 +47,7 @@ def test_the_trace_shows_views_that_part_and_meet(result, trace):
     assert len({line["view"] for line in last.values()}) == 1
 
 
-def test_the_table_tells_the_longest(result):
+def test_the_table_shows_the_longest_time(result):
     text = "\n".join(PARTITION.table(result))
     assert "promised: 10 s" in text
     assert "1|n-1" in text
@@ -55,7 +55,7 @@ def test_the_table_tells_the_longest(result):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("seed", "split", "lasts_s"), [(3, "1|n-1", 5.0), (1, "bridge", 60.0)])
-def test_nobody_goes_on_to_suspect_the_living(monkeypatch, seed, split, lasts_s):
+def test_no_node_keeps_suspecting_live_members(monkeypatch, seed, split, lasts_s):
     """Seeds in which one of fifty did, for 20 s and more."""
     monkeypatch.setattr(partition_study, "_LASTS_S", (lasts_s,))
     ((took, _),) = partition_study._Cluster(seed, 50, is_traced=False).part(split, 30.0)

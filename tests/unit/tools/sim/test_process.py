@@ -53,7 +53,7 @@ def test_ticks_come_when_they_are_due(simulation, process):
     assert process.program.seen == ["start", "tick", "tick", "tick"]
 
 
-def test_a_new_life_knows_nothing_of_the_old_one_and_gets_nothing_meant_for_it(simulation, process):
+def test_a_new_incarnation_gets_neither_state_nor_messages_of_the_old_one(simulation, process):
     process.persist([b"kept"], process.program.seen.append)
     old = process.program
     simulation.run(0.5)
@@ -69,7 +69,7 @@ def test_a_new_life_knows_nothing_of_the_old_one_and_gets_nothing_meant_for_it(s
     assert process.disk.records()[0] == b"kept"
 
 
-def test_what_comes_to_one_that_is_down_is_lost(simulation, process):
+def test_messages_to_a_process_that_is_down_are_lost(simulation, process):
     process.crash()
     simulation.processes["b"].send("a", "x")
     simulation.run(1.0)
@@ -78,7 +78,7 @@ def test_what_comes_to_one_that_is_down_is_lost(simulation, process):
     assert process.program.seen == ["start"]
 
 
-def test_one_that_is_stopped_gets_everything_when_it_goes_on(simulation, process):
+def test_a_stopped_process_gets_everything_when_it_resumes(simulation, process):
     process.stop()
     simulation.processes["b"].send("a", "x")
     process.call(process.program.seen.append, "called")
@@ -133,7 +133,7 @@ def test_a_clock_that_was_turned_moves_the_timers(simulation, process):
     assert process.program.seen.count("tick") == 3
 
 
-def test_one_that_gives_up_is_started_again(simulation, process):
+def test_a_process_that_gives_up_is_restarted(simulation, process):
     simulation.world.after(0.5, process.call, process.fail, "no reason", 1.0)
     simulation.run(1.0)
     assert not process.up

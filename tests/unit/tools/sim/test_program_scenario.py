@@ -29,7 +29,7 @@ def test_a_check_names_an_early_return_behind_a_cancelled_branch():
     assert [it.failure for it in run_seeds(PROGRAMS, [911234])] == [None]
 
 
-def test_a_retried_workflow_parks_where_the_check_says():
+def test_a_retried_workflow_parks_where_the_check_predicts():
     assert [it.failure for it in run_seeds(PROGRAMS, [915317])] == [None]
 
 

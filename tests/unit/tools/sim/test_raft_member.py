@@ -53,7 +53,7 @@ def test_a_group_elects_serves_and_compacts(group):
     assert all(len(group.processes[name].disk.records()) < 60 for name in NAMES)
 
 
-def test_all_lose_power_at_once_and_everything_answered_is_there(group):
+def test_acknowledged_writes_survive_a_power_loss_on_all_members(group):
     group.run(5.0, lambda: leader(group))
     load(group, 2.0)
     before = group.processes["n0"].program.store.dump()
@@ -67,7 +67,7 @@ def test_all_lose_power_at_once_and_everything_answered_is_there(group):
     assert group.processes["n0"].program.store.dump() == before
 
 
-def test_one_that_was_away_for_long_gets_a_snapshot(group):
+def test_a_member_that_was_away_for_long_gets_a_snapshot(group):
     group.run(5.0, lambda: leader(group))
     group.processes["n2"].crash()
     group.processes["n2"].disk.wipe()

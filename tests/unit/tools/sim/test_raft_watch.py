@@ -88,7 +88,7 @@ def test_two_leaders_and_one_that_lacks_something():
         watch.on_leader("a", raft)
 
 
-def test_what_goes_back():
+def test_state_that_goes_backwards_is_a_violation():
     watch = RaftWatch()
     raft = begin(watch, entries=[entry(1, 3)])
     lead(watch, raft)
@@ -126,7 +126,7 @@ def test_words_that_the_disk_does_not_back():
         watch.on_send("a", "b", AppendEntriesReply(Term(1), LogIndex(2)))
 
 
-def test_what_was_said_to_be_held_and_is_gone():
+def test_losing_acknowledged_entries_is_a_violation():
     watch = RaftWatch()
     begin(watch, entries=[entry(1, 1), entry(2, 1)])
     watch.on_send("a", "b", AppendEntriesReply(Term(1), LogIndex(2)))

@@ -1,18 +1,18 @@
 import functools
 
-from fdn.consensus.registers import Copies, Quorum, Register
+from fdn.consensus.registers import Quorum, Register, RegisterStore
 from tools.sim.history import History, Outcome
 from tools.sim.process import Process
 from tools.sim.register_processes import RegisterClient, RegisterClientSettings, RegisterReplica
 from tools.sim.simulation import Simulation
 
 
-def copies_of(process: Process) -> Copies:
+def copies_of(process: Process) -> RegisterStore:
     assert isinstance(process.program, RegisterReplica)
     return process.program.copies
 
 
-def test_clients_write_down_what_replicas_told_them():
+def test_clients_record_the_replies_of_replicas():
     simulation = Simulation(1)
     history = History(simulation.world)
     replicas = [simulation.add(name, RegisterReplica) for name in "ab"]

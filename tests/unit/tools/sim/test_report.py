@@ -50,7 +50,7 @@ def well(simulation, nodes, schedule):
     return {"nodes": nodes, "faults": len(schedule)}
 
 
-def test_a_run_that_is_well_tells_its_figures():
+def test_a_successful_run_reports_its_figures():
     done = run(scenario(well), 3, nodes=5)
     assert done.failure is None
     assert done.figures["nodes"] == 5

@@ -16,7 +16,7 @@ def idle(process):
     return CoreProgram(process, Idle(), None, lambda sender, message: None, print)
 
 
-def test_names_are_for_life():
+def test_a_process_name_cannot_be_reused():
     simulation = Simulation(1)
     process = simulation.add("a", idle)
     assert (process.life, process.up) == (1, True)
@@ -25,7 +25,7 @@ def test_names_are_for_life():
         simulation.add("a", idle)
 
 
-def test_running_are_those_that_are_up_and_not_stopped():
+def test_running_processes_are_up_and_not_stopped():
     simulation = Simulation(1)
     for name in ("a", "b", "c"):
         simulation.add(name, idle)

@@ -2,7 +2,7 @@ from tools.sim.kv import KvStore
 from tools.sim.state_machine import StateMachine
 
 
-def test_who_has_nothing_to_do_as_leader_says_nothing():
+def test_a_machine_without_leader_duties_has_nothing_due():
     store: StateMachine = KvStore()
     store.on_role(True, 0.0)
     store.undone(0.0)

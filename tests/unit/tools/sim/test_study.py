@@ -1,7 +1,7 @@
 from tools.sim.study import Study, StudyRequest
 
 
-def test_a_study_measures_what_it_is_asked():
+def test_a_study_measures_the_requested_figures():
     study = Study(
         name="sum",
         summary="adds",

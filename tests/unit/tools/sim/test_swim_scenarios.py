@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.topologies.swim import Swim, SwimSettings
-from fdn.topologies.swim.membership import Membership
+from fdn.topologies.swim.member_table import MemberTable
 from fdn.topologies.swim.suspicion import Suspicion
 from tools.sim import swim_scenarios
 from tools.sim.report import run_seeds
@@ -22,7 +22,7 @@ def test_a_partition_in_which_the_gossip_of_a_refutation_missed_one():
 
 # A planted bug, and the scenario that must find it within a few seeds.
 PLANTS = {
-    "nobody refutes": ("swim-pause", Membership, "rise_above", lambda self, heard: False),
+    "nobody refutes": ("swim-pause", MemberTable, "raise_incarnation", lambda self, heard: False),
     "a suspect is dead at once": ("swim-loss", Suspicion, "_deadline", lambda self: 0.0),
     "the dead are remembered as alive": ("swim-crash", Swim, "_declare_dead", lambda self, peer, now: None),
 }

@@ -26,7 +26,7 @@ def test_half_of_one_is_seen():
     assert len(verdict.window) == 2
 
 
-def test_one_without_an_answer_may_have_been_or_not():
+def test_a_transaction_without_a_reply_may_or_may_not_have_applied():
     pending = txn(1, None, {"a": None}, {"a": "1"})
     assert check([pending, txn(3, 4, {}, {}, True, a="1")], MODEL).linearizable
     assert check([pending, txn(3, 4, {}, {}, True)], MODEL).linearizable

@@ -3,7 +3,7 @@ import sys
 from tools.sim.weight import weight
 
 
-def test_what_is_shared_counts_once_and_the_program_does_not():
+def test_shared_objects_count_once_and_program_code_does_not_count():
     text = "x" * 1000
     one, other = [text], (text, 3.5)
     alone = sys.getsizeof(one) + sys.getsizeof(text)

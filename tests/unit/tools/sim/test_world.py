@@ -54,7 +54,7 @@ def test_an_invariant_is_checked_after_everything_that_happens():
     assert counts == [1, 2]
 
 
-def test_the_digest_tells_runs_apart_and_not_when_it_was_asked_for():
+def test_the_digest_distinguishes_runs_and_does_not_depend_on_when_it_is_read():
     one, two, other = World(1, notes_max=2), World(1), World(1)
     for number in range(1000):
         one.note("a", number)

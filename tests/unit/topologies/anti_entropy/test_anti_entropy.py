@@ -7,11 +7,11 @@ from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
-    Drop,
+    DropEntry,
     EntryChanged,
     LearnEntry,
-    Peers,
-    Sync,
+    SetSyncPeers,
+    StartSync,
     VersionedEntry,
     encode,
 )
@@ -39,10 +39,10 @@ class Net:
 
     def connect(self):
         for name, replica in self.replicas.items():
-            self.carry_out(name, replica.handle(Peers(frozenset(self.replicas) - {name}), self.now))
+            self.carry_out(name, replica.handle(SetSyncPeers(frozenset(self.replicas) - {name}), self.now))
 
     def sync(self, one, other):
-        self.carry_out(one, self.replicas[one].handle(Sync(other), self.now))
+        self.carry_out(one, self.replicas[one].handle(StartSync(other), self.now))
 
     def carry_out(self, name, effects):
         waiting = [(name, effect) for effect in effects]
@@ -77,7 +77,7 @@ def entry(number, version=1, value=b""):
     return VersionedEntry(b"key %d" % number, (version, 0), value or b"value %d of version %d" % (number, version))
 
 
-def test_equal_replicas_say_so_in_one_message():
+def test_equal_replicas_agree_in_one_message():
     net = Net("a", "b")
     for name in (A, B):
         net.put(name, *map(entry, range(100)))
@@ -155,7 +155,7 @@ def test_a_key_that_one_dropped_comes_back_from_the_other():
     net = Net("a", "b")
     for name in (A, B):
         net.put(name, entry(1))
-    net.replicas[A].handle(Drop(b"key 1"), 0.0)
+    net.replicas[A].handle(DropEntry(b"key 1"), 0.0)
     assert net.replicas[A].get(b"key 1") is None
     net.sync(A, B)
     assert net.replicas[A].get(b"key 1") == entry(1)
@@ -164,17 +164,17 @@ def test_a_key_that_one_dropped_comes_back_from_the_other():
 def test_rounds_come_while_there_are_peers():
     replica = AntiEntropy(AntiEntropySettings(), random.Random(1))
     assert replica.next_deadline() is None
-    replica.handle(Peers(frozenset({A})), 100.0)
+    replica.handle(SetSyncPeers(frozenset({A})), 100.0)
     due = replica.next_deadline()
     assert due is not None
     assert 107.5 <= due <= 112.5
     (effect,) = replica.handle(Tick(), due)
     assert effect == AntiEntropySend(A, Compare((("", bytes(16)),)))
-    replica.handle(Peers(frozenset()), due)
+    replica.handle(SetSyncPeers(frozenset()), due)
     assert replica.next_deadline() is None
 
 
-def test_what_does_not_fit_is_refused_here_and_ignored_from_others():
+def test_an_entry_that_does_not_fit_is_refused_locally_and_ignored_from_peers():
     settings = AntiEntropySettings(entry_bytes_max=20, entries_max=1)
     replica = AntiEntropy(settings, random.Random(1))
     with pytest.raises(ValueError, match="exceeds entry_bytes_max=20"):
@@ -194,7 +194,7 @@ def test_what_does_not_fit_is_refused_here_and_ignored_from_others():
     assert replica.handle(AntiEntropyReceived(A, Entries((VersionedEntry(b"1", (2, 0), b"ok"),))), 0.0) != []
 
 
-def test_one_message_is_answered_with_so_many_bytes_at_most_and_the_rest_follows():
+def test_the_reply_to_one_message_is_bounded_in_bytes_and_the_rest_follows():
     settings = AntiEntropySettings(message_bytes_max=100, answer_bytes_max=1000)
     net = Net("a", "b", settings=settings)
     net.put(A, *(entry(number, 1, b"x" * 90) for number in range(16)))
@@ -205,13 +205,13 @@ def test_one_message_is_answered_with_so_many_bytes_at_most_and_the_rest_follows
     assert len(net.changed) == 16
 
 
-def test_what_others_have_is_held_up_to_a_total():
+def test_entries_from_peers_are_held_up_to_a_total():
     replica = AntiEntropy(AntiEntropySettings(total_bytes_max=20), random.Random(1))
     for key, value in ((b"1", b"x" * 9), (b"2", b"x" * 9), (b"3", b"x"), (b"1", b"y" * 9)):
         replica.handle(AntiEntropyReceived(A, Entries((VersionedEntry(key, (1, 0), value),))), 0.0)
     assert replica.entries().keys() == {b"1", b"2"}
     assert replica.stats().total_bytes == 20
-    replica.handle(Drop(b"1"), 0.0)
+    replica.handle(DropEntry(b"1"), 0.0)
     assert replica.stats().total_bytes == 10
 
 

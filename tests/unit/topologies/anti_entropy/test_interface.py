@@ -1,10 +1,15 @@
 import pytest
 
-from fdn.topologies.anti_entropy.interface import Drop, LearnEntry, Peers, Sync
+from fdn.topologies.anti_entropy.interface import DropEntry, LearnEntry, SetSyncPeers, StartSync
 from fdn.topologies.anti_entropy.messages import VersionedEntry
 from fdn.topologies.identity import NodeId
 
-INPUTS = [LearnEntry(VersionedEntry(b"", (1, 0), b"")), Drop(b""), Peers(frozenset()), Sync(NodeId("a"))]
+INPUTS = [
+    LearnEntry(VersionedEntry(b"", (1, 0), b"")),
+    DropEntry(b""),
+    SetSyncPeers(frozenset()),
+    StartSync(NodeId("a")),
+]
 
 
 @pytest.mark.parametrize("input", INPUTS, ids=lambda it: type(it).__name__)

@@ -15,7 +15,7 @@ from fdn.topologies.anti_entropy.messages import (
     Want,
     decode,
     encode,
-    is_sane,
+    is_valid_version,
     supersedes,
 )
 from fdn.topologies.errors import RemoteProtocolError
@@ -29,7 +29,7 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda it: type(it).__name__)
-def test_what_is_said_is_understood(message):
+def test_messages_round_trip(message):
     assert decode(encode(message)) == message
 
 
@@ -54,6 +54,6 @@ def test_of_two_that_differ_one_supersedes_the_other():
 
 
 def test_versions_have_bounds():
-    assert is_sane((0, 2**63 - 1))
-    assert not is_sane((-1, 0))
-    assert not is_sane((0, 2**63))
+    assert is_valid_version((0, 2**63 - 1))
+    assert not is_valid_version((-1, 0))
+    assert not is_valid_version((0, 2**63))

@@ -4,6 +4,6 @@ from fdn.topologies.anti_entropy.settings import AntiEntropySettings
 
 
 @pytest.mark.parametrize("name", ["interval_s", "parts_max", "entries_max"])
-def test_wrong_settings_say_what_is_wrong(name):
+def test_invalid_settings_name_the_mistake(name):
     with pytest.raises(ValueError, match=f"{name} is 0; it must be above 0"):
         AntiEntropySettings(**{name: 0})

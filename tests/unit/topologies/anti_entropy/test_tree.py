@@ -3,7 +3,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.topologies.anti_entropy.tree import DEPTH, DIGEST_BYTES, MerkleTree, digest_of
+from fdn.topologies.anti_entropy.merkle_tree import DEPTH, DIGEST_BYTES, MerkleTree, digest_of
 
 
 def filled(pairs):
@@ -47,7 +47,7 @@ def test_a_change_changes_the_digests_on_its_path_and_no_others():
     assert tree.digest(changed[1]) != before[changed[1]]
 
 
-def test_counts_are_those_of_the_parts():
+def test_counts_are_the_sums_of_the_subtrees():
     tree = filled(keys(1000))
     assert tree.count("") == len(tree) == 1000
     assert sum(tree.count(child) for child in tree.children("")) == 1000
@@ -55,15 +55,15 @@ def test_counts_are_those_of_the_parts():
     assert len(list(tree.summaries(part))) == tree.count(part)
 
 
-def test_what_names_a_part():
+def test_subtree_names_are_short_lowercase_hex_prefixes():
     tree = MerkleTree()
-    assert all(map(tree.is_part, ("", "a", "0f", "beef")))
-    assert not any(map(tree.is_part, ("x", "beef0", "A")))
+    assert all(map(tree.is_subtree, ("", "a", "0f", "beef")))
+    assert not any(map(tree.is_subtree, ("x", "beef0", "A")))
     assert DEPTH == 4
 
 
 @given(st.lists(st.tuples(st.binary(max_size=4), st.booleans(), st.integers(0, 5)), max_size=40))
-def test_it_is_what_a_dictionary_would_be(steps):
+def test_the_tree_behaves_like_a_dictionary(steps):
     tree = MerkleTree()
     twin: dict[bytes, tuple[int, int]] = {}
     for key, is_put, version in steps:

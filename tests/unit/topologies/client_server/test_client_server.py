@@ -5,7 +5,7 @@ import msgspec
 import pytest
 
 from fdn.topologies.client_server import ClientServer, ClientServerSettings
-from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused
+from fdn.topologies.client_server.messages import Attach, Attached, AttachRefused, Detach, Detached
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Connect, DropLink, LinkDown, OverlayReceived, OverlaySend
 from fdn.topologies.swim import MemberChanged, Status, Tick
@@ -73,7 +73,7 @@ def test_clients_of_a_lost_server_go_to_others_and_nobody_else_moves():
     assert network.asymmetric() == []
 
 
-def test_a_new_server_takes_its_share_and_nothing_is_lost_on_the_way():
+def test_a_new_server_takes_its_share_and_nothing_is_lost_meanwhile():
     network = network_of(40)
     clients = [host for host in network.living() if not is_server(host.id)]
     counts = {host.id: 0 for host in clients}
@@ -96,7 +96,7 @@ def test_a_new_server_takes_its_share_and_nothing_is_lost_on_the_way():
         assert sorted(number for sender, number in got if sender == host.id) == list(range(counts[host.id]))
 
 
-def test_a_full_server_sends_clients_on_and_is_asked_again():
+def test_a_full_server_redirects_clients_and_is_retried():
     settings = ClientServerSettings(homes=1, clients_max=8)
     network = network_of(40, settings)  # 10 servers, 30 clients
     network.run(60.0)
@@ -125,7 +125,7 @@ def attached(overlay, node="n4", now=0.0):
     return place
 
 
-def test_a_server_that_does_not_answer_is_left_for_another():
+def test_a_server_that_does_not_reply_is_left_for_another():
     overlay = overlay_of("n1")
     joins(overlay, "n0")
     asked = sent(joins(overlay, "n4"))
@@ -135,7 +135,7 @@ def test_a_server_that_does_not_answer_is_left_for_another():
     assert overlay.stats().failed == 1
 
 
-def test_a_place_that_the_server_gave_up_is_asked_for_again_elsewhere():
+def test_a_place_that_the_server_gave_up_is_requested_again_elsewhere():
     overlay = overlay_of("n1")
     place = attached(overlay)
     joins(overlay, "n0")
@@ -175,7 +175,7 @@ def test_goodbye_is_confirmed_and_the_link_closed_later():
     assert overlay.stats().stale == 1
 
 
-def test_who_comes_back_while_its_link_drains_keeps_it():
+def test_a_peer_that_returns_while_its_link_drains_keeps_the_link():
     overlay = overlay_of("n0")
     hears(overlay, "n1", Attach(7, claim_of("n1").endpoints))
     hears(overlay, "n1", Detach(7))
@@ -183,7 +183,7 @@ def test_who_comes_back_while_its_link_drains_keeps_it():
     assert overlay.handle(Tick(), 2.0) == []
 
 
-def test_an_answer_that_comes_too_late_leaves_nobody_with_half_a_neighbour():
+def test_a_late_reply_leaves_no_one_sided_neighbour():
     overlay = overlay_of("n1")
     ((_, asked),) = sent(joins(overlay, "n4"))
     assert isinstance(asked, Attach)
@@ -192,7 +192,7 @@ def test_an_answer_that_comes_too_late_leaves_nobody_with_half_a_neighbour():
     assert S4 not in overlay.neighbours()
 
 
-def test_a_link_that_is_lost_to_a_client_tells_the_client():
+def test_a_lost_link_to_a_client_is_reported_to_the_client():
     overlay = overlay_of("n0")
     hears(overlay, "n1", Attach(7, claim_of("n1").endpoints))
     effects = overlay.handle(LinkDown(C1, "closed"), 1.0)
@@ -203,7 +203,7 @@ def test_a_link_that_is_lost_to_a_client_tells_the_client():
 def test_clients_refuse_clients():
     overlay = overlay_of("n1")
     endpoints = claim_of("n2").endpoints
-    assert hears(overlay, "n2", Attach(3, endpoints)) == [OverlaySend(C2, Refused(3), endpoints)]
+    assert hears(overlay, "n2", Attach(3, endpoints)) == [OverlaySend(C2, AttachRefused(3), endpoints)]
 
 
 def test_a_member_whose_tag_changes_changes_its_part():
@@ -223,7 +223,7 @@ def test_absurd_endpoints_are_ignored():
 
 
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
-def test_who_is_gone_is_asked_again_when_it_comes_back(status):
+def test_a_gone_server_is_retried_when_it_returns(status):
     overlay = overlay_of("n1")
     attached(overlay)
     gone, back = claim_of("n4", status), claim_of("n4", generation=2)

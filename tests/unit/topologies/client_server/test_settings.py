@@ -12,6 +12,6 @@ from fdn.topologies.client_server.settings import ClientServerSettings
         ({"retry_min_s": 2.0, "retry_max_s": 1.0}, "the minimum must not exceed the maximum"),
     ],
 )
-def test_wrong_settings_say_what_is_wrong(wrong, said):
+def test_invalid_settings_name_the_mistake(wrong, said):
     with pytest.raises(ValueError, match=said):
         ClientServerSettings(**wrong)

@@ -1,11 +1,11 @@
-from fdn.topologies.hyparview.distances import Distances
+from fdn.topologies.hyparview.distances import NeighborDistances
 from fdn.topologies.identity import NodeId
 
 A, B, C, D = map(NodeId, "abcd")
 
 
 def measured(**took_s):
-    distances = Distances(unbiased_count=1)
+    distances = NeighborDistances(unbiased_count=1)
     for node, seconds in took_s.items():
         distances.opened(NodeId(node), seconds)
     return distances
@@ -19,7 +19,7 @@ def test_the_farthest_but_one_is_given_up_for_one_that_is_clearly_nearer():
     assert not distances.is_nearer(NodeId("unknown"), than=B)
 
 
-def test_what_was_not_measured_is_not_given_up():
+def test_an_unmeasured_link_is_not_given_up():
     distances = measured(a=0.5)
     assert distances.farthest([A, B]) is None
     distances.opened(B, 0.0)

@@ -146,7 +146,7 @@ def test_a_walk_leaves_its_subject_in_the_passive_view_at_prwl():
 
 
 @pytest.mark.parametrize(("neighbours", "ttl"), [(("a", "b"), 0), (("a",), 5)])
-def test_a_walk_ends_by_asking_its_subject(neighbours, ttl):
+def test_a_walk_ends_with_a_request_to_its_subject(neighbours, ttl):
     driver = Driver(*neighbours)
     effects = driver.hear("a", ForwardJoin(1001, peer_of("new"), ttl))
     (ask,) = said(effects, Neighbor, "new")
@@ -155,7 +155,7 @@ def test_a_walk_ends_by_asking_its_subject(neighbours, ttl):
     assert "new" in driver.active
 
 
-def test_where_a_walk_ends_in_a_full_view_somebody_makes_room_only_once_the_subject_agreed():
+def test_a_walk_that_ends_in_a_full_view_evicts_only_once_the_subject_agreed():
     driver = Driver(*FULL)
     (ask,) = said(driver.hear("a", ForwardJoin(1001, peer_of("new"), 0)), Neighbor, "new")
     assert driver.active == sorted(FULL)
@@ -182,7 +182,7 @@ def test_a_request_of_high_priority_is_accepted_whatever_it_costs(priority):
     assert len(driver.active) == 5
 
 
-def test_a_request_of_low_priority_is_accepted_where_there_is_room():
+def test_a_request_of_low_priority_is_accepted_where_there_is_capacity():
     driver = Driver(*FULL[:4])
     assert said(driver.hear("x", Neighbor(7, peer_of("x"), Priority.LOW)), Accept)
     assert said(driver.hear("y", Neighbor(8, peer_of("y"), Priority.LOW)), Reject, "y") == [Reject(8)]
@@ -203,7 +203,7 @@ def test_a_lost_neighbour_is_replaced_from_the_passive_view():
     assert driver.passive == []
 
 
-def test_who_has_no_neighbour_left_asks_with_high_priority_one_at_a_time():
+def test_a_node_without_neighbours_sends_high_priority_requests_one_at_a_time():
     driver = Driver("a", active_max=1)
     for name in ("x", "y"):
         driver.member(name)
@@ -211,7 +211,7 @@ def test_who_has_no_neighbour_left_asks_with_high_priority_one_at_a_time():
     assert [ask.priority for ask in said(effects, Neighbor)] == [Priority.HIGH]
 
 
-def test_who_cannot_be_dialled_leaves_the_passive_view_and_the_next_is_tried():
+def test_an_undiallable_peer_leaves_the_passive_view_and_the_next_is_tried():
     driver = Driver("a", active_max=1)
     for name in ("x", "y"):
         driver.member(name)
@@ -224,7 +224,7 @@ def test_who_cannot_be_dialled_leaves_the_passive_view_and_the_next_is_tried():
     assert driver.passive == [second]
 
 
-def test_who_refuses_stays_in_the_passive_view_and_is_asked_again_later():
+def test_a_peer_that_refuses_stays_in_the_passive_view_and_is_retried_later():
     driver = Driver("a", "b", active_max=2)
     driver.member("x")
     (ask,) = said(driver.feed(LinkDown(NodeId("a"), "closed")), Neighbor)
@@ -235,7 +235,7 @@ def test_who_refuses_stays_in_the_passive_view_and_is_asked_again_later():
     assert told(driver.tick(1.0), Neighbor) == ["x"]
 
 
-def test_refused_often_enough_a_node_with_neighbours_stops_asking():
+def test_a_node_with_neighbours_stops_requesting_after_enough_refusals():
     driver = Driver("a", "b", active_max=2, refusals_max=3)
     for index in range(20):
         driver.member(f"x{index}")
@@ -253,7 +253,7 @@ def test_refused_often_enough_a_node_with_neighbours_stops_asking():
     assert (driver.core.next_deadline() or 0.0) <= driver.now + 1.0
 
 
-def test_who_does_not_answer_is_given_up():
+def test_a_peer_that_does_not_reply_is_given_up():
     driver = Driver("a", "b", active_max=2)
     driver.member("x")
     driver.feed(LinkDown(NodeId("a"), "closed"))
@@ -263,16 +263,16 @@ def test_who_does_not_answer_is_given_up():
     assert driver.core.stats().failed == 1
 
 
-def test_a_crowd_waits_six_times_as_long_for_an_answer():
+def test_a_join_storm_makes_the_reply_timeout_six_times_as_long():
     driver = Driver("a", "b", active_max=2)
     driver.member("x")
-    driver.core._is_crowded = lambda: True
+    driver.core._is_join_storm = lambda: True
     driver.feed(LinkDown(NodeId("a"), "closed"))
     assert "x" not in dropped(driver.tick(29.0))
     assert "x" in dropped(driver.tick(1.0))
 
 
-def test_two_that_ask_each_other_at_once_are_neighbours():
+def test_two_nodes_that_request_each_other_at_once_become_neighbours():
     driver = Driver()
     (join,) = said(driver.member("n1"), Join)
     effects = driver.hear("n1", Join(55, peer_of("n1")))
@@ -282,7 +282,7 @@ def test_two_that_ask_each_other_at_once_are_neighbours():
     assert driver.active == ["n1"]
 
 
-def test_an_answer_that_comes_too_late_ends_the_neighbourship_at_the_other_side():
+def test_a_late_reply_ends_the_neighbour_relation_at_the_other_side():
     driver = Driver("a", "b", active_max=2)
     driver.member("x")
     (ask,) = said(driver.feed(LinkDown(NodeId("a"), "closed")), Neighbor)
@@ -292,7 +292,7 @@ def test_an_answer_that_comes_too_late_ends_the_neighbourship_at_the_other_side(
     assert "x" not in driver.active
 
 
-def test_who_asks_again_before_our_first_answer_came_too_late_stays_a_neighbour():
+def test_a_peer_that_requests_again_before_our_late_first_reply_stays_a_neighbour():
     driver = Driver()
     (late,) = said(driver.hear("a", Neighbor(1, peer_of("a"), Priority.LOW)), Accept)
     (answer,) = said(driver.hear("a", Neighbor(2, peer_of("a"), Priority.LOW)), Accept)
@@ -316,7 +316,7 @@ def test_a_slot_that_was_filled_meanwhile_is_not_filled_twice():
 # -- demotion in two phases
 
 
-def test_a_demoted_neighbour_keeps_its_link_until_it_says_that_all_has_arrived():
+def test_a_demoted_neighbour_keeps_its_link_until_it_confirms_that_all_has_arrived():
     driver = Driver(*FULL)
     effects = driver.join("new")
     (demoted,) = told(effects, Disconnect)
@@ -337,7 +337,7 @@ def test_drained_closes_the_link_at_once():
     assert "a" in dropped(driver.hear("a", Drained(accept.link)))
 
 
-def test_who_is_demoted_answers_keeps_its_link_for_a_while_and_asks_whoever_was_named():
+def test_a_demoted_node_replies_keeps_its_link_for_a_while_and_tries_the_named_peer():
     driver = Driver("a", "b")
     (accept,) = said(driver.join("c"), Accept)
     effects = driver.hear("c", Disconnect(accept.link, peer_of("new")))
@@ -349,7 +349,7 @@ def test_who_is_demoted_answers_keeps_its_link_for_a_while_and_asks_whoever_was_
     assert "c" in dropped(driver.tick(2.0))
 
 
-def test_a_demoted_one_that_is_asked_again_keeps_its_link():
+def test_a_demoted_peer_that_is_requested_again_keeps_its_link():
     driver = Driver("a", "b", active_max=2)
     driver.join("c")
     (demoted,) = {"a", "b"} - set(driver.active)
@@ -373,7 +373,7 @@ def test_while_many_links_drain_nobody_is_demoted_and_who_is_in_need_is_sent_on(
     assert driver.active == before
 
 
-def test_who_is_sent_on_asks_there():
+def test_a_redirected_node_sends_its_request_to_the_named_peer():
     driver = Driver()
     (join,) = said(driver.member("n1"), Join)
     effects = driver.hear("n1", Reject(join.link, peer_of("n2")))
@@ -407,7 +407,7 @@ def test_a_disconnect_of_an_earlier_neighbourship_does_not_end_the_present_one()
     assert "b" not in driver.active
 
 
-def test_who_takes_us_for_its_neighbour_and_is_none_of_ours_is_told_so():
+def test_a_peer_that_wrongly_takes_us_for_its_neighbour_is_corrected():
     driver = Driver("a", "b")
     effects = driver.hear("x", Shuffle(42, peer_of("x"), 6, 1, ()))
     assert said(effects, Disconnect, "x") == [Disconnect(42)]
@@ -492,7 +492,7 @@ def test_a_request_in_the_name_of_another_is_ignored():
 # -- trades
 
 
-def test_a_trade_introduces_to_one_another_those_that_lost_by_it():
+def test_a_trade_introduces_the_two_displaced_peers_to_each_other():
     driver = Driver(*FULL, mix_interval_s=10.0)
     driver.member("far")
     effects = driver.tick(20.0)
@@ -503,7 +503,7 @@ def test_a_trade_introduces_to_one_another_those_that_lost_by_it():
     assert said(effects, Disconnect)[0].instead == peer_of("lost")
 
 
-def test_who_makes_room_for_a_trade_tells_the_other_side_and_not_the_demoted():
+def test_a_node_that_evicts_for_a_trade_notifies_the_partner_and_not_the_demoted_peer():
     driver = Driver(*FULL)
     effects = driver.hear("x", Neighbor(7, peer_of("x"), Priority.TRADE))
     (demoted,) = told(effects, Disconnect)

@@ -15,7 +15,7 @@ from fdn.topologies.hyparview.messages import (
     Reject,
     Shuffle,
     ShuffleReply,
-    is_sane,
+    is_valid_peer,
 )
 from fdn.topologies.identity import NodeId
 
@@ -40,7 +40,7 @@ PEER = Peer(NodeId("n1"), (2, 3), {"gossip": "tcp://h:1"})
         ShuffleReply(7, (PEER,)),
     ],
 )
-def test_what_is_encoded_is_decoded(message):
+def test_messages_round_trip(message):
     assert decode(encode(message)) == message
     assert decode(msgspec.Raw(encode(message))) == message
 
@@ -73,13 +73,13 @@ def test_fields_that_later_versions_append_are_ignored_and_absent_ones_have_defa
         encode(Join(1, PEER))[:-3],
     ],
 )
-def test_what_is_no_message_is_refused(data):
+def test_a_malformed_message_is_refused(data):
     with pytest.raises((msgspec.MsgspecError, RecursionError)):
         decode(data)
 
 
 def test_a_sound_peer_is_sane():
-    assert is_sane(PEER)
+    assert is_valid_peer(PEER)
 
 
 @pytest.mark.parametrize(
@@ -94,4 +94,4 @@ def test_a_sound_peer_is_sane():
     ],
 )
 def test_an_absurd_peer_is_found_out(wrong):
-    assert not is_sane(msgspec.structs.replace(PEER, **wrong))
+    assert not is_valid_peer(msgspec.structs.replace(PEER, **wrong))

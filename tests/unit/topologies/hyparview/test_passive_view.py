@@ -25,12 +25,12 @@ def test_past_the_bound_somebody_is_forgotten_for_each_new_peer(view):
     assert "d" in view
 
 
-def test_who_was_sent_to_the_other_side_goes_first(view):
-    view.add(peer("d"), rather_forget=(NodeId("x"), NodeId("b")))
+def test_peers_sent_in_a_shuffle_are_evicted_first(view):
+    view.add(peer("d"), evict_first=(NodeId("x"), NodeId("b")))
     assert sorted(view) == ["a", "c", "d"]
 
 
-def test_of_one_peer_the_later_life_is_kept(view):
+def test_the_later_incarnation_of_a_peer_is_kept(view):
     view.add(peer("a", 2))
     view.add(peer("a", 1))
     assert len(view) == 3
@@ -43,9 +43,9 @@ def test_a_sample_is_of_different_peers_and_never_longer_than_the_view(view):
     assert len(view.sample(9)) == 3
 
 
-def test_a_choice_leaves_out_whom_it_is_told_to(view):
-    assert view.choose(but=("a", "c")) == peer("b")
-    assert view.choose(but=("a", "b", "c")) is None
+def test_a_choice_omits_the_excluded_peers(view):
+    assert view.choose(excluding=("a", "c")) == peer("b")
+    assert view.choose(excluding=("a", "b", "c")) is None
 
 
 def test_each_is_forgotten_with_about_the_same_probability():

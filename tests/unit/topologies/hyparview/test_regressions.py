@@ -98,7 +98,7 @@ def test_nothing_that_is_sent_to_a_neighbour_is_lost_while_it_is_demoted(seed: i
     assert received == sent
 
 
-def test_who_cannot_be_reached_is_no_neighbour():
+def test_an_unreachable_peer_is_not_a_neighbour():
     """Issue 48."""
     network = OverlayNetwork(1, latency=LATENCY)
     for index in range(30):
@@ -112,7 +112,7 @@ def test_who_cannot_be_reached_is_no_neighbour():
 
 
 @pytest.mark.parametrize("status", [Status.LEFT, Status.DEAD])
-def test_who_is_removed_is_not_dialled_any_more_and_hearsay_does_not_bring_it_back(status: Status):
+def test_a_removed_peer_is_not_dialled_again_and_gossip_does_not_bring_it_back(status: Status):
     """Issues 116 and 191. One node is told late, and goes on mentioning those that are gone in its shuffles."""
     network = OverlayNetwork(1, latency=LATENCY)
     for index in range(30):
@@ -134,7 +134,7 @@ def test_who_is_removed_is_not_dialled_any_more_and_hearsay_does_not_bring_it_ba
             assert all(host.dials.get(node, 0) == dials[host.id][node] for node in gone)
 
 
-def test_nobody_is_dialled_for_ever_by_one_that_is_alone():
+def test_a_lone_node_dials_no_peer_forever():
     network = OverlayNetwork(1, latency=LATENCY)
     alone = network.start("n0", ["n1"])  # n1 does not exist
     network.run(3600.0)
@@ -219,7 +219,7 @@ def links_to_others(network: OverlayNetwork) -> set[tuple[NodeId, NodeId]]:
     return {(host.id, peer) for host in network.living() for peer in host.links.keys() - host.overlay.neighbours()}
 
 
-def test_a_disconnect_of_an_earlier_life_of_a_link_arrives_late_and_ends_nothing():
+def test_a_late_disconnect_of_an_earlier_incarnation_of_a_link_ends_nothing():
     network = OverlayNetwork(5, latency=(0.001, 0.001))
     one, other = network.start_member("n0"), network.start_member("n1")
     network.run(1.0)

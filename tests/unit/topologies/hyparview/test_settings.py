@@ -22,7 +22,7 @@ def test_defaults_are_the_papers():
         ({"retry_min_s": 61.0}, "must not exceed the maximum"),
     ],
 )
-def test_what_makes_no_sense_is_refused(wrong, said):
+def test_invalid_settings_are_refused(wrong, said):
     with pytest.raises(ValueError, match=said):
         HyParViewSettings(**wrong)
 

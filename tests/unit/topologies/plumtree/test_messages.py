@@ -16,7 +16,7 @@ from fdn.topologies.plumtree.messages import (
     Prune,
     decode,
     encode,
-    is_sane,
+    is_valid_broadcast,
 )
 
 ROOT = NodeId("r")
@@ -33,7 +33,7 @@ ID = BroadcastId(ROOT, 1, 7)
         Prune(SHARED),
     ],
 )
-def test_what_is_encoded_is_decoded(message):
+def test_messages_round_trip(message):
     assert decode(encode(message)) == message
     assert decode(msgspec.Raw(encode(message))) == message
 
@@ -61,7 +61,7 @@ def test_fields_that_later_versions_append_are_ignored_and_absent_ones_have_defa
         encode(Gossip(ID, 3, b"payload", ROOT))[:-3],
     ],
 )
-def test_what_is_no_message_is_refused(data):
+def test_a_malformed_message_is_refused(data):
     with pytest.raises(RemoteProtocolError, match="no Plumtree message"):
         decode(data)
 
@@ -75,8 +75,8 @@ def test_any_bytes_are_a_message_or_refused(data):
 
 
 def test_a_sound_message_is_sane():
-    assert is_sane(ID, 3, SHARED)
-    assert is_sane(ID, 3, ROOT)
+    assert is_valid_broadcast(ID, 3, SHARED)
+    assert is_valid_broadcast(ID, 3, ROOT)
 
 
 @pytest.mark.parametrize(
@@ -93,4 +93,4 @@ def test_a_sound_message_is_sane():
     ],
 )
 def test_an_absurd_message_is_found_out(id, round, tree):
-    assert not is_sane(id, round, tree)
+    assert not is_valid_broadcast(id, round, tree)

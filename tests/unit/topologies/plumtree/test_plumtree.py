@@ -78,7 +78,7 @@ def test_a_broadcast_is_delivered_here_and_pushed_to_all_neighbours():
     assert sent(effects, Gossip) == [(peer, Gossip(id, 1, b"hello", SHARED)) for peer in ("a", "b", "c")]
 
 
-def test_what_is_new_is_delivered_once_and_pushed_on_to_the_others_one_hop_further():
+def test_a_new_message_is_delivered_once_and_pushed_on_to_the_others_one_hop_further():
     driver = Driver()
     effects = driver.hear("a", message(1, round=4))
     assert delivered(effects) == [Delivered(BroadcastId(ROOT, 1, 1), b"x", 4)]
@@ -87,7 +87,7 @@ def test_what_is_new_is_delivered_once_and_pushed_on_to_the_others_one_hop_furth
     assert delivered(driver.hear("b", message(1, round=4))) == []
 
 
-def test_what_came_twice_prunes_the_later_sender_which_is_only_announced_to_then():
+def test_a_duplicate_prunes_the_later_sender_which_then_gets_only_announcements():
     driver = Driver()
     driver.hear("a", message(1))
     effects = driver.hear("b", message(1))
@@ -97,7 +97,7 @@ def test_what_came_twice_prunes_the_later_sender_which_is_only_announced_to_then
     assert sent(effects, IHave) == [("b", announced(2, round=4))]
 
 
-def test_who_prunes_us_is_only_announced_to():
+def test_a_peer_that_prunes_us_gets_only_announcements():
     driver = Driver()
     driver.hear("b", Prune(SHARED))
     assert driver.core.lazy_push_peers() == ["b"]
@@ -106,7 +106,7 @@ def test_who_prunes_us_is_only_announced_to():
     assert to(effects, IHave) == ["b"]
 
 
-def test_who_pushes_something_new_is_eager():
+def test_a_peer_that_pushes_a_new_message_is_eager():
     driver = Driver()
     driver.hear("b", Prune(SHARED))
     driver.hear("b", message(1))
@@ -162,7 +162,7 @@ def test_nothing_is_announced_to_one_that_is_gone():
 # -- repair (section 3.5)
 
 
-def test_what_is_announced_and_does_not_come_is_asked_for_and_its_announcer_grafted():
+def test_an_announced_message_that_does_not_come_is_requested_and_its_announcer_grafted():
     driver = Driver(graft_timeout_s=0.5)
     driver.hear("a", Prune(SHARED))
     assert driver.hear("a", announced(1)) == []
@@ -172,7 +172,7 @@ def test_what_is_announced_and_does_not_come_is_asked_for_and_its_announcer_graf
     assert driver.core.lazy_push_peers() == []
 
 
-def test_the_next_announcer_is_asked_when_the_first_does_not_answer_and_then_it_is_missed():
+def test_the_next_announcer_is_tried_when_the_first_is_silent_then_the_message_is_missed():
     driver = Driver(graft_timeout_s=0.5, graft_retry_s=0.1)
     driver.hear("a", announced(1))
     driver.hear("b", announced(1))
@@ -183,7 +183,7 @@ def test_the_next_announcer_is_asked_when_the_first_does_not_answer_and_then_it_
     assert delivered(driver.hear("c", message(1)))  # if it does come, it counts
 
 
-def test_what_came_in_time_is_not_asked_for():
+def test_a_message_that_came_in_time_is_not_requested():
     driver = Driver()
     driver.hear("a", announced(1))
     driver.hear("b", message(1))
@@ -191,7 +191,7 @@ def test_what_came_in_time_is_not_asked_for():
     assert driver.tick(10.0) == []
 
 
-def test_a_graft_is_answered_with_the_message_and_makes_its_sender_eager():
+def test_a_graft_gets_the_message_in_reply_and_makes_its_sender_eager():
     driver = Driver()
     driver.hear("b", Prune(SHARED))
     driver.hear("a", message(1, round=3))
@@ -207,7 +207,7 @@ def test_a_graft_for_what_is_no_longer_kept_makes_its_sender_eager_and_sends_not
     assert driver.hear("b", Graft(SHARED, BroadcastId(ROOT, 1, 1))) == []
 
 
-def test_what_was_learned_otherwise_is_neither_asked_for_nor_delivered():
+def test_a_message_learned_otherwise_is_neither_requested_nor_delivered():
     driver = Driver()
     driver.hear("a", announced(1))
     driver.feed(Learned(BroadcastId(ROOT, 1, 1)))
@@ -225,7 +225,7 @@ def test_announcements_of_one_that_is_gone_are_forgotten():
 # -- shorter ways (section 3.8)
 
 
-def test_a_shorter_way_takes_the_place_of_a_longer():
+def test_a_shorter_path_replaces_a_longer_one():
     driver = Driver(shared_threshold=3)
     driver.hear("b", Prune(SHARED))
     driver.hear("b", announced(1, round=2))
@@ -235,13 +235,13 @@ def test_a_shorter_way_takes_the_place_of_a_longer():
     assert driver.core.lazy_push_peers() == ["a"]
 
 
-def test_a_way_that_is_a_little_shorter_is_not_worth_it():
+def test_a_slightly_shorter_path_is_not_adopted():
     driver = Driver(shared_threshold=3)
     driver.hear("b", announced(1, round=3))
     assert sent(driver.hear("a", message(1, round=5)), Graft) == []
 
 
-def test_an_announcement_that_comes_after_the_message_may_still_show_a_shorter_way_once():
+def test_an_announcement_that_comes_after_the_message_may_still_show_a_shorter_path_once():
     driver = Driver(shared_threshold=3)
     driver.hear("a", message(1, round=9))
     assert to(driver.hear("b", announced(1, round=2)), Graft) == ["b"]
@@ -303,14 +303,14 @@ def test_a_payload_that_is_too_large_is_refused_here_and_ignored_from_others():
         Prune(NodeId("x" * 300)),
     ],
 )
-def test_what_is_absurd_is_counted_and_changes_nothing(wrong):
+def test_an_implausible_message_is_counted_and_changes_nothing(wrong):
     driver = Driver()
     assert driver.hear("a", wrong) == []
     assert driver.core.stats().ignored == 1
     assert driver.core.next_deadline() is None
 
 
-def test_more_announcements_than_there_is_room_for_are_counted():
+def test_announcements_beyond_the_capacity_are_counted():
     driver = Driver(missing_max=2)
     for number in range(1, 5):
         driver.hear("a", announced(number))

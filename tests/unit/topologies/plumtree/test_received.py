@@ -3,7 +3,7 @@ from hypothesis import strategies as st
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId
-from fdn.topologies.plumtree.received import ReceivedIds
+from fdn.topologies.plumtree.received_ids import ReceivedIds
 
 
 def message(number, root="r", generation=1):
@@ -25,7 +25,7 @@ def test_a_message_is_new_once_in_whatever_order_they_come():
     assert message(5) not in received
 
 
-def test_what_comes_later_than_the_window_counts_as_seen():
+def test_a_message_older_than_the_window_counts_as_seen():
     received = ReceivedIds(window=10, roots_max=10)
     received.add(message(1))
     received.add(message(100))
@@ -33,13 +33,13 @@ def test_what_comes_later_than_the_window_counts_as_seen():
     assert message(91) not in received
 
 
-def test_a_node_that_is_new_here_may_still_get_what_is_on_its_way():
+def test_a_new_node_may_still_get_messages_in_flight():
     received = ReceivedIds(window=10, roots_max=10)
     assert received.add(message(5000))
     assert received.add(message(4995))
 
 
-def test_a_restarted_root_begins_anew_and_its_former_life_is_over():
+def test_a_restarted_root_begins_anew_and_its_former_incarnation_is_over():
     received = ReceivedIds(window=10, roots_max=10)
     received.add(message(50))
     assert received.add(message(1, generation=2))
@@ -56,7 +56,7 @@ def test_roots_are_bounded_and_the_one_that_was_silent_for_longest_is_forgotten(
 
 
 @given(st.lists(st.integers(1, 60), max_size=80), st.integers(1, 60))
-def test_it_agrees_with_a_set_that_remembers_everything(numbers, window):
+def test_duplicate_detection_agrees_with_a_set_that_remembers_everything(numbers, window):
     received = ReceivedIds(window, roots_max=4)
     seen: set[int] = set()
     highest = 0

@@ -19,7 +19,7 @@ def test_thresholds_are_the_papers():
         ({"store_bytes_max": 1}, "must hold one payload"),
     ],
 )
-def test_what_makes_no_sense_is_refused(wrong, said):
+def test_invalid_settings_are_refused(wrong, said):
     with pytest.raises(ValueError, match=said):
         PlumtreeSettings(**wrong)
 

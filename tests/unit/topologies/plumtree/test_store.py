@@ -1,6 +1,6 @@
 from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.broadcast_cache import BroadcastCache, CachedBroadcast
 from fdn.topologies.plumtree.messages import SHARED, BroadcastId
-from fdn.topologies.plumtree.store import BroadcastCache, Stored
 
 
 def message(number):
@@ -8,7 +8,7 @@ def message(number):
 
 
 def stored(size):
-    return Stored(bytes(size), 1, None, SHARED)
+    return CachedBroadcast(bytes(size), 1, None, SHARED)
 
 
 def test_past_the_count_the_oldest_goes():

@@ -3,23 +3,30 @@ import pytest
 
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
-from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, decode, encode
+from fdn.topologies.relay.messages import RELAYS_MAX, Echo, PathReply, PathRequest, Probe, decode, encode
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
 
 @pytest.mark.parametrize(
     "message",
-    [Probe(7), Echo(7), Ask(7, C, 2), Ask(7, C, 2, (A,)), Path(7, C, False), Path(7, C, True, (B,), 1500)],
+    [
+        Probe(7),
+        Echo(7),
+        PathRequest(7, C, 2),
+        PathRequest(7, C, 2, (A,)),
+        PathReply(7, C, False),
+        PathReply(7, C, True, (B,), 1500),
+    ],
 )
-def test_what_is_said_is_read(message):
+def test_messages_round_trip(message):
     assert decode(encode(message)) == message
     assert decode(msgspec.Raw(encode(message))) == message
 
 
-def test_a_question_in_bytes():
+def test_the_wire_bytes_of_a_request():
     """The example of docs/spec/0002-members.md, section 4.13."""
-    assert encode(Ask(7, C, 2, (A,))).hex(" ") == "95 a3 41 73 6b 07 a1 63 02 91 a1 61"
+    assert encode(PathRequest(7, C, 2, (A,))).hex(" ") == "95 a3 41 73 6b 07 a1 63 02 91 a1 61"
 
 
 @pytest.mark.parametrize(
@@ -38,7 +45,7 @@ def test_a_question_in_bytes():
         ["Path", 1, "c", True, [], 10**12],
     ],
 )
-def test_what_is_past_the_limits_is_no_message(said):
+def test_a_message_past_the_limits_is_refused(said):
     with pytest.raises(RemoteProtocolError, match="no relay message"):
         decode(msgspec.msgpack.encode(said))
 

@@ -8,19 +8,19 @@ import pytest
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.relay import (
-    Adopt,
-    Ask,
+    AdoptRoute,
     Echo,
-    InUse,
     LinksUp,
-    Path,
+    PathReply,
+    PathRequest,
     PeerGone,
     Probe,
-    Received,
+    RelayReceived,
     RelayRoutes,
     RelaySend,
     RouteChanged,
     RouteSettings,
+    TargetsInUse,
     Undeliverable,
 )
 from fdn.topologies.swim.interface import Tick
@@ -42,7 +42,7 @@ class Node:
         self.further: dict[tuple[NodeId, NodeId], float] = {}
         self.changes: list[tuple[NodeId, tuple[NodeId, ...], str]] = []
         self.asked: list[NodeId] = []
-        self._under_way: list[tuple[float, int, NodeId, object]] = []
+        self._in_flight: list[tuple[float, int, NodeId, object]] = []
         self._count = itertools.count()
 
     def feed(self, message: object) -> list[object]:
@@ -53,32 +53,32 @@ class Node:
                     self.changes.append((target, after, why))
                 case RelaySend(peer, Probe(seq)) if peer in self.rtt:
                     self._answer(peer, Echo(seq))
-                case RelaySend(peer, Ask(seq, target)):
+                case RelaySend(peer, PathRequest(seq, target)):
                     self.asked.append(peer)
                     if peer in self.rtt:
                         path = self.paths.get((peer, target), ())
                         rtt_us = int(self.further.get((peer, target), 0.001) * 1e6)
-                        self._answer(peer, Path(seq, target, path is not None, path or (), rtt_us))
+                        self._answer(peer, PathReply(seq, target, path is not None, path or (), rtt_us))
         return list(effects)
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
         while True:
             due = self.core.next_deadline()
-            arrival = self._under_way[0][0] if self._under_way else None
+            arrival = self._in_flight[0][0] if self._in_flight else None
             at = min((time for time in (due, arrival) if time is not None), default=None)
             if at is None or at > end:
                 break
             self.now = max(self.now, at)
             if arrival is not None and arrival <= self.now:
-                _, _, peer, message = heapq.heappop(self._under_way)
-                self.feed(Received(peer, message))  # type: ignore[arg-type]
+                _, _, peer, message = heapq.heappop(self._in_flight)
+                self.feed(RelayReceived(peer, message))  # type: ignore[arg-type]
             else:
                 self.feed(Tick())
         self.now = end
 
     def _answer(self, peer: NodeId, message: object) -> None:
-        heapq.heappush(self._under_way, (self.now + self.rtt[peer], next(self._count), peer, message))
+        heapq.heappush(self._in_flight, (self.now + self.rtt[peer], next(self._count), peer, message))
 
     @property
     def routes(self) -> dict[NodeId, tuple[NodeId, ...]]:
@@ -90,7 +90,7 @@ def meshed(**settings: object) -> Node:
     node = Node(**settings)
     node.rtt = {B: 0.001, C: 0.001, D: 0.002}
     node.feed(LinksUp(frozenset((B, C, D))))
-    node.feed(InUse({C: True}))
+    node.feed(TargetsInUse({C: True}))
     return node
 
 
@@ -98,15 +98,15 @@ def test_nothing_is_measured_while_nobody_is_in_use():
     node = Node()
     node.feed(LinksUp(frozenset((B, C))))
     assert node.core.next_deadline() is None
-    node.feed(InUse({C: True}))
+    node.feed(TargetsInUse({C: True}))
     assert node.core.next_deadline() == 0.0
-    node.feed(InUse({}))
+    node.feed(TargetsInUse({}))
     node.run(2.0)
     assert node.core.next_deadline() is None
     assert node.core.explain(C) == "direct: not in use"
 
 
-def test_a_good_direct_way_is_taken_and_nobody_is_asked():
+def test_a_good_direct_path_is_used_without_a_search():
     node = meshed()
     node.run(20.0)
     assert node.routes == {}
@@ -123,7 +123,7 @@ def test_a_link_that_is_down_is_gone_round_at_once_over_the_fastest():
     assert node.core.explain(C).startswith("over b: the direct link is down (direct down; b 2.0 ms; d 3.0 ms)")
 
 
-def test_a_direct_way_that_falls_silent_counts_as_down():
+def test_a_direct_path_that_falls_silent_counts_as_down():
     node = meshed()
     node.run(5.0)
     del node.rtt[C]
@@ -133,11 +133,11 @@ def test_a_direct_way_that_falls_silent_counts_as_down():
     assert node.changes == [(C, (B,), "it does not answer directly")]
 
 
-def test_in_a_crowd_only_a_lost_link_starts_a_search():
+def test_in_a_join_storm_only_a_lost_link_starts_a_search():
     node = meshed()
     node.is_patient = True
     del node.rtt[C]
-    node.feed(InUse({C: False}))
+    node.feed(TargetsInUse({C: False}))
     node.run(30.0)
     assert (node.asked, node.changes) == ([], [])
     node.feed(LinksUp(frozenset((B, D))))
@@ -145,7 +145,7 @@ def test_in_a_crowd_only_a_lost_link_starts_a_search():
     assert node.changes == [(C, (B,), "the direct link is down")]
 
 
-def test_a_large_cluster_asks_less_about_a_slow_way_and_still_leaves_a_silent_one():
+def test_a_large_cluster_searches_less_for_a_slow_path_and_still_leaves_a_silent_one():
     small, large = meshed(), meshed()
     large.is_large = True
     for node in (small, large):
@@ -157,13 +157,13 @@ def test_a_large_cluster_asks_less_about_a_slow_way_and_still_leaves_a_silent_on
     assert large.routes == {C: (B,)}
 
 
-def test_a_member_without_a_standing_link_is_reached_directly_again():
+def test_a_member_without_a_permanent_link_is_reached_directly_again():
     node = meshed()
     node.feed(LinksUp(frozenset((B, D)), down=frozenset()))
-    node.feed(InUse({C: False}))
+    node.feed(TargetsInUse({C: False}))
     node.run(5.0)
     assert node.routes == {C: (B,)}
-    node.feed(InUse({C: True}))
+    node.feed(TargetsInUse({C: True}))
     node.run(5.0)
     assert node.changes[1:] == [(C, (), "the direct route is good again")]
 
@@ -171,7 +171,7 @@ def test_a_member_without_a_standing_link_is_reached_directly_again():
 def test_a_data_connection_that_cannot_be_had_is_gone_round():
     node = meshed()
     node.run(5.0)
-    node.feed(InUse({C: False}))
+    node.feed(TargetsInUse({C: False}))
     node.run(0.1)
     assert node.changes == [(C, (B,), "it cannot be connected to directly")]
 
@@ -184,7 +184,7 @@ def test_a_neighbour_that_does_not_reach_it_is_no_relay():
     assert node.routes == {C: (D,)}
 
 
-def test_without_any_path_the_direct_way_is_tried_on():
+def test_without_any_path_the_direct_path_is_still_tried():
     node = meshed()
     node.paths = {(B, C): None, (D, C): None}
     node.feed(LinksUp(frozenset((B, D))))
@@ -195,7 +195,7 @@ def test_without_any_path_the_direct_way_is_tried_on():
     assert node.routes == {C: (B,)}
 
 
-def test_a_direct_way_is_left_when_it_is_much_slower_and_for_a_while():
+def test_a_direct_path_is_left_when_it_is_much_slower_for_a_while():
     node = meshed()
     node.run(5.0)
     node.rtt[C] = 0.4
@@ -212,7 +212,7 @@ def test_a_direct_way_is_left_when_it_is_much_slower_and_for_a_while():
         (0.4, 0.2),  # much slower, but not by the factor
     ],
 )
-def test_a_direct_way_that_is_a_little_slower_is_kept(direct_s, further_s):
+def test_a_direct_path_that_is_a_little_slower_is_kept(direct_s, further_s):
     node = meshed()
     node.rtt[C] = direct_s
     node.further = {(B, C): further_s, (D, C): further_s}
@@ -222,7 +222,7 @@ def test_a_direct_way_that_is_a_little_slower_is_kept(direct_s, further_s):
 
 def test_a_path_that_loses_packets_too_replaces_only_a_direct_route_that_stays_down():
     node = meshed()
-    node.feed(InUse({B: True, C: True, D: True}))
+    node.feed(TargetsInUse({B: True, C: True, D: True}))
     for second in range(45):
         node.rtt = dict.fromkeys((B, D), 0.001 if second % 4 else 0.8)
         if second < 30 and second % 10 < 6:
@@ -236,7 +236,7 @@ def test_a_relay_reports_its_worst_recent_round_trip():
     node = meshed()
     for node.rtt[C] in (0.001, 0.25, 0.001, 0.001):
         node.run(1.1)
-    assert node.feed(Received(B, Ask(1, C, 1, ()))) == [RelaySend(B, Path(1, C, True, (), 250_000))]
+    assert node.feed(RelayReceived(B, PathRequest(1, C, 1, ()))) == [RelaySend(B, PathReply(1, C, True, (), 250_000))]
 
 
 def test_a_member_that_is_reached_over_a_relay_is_no_relay_and_no_direct_neighbour():
@@ -244,14 +244,14 @@ def test_a_member_that_is_reached_over_a_relay_is_no_relay_and_no_direct_neighbo
     node.feed(LinksUp(frozenset((B, D))))
     node.run(1.0)
     assert node.routes == {C: (B,)}
-    node.feed(Adopt(B, (D,)))
+    node.feed(AdoptRoute(B, (D,)))
     assert node.routes == {B: (D,), C: (D,)}
-    assert node.feed(Received(E, Ask(1, B, 3, ()))) == [RelaySend(E, Path(1, B, True, (D,)))]
+    assert node.feed(RelayReceived(E, PathRequest(1, B, 3, ()))) == [RelaySend(E, PathReply(1, B, True, (D,)))]
 
 
 def test_links_that_return_one_after_another_cause_no_relaying():
     node = meshed()
-    node.feed(InUse({B: True, C: True, D: True}))
+    node.feed(TargetsInUse({B: True, C: True, D: True}))
     for up in ((), (B,), (B, D), (B, C, D)):
         node.feed(LinksUp(frozenset(up)))
         node.run(0.9)
@@ -268,7 +268,7 @@ def test_one_slow_moment_changes_nothing():
     assert node.changes == []
 
 
-def test_the_direct_way_is_taken_again_when_it_has_been_good_for_a_while():
+def test_the_direct_path_is_used_again_when_it_has_been_good_for_a_while():
     node = meshed()
     node.rtt[C] = 0.4
     node.run(10.0)
@@ -280,7 +280,7 @@ def test_the_direct_way_is_taken_again_when_it_has_been_good_for_a_while():
     assert node.changes[-1] == (C, (), "the direct route is good again")
 
 
-def test_a_way_that_comes_and_goes_is_not_followed():
+def test_a_flapping_path_is_not_followed():
     """Up for less than `hold_s` at a time, it is never taken: no oscillation."""
     node = meshed()
     node.feed(LinksUp(frozenset((B, D))))
@@ -326,35 +326,35 @@ def test_another_relay_is_taken_when_it_is_much_faster_for_a_while():
     assert node.changes[-1] == (C, (D,), "another relay is much faster")
 
 
-def test_who_reaches_us_over_relays_is_answered_over_them():
+def test_a_peer_that_reaches_us_over_relays_gets_replies_over_them():
     node = meshed()
-    node.feed(Adopt(C, (D,)))
+    node.feed(AdoptRoute(C, (D,)))
     assert node.changes == [(C, (D,), "the peer uses this route to reach this node")]
-    node.feed(Adopt(C, (B,)))  # there is a way already
+    node.feed(AdoptRoute(C, (B,)))  # there is a way already
     assert node.routes == {C: (D,)}
-    node.feed(InUse({C: True}))
+    node.feed(TargetsInUse({C: True}))
     node.run(6.0)
     assert node.routes == {}  # the direct way is good
 
 
 @pytest.mark.parametrize("relays", [(), (A,), (C,), (B, B), (B, D, E, NodeId("f"))])
-def test_what_is_no_path_is_not_adopted(relays):
+def test_an_invalid_path_is_not_adopted(relays):
     node = meshed()
-    node.feed(Adopt(C, relays))
+    node.feed(AdoptRoute(C, relays))
     assert node.changes == []
 
 
-def test_who_is_not_talked_to_any_more_has_no_route():
+def test_a_peer_that_is_no_longer_in_use_has_no_route():
     node = meshed()
     node.feed(LinksUp(frozenset((B, D))))
     node.run(1.0)
-    node.feed(InUse({}))
+    node.feed(TargetsInUse({}))
     node.run(2.0)
     assert node.changes[-1] == (C, (), "not in use any more")
     assert node.core.stats().in_use == 0
 
 
-def test_who_is_gone_has_no_route():
+def test_a_gone_peer_has_no_route():
     node = meshed()
     node.feed(LinksUp(frozenset((B, D))))
     node.run(1.0)
@@ -365,29 +365,31 @@ def test_who_is_gone_has_no_route():
 # -- asked by others
 
 
-def answers(effects: list[object]) -> list[Path]:
-    return [effect.message for effect in effects if isinstance(effect, RelaySend) and isinstance(effect.message, Path)]
+def answers(effects: list[object]) -> list[PathReply]:
+    return [
+        effect.message for effect in effects if isinstance(effect, RelaySend) and isinstance(effect.message, PathReply)
+    ]
 
 
-def test_a_neighbour_is_told_of_the_direct_way_and_how_long_it_takes():
+def test_a_neighbour_is_offered_the_direct_path_with_its_latency():
     node = meshed()
-    node.feed(InUse({}))
-    ask = Received(B, Ask(9, C, 1))
+    node.feed(TargetsInUse({}))
+    ask = RelayReceived(B, PathRequest(9, C, 1))
     (first,) = answers(node.feed(ask))
-    assert first == Path(9, C, True)  # not measured yet; being asked is a reason to do it
+    assert first == PathReply(9, C, True)  # not measured yet; being asked is a reason to do it
     node.run(1.5)
     (second,) = answers(node.feed(ask))
-    assert second == Path(9, C, True, (), 1000)
+    assert second == PathReply(9, C, True, (), 1000)
     assert node.core.stats().asked == 2
     node.run(7.0)
     assert node.core.stats().in_use == 0  # nobody asks any more
 
 
-def test_a_neighbour_is_not_told_of_a_way_that_is_down():
+def test_a_neighbour_is_not_offered_a_path_that_is_down():
     node = meshed()
-    node.feed(InUse({}))
+    node.feed(TargetsInUse({}))
     node.feed(LinksUp(frozenset((B, D))))
-    assert answers(node.feed(Received(B, Ask(9, C, 1)))) == [Path(9, C, False)]
+    assert answers(node.feed(RelayReceived(B, PathRequest(9, C, 1)))) == [PathReply(9, C, False)]
     node.run(2.0)
     assert node.asked == []  # with ttl 1, nobody else is asked for it
 
@@ -395,66 +397,66 @@ def test_a_neighbour_is_not_told_of_a_way_that_is_down():
 def test_a_path_over_a_further_relay_is_found_on_demand():
     node = meshed()
     node.paths[B, C] = None  # it is the one who asks
-    node.feed(InUse({}))
+    node.feed(TargetsInUse({}))
     node.feed(LinksUp(frozenset((B, D))))
-    assert answers(node.feed(Received(B, Ask(9, C, 2)))) == [Path(9, C, False)]
+    assert answers(node.feed(RelayReceived(B, PathRequest(9, C, 2)))) == [PathReply(9, C, False)]
     node.run(1.5)
     assert B not in node.asked  # who asks cannot be the way
-    assert answers(node.feed(Received(B, Ask(10, C, 2)))) == [Path(10, C, True, (D,), 3000)]
-    assert answers(node.feed(Received(D, Ask(11, C, 2)))) == [Path(11, C, False)]  # not over itself
-    assert answers(node.feed(Received(B, Ask(12, C, 2, (D,))))) == [Path(12, C, False)]
-    assert answers(node.feed(Received(B, Ask(13, C, 1)))) == [Path(13, C, False)]  # too long
+    assert answers(node.feed(RelayReceived(B, PathRequest(10, C, 2)))) == [PathReply(10, C, True, (D,), 3000)]
+    assert answers(node.feed(RelayReceived(D, PathRequest(11, C, 2)))) == [PathReply(11, C, False)]  # not over itself
+    assert answers(node.feed(RelayReceived(B, PathRequest(12, C, 2, (D,))))) == [PathReply(12, C, False)]
+    assert answers(node.feed(RelayReceived(B, PathRequest(13, C, 1)))) == [PathReply(13, C, False)]  # too long
 
 
-def test_a_question_that_names_as_many_as_may_be_is_not_passed_on_with_one_more():
+def test_a_request_that_names_the_maximum_of_nodes_is_not_forwarded_with_one_more():
     for named, passed_on in ((4, True), (5, False)):
         node = meshed()
-        node.feed(InUse({}))
+        node.feed(TargetsInUse({}))
         node.feed(LinksUp(frozenset((B, D))))
         node.asked.clear()
-        node.feed(Received(B, Ask(9, C, 5, tuple(NodeId(f"n{number}") for number in range(named)))))
+        node.feed(RelayReceived(B, PathRequest(9, C, 5, tuple(NodeId(f"n{number}") for number in range(named)))))
         node.run(1.5)
         assert bool(node.asked) == passed_on
 
 
 @pytest.mark.parametrize("target", [A, B])
-def test_questions_about_oneself_find_no_path(target):
+def test_requests_about_oneself_find_no_path(target):
     node = meshed()
-    assert answers(node.feed(Received(B, Ask(9, target, 3)))) == [Path(9, target, False)]
+    assert answers(node.feed(RelayReceived(B, PathRequest(9, target, 3)))) == [PathReply(9, target, False)]
 
 
-def test_answers_that_nobody_asked_for_are_ignored_and_counted():
+def test_unrequested_replies_are_ignored_and_counted():
     node = meshed()
     (ask,) = [
         effect.message
         for effect in node.feed(LinksUp(frozenset((B, D))))
-        if isinstance(effect, RelaySend) and effect.peer == B and isinstance(effect.message, Ask)
+        if isinstance(effect, RelaySend) and effect.peer == B and isinstance(effect.message, PathRequest)
     ]
     for sender, path in (
-        (D, Path(ask.seq, C, True)),  # another one was asked
-        (B, Path(ask.seq + 99, C, True)),
-        (B, Path(ask.seq, E, True)),
-        (B, Path(ask.seq, C, True, (A,))),  # over ourselves
+        (D, PathReply(ask.seq, C, True)),  # another one was asked
+        (B, PathReply(ask.seq + 99, C, True)),
+        (B, PathReply(ask.seq, E, True)),
+        (B, PathReply(ask.seq, C, True, (A,))),  # over ourselves
         (E, Echo(77)),
     ):
-        node.feed(Received(sender, path))
+        node.feed(RelayReceived(sender, path))
     assert node.routes == {}
     assert node.core.stats().ignored == 5
 
 
-def test_there_is_a_bound_on_how_many_are_measured():
+def test_the_number_of_measured_peers_is_bounded():
     node = meshed(targets_max=2)
-    node.feed(InUse({NodeId(f"n{number}"): True for number in range(10)}))
+    node.feed(TargetsInUse({NodeId(f"n{number}"): True for number in range(10)}))
     assert node.core.stats().in_use == 2
-    assert answers(node.feed(Received(B, Ask(9, E, 2)))) == [Path(9, E, False)]
+    assert answers(node.feed(RelayReceived(B, PathRequest(9, E, 2)))) == [PathReply(9, E, False)]
 
 
-def test_what_others_ask_for_makes_room_for_whom_we_talk_to():
+def test_measurements_requested_by_others_yield_to_peers_in_use():
     node = Node(targets_max=2)
     node.feed(LinksUp(frozenset((B, C, D))))
-    node.feed(Received(B, Ask(1, C, 1)))
-    node.feed(Received(B, Ask(2, D, 1)))
-    node.feed(InUse({E: True}))
+    node.feed(RelayReceived(B, PathRequest(1, C, 1)))
+    node.feed(RelayReceived(B, PathRequest(2, D, 1)))
+    node.feed(TargetsInUse({E: True}))
     assert node.core.stats().in_use == 2
     assert node.core.explain(E) == "direct: no problem was detected (direct down)"
     assert node.core.explain(C) == "direct: not in use"
@@ -477,7 +479,7 @@ class World:
         self._count = itertools.count()
         for name in self.names:
             self._later(0.0, name, LinksUp(self.reached(name)))
-            self._later(0.0, name, InUse({other: True for other in self.names if other != name}))
+            self._later(0.0, name, TargetsInUse({other: True for other in self.names if other != name}))
 
     def reached(self, name: NodeId) -> frozenset[NodeId]:
         return frozenset(o for o in self.names if o != name and frozenset((o, name)) not in self.cut)
@@ -509,7 +511,7 @@ class World:
             elif isinstance(effect, RelaySend):
                 pair = frozenset((name, effect.peer))
                 if pair not in self.cut:
-                    self._later(self.delay[pair], effect.peer, Received(name, effect.message))
+                    self._later(self.delay[pair], effect.peer, RelayReceived(name, effect.message))
 
     def check(self, name: NodeId, target: NodeId) -> None:
         """What holds at every moment: a route names no node twice, nor its ends, and is short."""
@@ -534,7 +536,7 @@ class World:
 
 @pytest.mark.parametrize("seed", range(40))
 @pytest.mark.long(keep_one_in=4)
-def test_five_nodes_under_random_cuts_find_their_ways_and_never_a_loop(seed):
+def test_five_nodes_under_random_cuts_find_their_routes_and_never_a_loop(seed):
     """Simulated. While links come and go no route loops; when they stay, every route leads over links that are up."""
     world = World(seed)
     world.run(5.0)
@@ -555,11 +557,11 @@ def test_five_nodes_under_random_cuts_find_their_ways_and_never_a_loop(seed):
             assert all(after in world.reached(before) for before, after in itertools.pairwise(hops))
 
 
-def test_under_an_overlay_of_few_links_that_there_is_none_says_nothing():
+def test_under_a_partial_overlay_a_missing_link_is_not_a_failure():
     node = Node()
     node.rtt = {B: 0.001, D: 0.001}
     node.feed(LinksUp(frozenset((B, D)), down=frozenset()))
-    node.feed(InUse({C: True}))
+    node.feed(TargetsInUse({C: True}))
     node.run(5.0)
     assert node.routes == {}
     assert node.asked == []
@@ -567,10 +569,10 @@ def test_under_an_overlay_of_few_links_that_there_is_none_says_nothing():
     node.run(5.0)
     assert node.routes[C] in ((B,), (D,))
     node.feed(LinksUp(frozenset((B, D)), down=frozenset()))
-    node.feed(InUse({}))
+    node.feed(TargetsInUse({}))
     node.run(20.0)
     assert node.routes == {}
-    node.feed(InUse({C: True}))
-    node.feed(InUse({C: False}))  # a direct connection cannot be had
+    node.feed(TargetsInUse({C: True}))
+    node.feed(TargetsInUse({C: False}))  # a direct connection cannot be had
     node.run(5.0)
     assert node.routes[C] in ((B,), (D,))

@@ -16,6 +16,6 @@ def test_the_defaults_are_possible():
         ({"factor": 0.5}, "below 1 every path"),
     ],
 )
-def test_what_makes_no_sense_is_refused(fields, complaint):
+def test_invalid_settings_are_refused(fields, complaint):
     with pytest.raises(ValueError, match=complaint):
         RouteSettings(**fields)

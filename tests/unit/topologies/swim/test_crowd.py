@@ -5,24 +5,24 @@ import msgspec
 import pytest
 
 from fdn.topologies.swim import (
-    Admitted,
-    Evidence,
+    ClaimsBroadcast,
+    CpuStarved,
     EvidenceKind,
-    Late,
+    JoinersAdmitted,
+    JoinersPreviewed,
+    LinkEvidence,
     MemberClaim,
-    Met,
     Neighbours,
-    Previewed,
+    PeerMet,
+    RanLate,
     Received,
     Send,
-    Starved,
     Status,
     Swim,
     SwimSettings,
     Tick,
-    Told,
 )
-from fdn.topologies.swim.crowd import Admission
+from fdn.topologies.swim.join_storm import JoinBatcher
 from fdn.topologies.swim.messages import Ack, Compare, Gossip, Ping, PushPull
 
 
@@ -32,40 +32,40 @@ def claim(name):
 
 @pytest.mark.parametrize(("starved_at", "due_at"), [(0.0, 100.5), (103.0, 104.5), (120.0, 108.0)])
 def test_a_starved_seed_waits_for_processors_but_not_for_ever(starved_at, due_at):
-    admission = Admission(SwimSettings())
-    assert [admission.holds(claim(name), 100.0, is_large=True) for name in "abcd"] == [False, False, False, True]
+    admission = JoinBatcher(SwimSettings())
+    assert [admission.defer(claim(name), 100.0, is_large=True) for name in "abcd"] == [False, False, False, True]
     admission.on_ready("d")
     admission.starved_at = starved_at
     assert admission.due_at == due_at
 
 
 def test_a_seed_that_has_been_starved_waits_for_stragglers_and_leaves_none_behind():
-    admission = Admission(SwimSettings())
+    admission = JoinBatcher(SwimSettings())
     admission.starved_at = 99.0
     for name in "abcd":
-        admission.holds(claim(name), 100.0, is_large=True)
+        admission.defer(claim(name), 100.0, is_large=True)
     admission.starved_at = 104.0
-    admission.holds(claim("e"), 105.25, is_large=True)
+    admission.defer(claim("e"), 105.25, is_large=True)
     admission.on_ready("d")
     assert admission.due_at == 110.25
-    assert len(copy.deepcopy(admission).take(110.25)) == 2
+    assert len(copy.deepcopy(admission).take_batch(110.25)) == 2
     admission.on_ready("e")
     assert admission.due_at == 106.25
 
 
-def test_joiners_that_keep_coming_to_a_starved_seed_get_their_answer_within_their_patience():
-    admission = Admission(SwimSettings())
+def test_joiners_that_keep_coming_to_a_starved_seed_get_their_reply_within_their_timeout():
+    admission = JoinBatcher(SwimSettings())
     for second in range(100, 240):
         admission.starved_at = second
-        admission.holds(claim(str(second)), second, is_large=True)
+        admission.defer(claim(str(second)), second, is_large=True)
     assert admission.due_at == 103 + 120
 
 
 def seed_with_waiting_joiner():
     seed = Swim(claim("seed"), SwimSettings(), random.Random(0))
     for number in range(15):
-        seed.handle(Met(claim(f"n{number}"), is_newcomer=number >= 12), 0.0)
-    assert seed.handle(Met(claim("late"), is_newcomer=True), 0.0) == []
+        seed.handle(PeerMet(claim(f"n{number}"), is_newcomer=number >= 12), 0.0)
+    assert seed.handle(PeerMet(claim("late"), is_newcomer=True), 0.0) == []
     assert seed.handle(Received("late", PushPull((claim("late"),), reply=True)), 0.0) == []
     return seed
 
@@ -74,7 +74,7 @@ def test_a_waiting_joiner_is_no_member_until_its_batch():
     seed = seed_with_waiting_joiner()
     assert Send("late", Gossip((), is_busy=True)) in seed.handle(Tick(), 0.1)
     assert "late" not in seed.members()
-    admitted, listed = (it for it in seed.handle(Tick(), 0.5) if isinstance(it, Admitted) or it.peer == "late")
+    admitted, listed = (it for it in seed.handle(Tick(), 0.5) if isinstance(it, JoinersAdmitted) or it.peer == "late")
     assert (admitted.joiners, [it.subject for it in admitted.changes]) == (("late",), ["late"])
     assert len(listed.message.claims) == 17
 
@@ -84,15 +84,15 @@ def test_a_huge_batch_on_a_starved_machine_reads_its_preview_in_silence():
     seed = Swim(claim("seed"), SwimSettings(), random.Random(0), lambda: load[0])
     joiner = Swim(claim("n200"), SwimSettings(), random.Random(0))
     joiner.is_joining = True
-    joiner.handle(Met(claim("seed")), 0.0)
+    joiner.handle(PeerMet(claim("seed")), 0.0)
     for number in range(201):
-        seed.handle(Met(claim(f"n{number}"), is_newcomer=number >= 12), 0.0)
-    seed.handle(Starved(), 0.1)
+        seed.handle(PeerMet(claim(f"n{number}"), is_newcomer=number >= 12), 0.0)
+    seed.handle(CpuStarved(), 0.1)
     steps, asked, joined_at = [], set(), None
     for now in (number / 2 for number in range(1, 100)):
         load[0] = now < 40
         for effect in seed.handle(Tick(), now):
-            if isinstance(effect, Previewed | Admitted):
+            if isinstance(effect, JoinersPreviewed | JoinersAdmitted):
                 steps.append(effect)
             elif isinstance(effect, Send) and effect.peer == "n200":
                 joiner.handle(Received("seed", effect.message), now)
@@ -100,7 +100,7 @@ def test_a_huge_batch_on_a_starved_machine_reads_its_preview_in_silence():
         if joined_at:
             break
         asked |= {it.peer for it in joiner.handle(Tick(), now) if isinstance(it, Send)}
-    assert [type(it) for it in steps] == [Previewed] * (len(steps) - 1) + [Admitted]
+    assert [type(it) for it in steps] == [JoinersPreviewed] * (len(steps) - 1) + [JoinersAdmitted]
     assert [peer for it in steps[:-1] for peer in it.readers] == [*steps[-1].joiners]
     assert (max(len(it.readers) for it in steps[:-1]), joined_at) == (4, 41.0)
     assert asked <= {"seed"}
@@ -110,23 +110,23 @@ def test_a_huge_batch_on_a_starved_machine_reads_its_preview_in_silence():
 def test_a_joiner_that_gives_up_is_not_admitted():
     seed = seed_with_waiting_joiner()
     seed.handle(Received("late", Gossip((msgspec.structs.replace(claim("late"), status=Status.LEFT),))), 0.1)
-    assert not any(isinstance(it, Admitted) for it in seed.handle(Tick(), 0.5))
+    assert not any(isinstance(it, JoinersAdmitted) for it in seed.handle(Tick(), 0.5))
     assert "late" not in seed.members()
 
 
 def test_a_node_of_an_earlier_release_never_waits():
     seed = seed_with_waiting_joiner()
-    sent = [it.message for it in seed.handle(Met(claim("old")), 0.0) if isinstance(it, Send)]
+    sent = [it.message for it in seed.handle(PeerMet(claim("old")), 0.0) if isinstance(it, Send)]
     assert [type(it) for it in sent] == [PushPull]
 
 
 @pytest.mark.parametrize(("is_starved", "probes"), [(False, 20), (True, 5)])
 def test_a_starved_member_probes_less_often(is_starved, probes):
     swim = Swim(claim("me"), SwimSettings(), random.Random(0))
-    swim.handle(Met(claim("other")), 0.0)
+    swim.handle(PeerMet(claim("other")), 0.0)
     for now in range(1, 21):
         if is_starved:
-            swim.handle(Starved(), now)
+            swim.handle(CpuStarved(), now)
         for effect in swim.handle(Tick(), now):
             if isinstance(effect, Send) and isinstance(effect.message, Ping):
                 swim.handle(Received("other", Ack(effect.message.seq)), now)
@@ -135,17 +135,17 @@ def test_a_starved_member_probes_less_often(is_starved, probes):
 
 def test_a_long_wait_for_a_processor_does_not_end_the_starvation():
     swim = Swim(claim("me"), SwimSettings(), random.Random(0))
-    swim.handle(Met(claim("other")), 0.0)
-    swim.handle(Starved(), 0.0)
+    swim.handle(PeerMet(claim("other")), 0.0)
+    swim.handle(CpuStarved(), 0.0)
     swim.handle(Tick(), 14.0)
     assert swim.is_starved(14.0)
     assert swim.me.incarnation == (1, 0)
 
 
 @pytest.mark.parametrize("is_overloaded", [True, False])
-def test_a_pause_on_an_overloaded_machine_is_no_news(is_overloaded):
+def test_a_pause_on_an_overloaded_machine_is_not_announced(is_overloaded):
     swim = Swim(claim("me"), SwimSettings(), random.Random(0), lambda: is_overloaded)
-    swim.handle(Met(claim("other")), 0.0)
+    swim.handle(PeerMet(claim("other")), 0.0)
     swim.handle(Tick(), 8.0)
     assert (swim.is_starved(8.0), swim.me.incarnation) == (is_overloaded, (1, 0 if is_overloaded else 1))
 
@@ -153,12 +153,12 @@ def test_a_pause_on_an_overloaded_machine_is_no_news(is_overloaded):
 def test_views_are_compared_soon_after_many_deaths():
     swim, names = Swim(claim("me"), SwimSettings(), random.Random(0)), [f"n{number}" for number in range(200)]
     swim.handle(Neighbours(frozenset({"n0"})), 0.0)
-    swim.handle(Told(tuple(map(claim, names))), 0.0)
+    swim.handle(ClaimsBroadcast(tuple(map(claim, names))), 0.0)
     compared = []
     for now in range(1, 80):
         for status in (Status.SUSPECT, Status.DEAD) if now == 60 else ():
             verdicts = (msgspec.structs.replace(claim(name), status=status, by="n0") for name in names[1:9])
-            swim.handle(Told(tuple(verdicts)), now)
+            swim.handle(ClaimsBroadcast(tuple(verdicts)), now)
         for effect in swim.handle(Tick(), now):
             if isinstance(effect, Send) and isinstance(effect.message, Ping):
                 swim.handle(Received(effect.peer, Ack(effect.message.seq)), now)
@@ -169,7 +169,7 @@ def test_views_are_compared_soon_after_many_deaths():
 def large_overlay(*others):
     """A member with the neighbours n0 and n1, whose crowd has ended by second 100."""
     swim = Swim(claim("me"), SwimSettings(stranger_intervals=1e6), random.Random(0))
-    swim.handle(Told(tuple(map(claim, [*(f"n{number}" for number in range(40)), *others]))), 0.0)
+    swim.handle(ClaimsBroadcast(tuple(map(claim, [*(f"n{number}" for number in range(40)), *others]))), 0.0)
     swim.handle(Neighbours(frozenset({"n0", "n1"})), 0.0)
     run(swim, 0, 100)
     return swim
@@ -180,7 +180,7 @@ def run(swim, since, until, silent=(), is_starved=False):
     sent = []
     for now in (step / 4 for step in range(since * 4, until * 4)):
         if is_starved:
-            swim.handle(Starved(), now)
+            swim.handle(CpuStarved(), now)
         for effect in swim.handle(Tick(), now):
             if isinstance(effect, Send):
                 sent.append((now, effect))
@@ -202,7 +202,7 @@ def test_a_swamped_member_passes_on_verdicts_but_few_suspicions_that_cannot_be_r
 ):
     swim, names = large_overlay(), [f"n{number}" for number in range(10, 16)]
     if is_late:
-        swim.handle(Late(0.1), 100.0)
+        swim.handle(RanLate(0.1), 100.0)
     for since, status, count in ((100, Status.SUSPECT, passed_on), (101, Status.DEAD, 6)):
         swim.handle(Received("n0", accused(status, *names, reason=reason)), since)
         told = [each for _, it in run(swim, since, since + 1) if it.peer == "n1" for each in it.message.claims]
@@ -215,7 +215,7 @@ def test_a_new_neighbour_hears_of_recent_deaths_that_a_refusal_has_proven(after_
     swim.handle(Received("n0", accused(Status.DEAD, "n10", "n11")), 100.0)
     swim.handle(Received("n0", accused(Status.DEAD, "n12", reason="no answer")), 100.0)
     if is_refuted:
-        swim.handle(Met(msgspec.structs.replace(claim("n10"), incarnation=(1, 1))), 100.0)
+        swim.handle(PeerMet(msgspec.structs.replace(claim("n10"), incarnation=(1, 1))), 100.0)
     run(swim, 100, 100 + after_s)
     effects = swim.handle(Neighbours(frozenset({"n0", "n1", "n2"})), 100.0 + after_s)
     assert [(it.peer, each.subject) for it in effects for each in it.message.claims] == [
@@ -230,19 +230,19 @@ def test_a_member_whose_list_differs_hears_of_proven_deaths_as_verdicts():
     informed.handle(Received("n0", accused(Status.DEAD, "n12", reason="no answer")), 100.0)
     for effect in informed.handle(Received("n1", Compare(b"other")), 100.5):
         behind.handle(Received("n1", effect.message), 100.5)
-    assert [behind.held(it).status for it in ("n10", "n12")] == [Status.DEAD, Status.SUSPECT]
+    assert [behind.claim_about(it).status for it in ("n10", "n12")] == [Status.DEAD, Status.SUSPECT]
 
 
 def test_a_starved_member_dials_a_lost_neighbour_again_until_it_is_refused():
     swim = large_overlay()
-    swim.handle(Starved(), 100.0)
+    swim.handle(CpuStarved(), 100.0)
     swim.handle(Neighbours(frozenset({"n0"})), 100.0)
-    swim.handle(Evidence("n1", EvidenceKind.CLOSED), 100.0)
+    swim.handle(LinkEvidence("n1", EvidenceKind.CLOSED), 100.0)
     sent = run(swim, 100, 109, silent={"n1"}, is_starved=True)
     assert [at for at, it in sent if it.peer == "n1"] == [101, 102, 104, 108]
-    swim.handle(Evidence("n1", EvidenceKind.REFUSED), 109.0)
+    swim.handle(LinkEvidence("n1", EvidenceKind.REFUSED), 109.0)
     run(swim, 109, 111, silent={"n1"}, is_starved=True)
-    assert swim.held("n1").status is Status.DEAD
+    assert swim.claim_about("n1").status is Status.DEAD
 
 
 @pytest.mark.parametrize(
@@ -253,12 +253,12 @@ def test_a_starved_member_dials_a_lost_neighbour_again_until_it_is_refused():
         (Neighbours(frozenset({"n0"})), Status.ALIVE),
     ],
 )
-def test_a_crowd_forgets_the_overdue_probe_of_a_member_that_speaks_or_is_no_neighbour(news, status):
+def test_a_join_storm_forgets_the_overdue_probe_of_an_active_member_or_a_non_neighbour(news, status):
     swim = large_overlay()
     run(swim, 100, 120, silent={"n1"}, is_starved=True)
     swim.handle(news, 120.0)
     run(swim, 120, 142, silent={"n1"}, is_starved=True)
-    assert swim.held("n1").status is status
+    assert swim.claim_about("n1").status is status
 
 
 def test_the_ring_does_not_follow_the_names():

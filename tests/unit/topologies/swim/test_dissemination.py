@@ -29,7 +29,7 @@ def test_paper_least_sent_first_then_latest(claim_about):
     assert news.pick(_PEER, 0, 9) == []
 
 
-def test_a_claim_takes_the_place_of_what_was_said_of_its_subject(claim_about):
+def test_a_claim_replaces_the_earlier_claim_about_its_subject(claim_about):
     news = Dissemination(10)
     news.put(claim_about("n1", status=Status.SUSPECT, by="a"))
     news.put_confirmation(claim_about("n1", status=Status.SUSPECT, by="b"))
@@ -46,7 +46,7 @@ def test_confirmations_travel_beside_the_first_accusation(claim_about):
     assert {claim.by for claim in news.pick(_PEER, 8, 9)} == {"a", "b"}
 
 
-def test_when_full_what_was_told_most_goes(claim_about):
+def test_a_full_queue_drops_the_most_transmitted_claim(claim_about):
     news = Dissemination(2)
     news.put(claim_about("n1"))
     news.pick(_PEER, 8, 9)

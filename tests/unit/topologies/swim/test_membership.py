@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import MemberChanged
-from fdn.topologies.swim.membership import _OVERRIDES, Membership, outranks
+from fdn.topologies.swim.member_table import _OVERRIDES, MemberTable, outranks
 from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, MemberClaim, Status
 from fdn.topologies.swim.settings import SwimSettings
 
@@ -27,7 +27,7 @@ claims = st.builds(
 
 
 def make(**settings):
-    return Membership(ME, SwimSettings(forget_dead_s=100.0, **settings))
+    return MemberTable(ME, SwimSettings(forget_dead_s=100.0, **settings))
 
 
 def believed(membership):
@@ -71,7 +71,7 @@ def test_the_living_and_the_graves_are_the_table(heard):
     held = membership.claims(0.0)[1:]
     live = [claim.subject for claim in held if claim.status in (Status.ALIVE, Status.SUSPECT)]
     assert sorted(membership.live()) == sorted(live)
-    assert membership.live_count + membership.grave_count == len(held)
+    assert membership.live_count + membership.tombstone_count == len(held)
 
 
 def test_paper_an_accuser_cannot_refute_for_the_accused(claim_about):
@@ -81,7 +81,7 @@ def test_paper_an_accuser_cannot_refute_for_the_accused(claim_about):
     assert len(membership.on_claim(claim_about("n1", (1, 6)), 0.0)) == 1
 
 
-def test_dead_yields_to_a_newer_life_but_left_only_to_a_newer_one_too(claim_about):
+def test_dead_and_left_yield_only_to_a_newer_incarnation(claim_about):
     membership = make()
     membership.on_claim(claim_about("n1", (1, 5), Status.DEAD), 0.0)
     membership.on_claim(claim_about("n1", (1, 5), Status.LEFT), 0.0)
@@ -102,7 +102,7 @@ def test_an_accuser_cannot_move_a_member_to_another_address(claim_about):
     assert change == MemberChanged(NodeId("n1"), claim_about("n1"), expected, 0.0)
 
 
-def test_a_newer_life_brings_its_own_address(claim_about):
+def test_a_newer_incarnation_brings_its_own_address(claim_about):
     membership = make()
     membership.on_claim(claim_about("n1"), 0.0)
     moved = msgspec.structs.replace(claim_about("n1", (2, 0)), endpoints={"gossip": "tcp://new:1"})
@@ -162,17 +162,17 @@ def test_a_full_table_gives_up_its_oldest_grave_for_a_living_member(claim_about)
 )
 def test_refuting_rises_above_what_was_heard(heard, ours):
     membership = make()
-    assert membership.rise_above(heard)
+    assert membership.raise_incarnation(heard)
     assert membership.me.incarnation == ours
 
 
-def test_there_is_a_highest_incarnation():
+def test_incarnations_have_a_maximum():
     membership = make()
-    assert not membership.rise_above((GENERATION_MAX, COUNTER_MAX))
+    assert not membership.raise_incarnation((GENERATION_MAX, COUNTER_MAX))
     assert membership.me == ME
 
 
-def test_a_summary_tells_beliefs_and_not_who_brought_them(claim_about):
+def test_a_summary_covers_beliefs_and_not_their_sources(claim_about):
     def believing(*claims):
         membership = make()
         for claim in claims:

@@ -19,7 +19,7 @@ from fdn.topologies.swim.messages import (
     Status,
     decode,
     encode,
-    flaw,
+    validation_error,
 )
 
 CLAIM = MemberClaim(
@@ -38,7 +38,7 @@ CLAIM = MemberClaim(
         Compare(b"12345678", (CLAIM,)),
     ],
 )
-def test_what_is_encoded_is_decoded(message):
+def test_messages_round_trip(message):
     assert decode(encode(message)) == message
     assert decode(msgspec.Raw(encode(message))) == message
 
@@ -70,7 +70,7 @@ def test_fields_that_later_versions_append_are_ignored_and_absent_ones_have_defa
         encode(Ping(7, (CLAIM,)))[:-3],
     ],
 )
-def test_what_is_no_message_is_refused(data):
+def test_a_malformed_message_is_refused(data):
     with pytest.raises(RemoteProtocolError, match="no SWIM message"):
         decode(data)
 
@@ -84,7 +84,7 @@ def test_any_bytes_are_a_message_or_refused(data):
 
 
 def test_a_sound_claim_has_no_flaw():
-    assert flaw(CLAIM) is None
+    assert validation_error(CLAIM) is None
 
 
 @pytest.mark.parametrize(
@@ -108,4 +108,4 @@ def test_a_sound_claim_has_no_flaw():
     ],
 )
 def test_an_absurd_claim_is_found_out(wrong):
-    assert flaw(msgspec.structs.replace(CLAIM, **wrong)) is not None
+    assert validation_error(msgspec.structs.replace(CLAIM, **wrong)) is not None

@@ -5,8 +5,8 @@ import statistics
 import pytest
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.awareness import Awareness
-from fdn.topologies.swim.probe import AskHelpers, PingPeer, ProbeFailed, Prober, TellRequester
+from fdn.topologies.swim.awareness import LocalHealth
+from fdn.topologies.swim.probe import PingPeer, ProbeFailed, Prober, SendNack, SendPingReqs
 from fdn.topologies.swim.settings import SwimSettings
 
 LOCAL = SwimSettings.local()
@@ -14,7 +14,7 @@ LOCAL = SwimSettings.local()
 
 def make(*peers, seed=1, **settings):
     chosen = SwimSettings(probe_interval_s=0.25, ack_timeout_s=0.1, **settings)
-    prober = Prober(chosen, Awareness(chosen.health_score_max), random.Random(seed))
+    prober = Prober(chosen, LocalHealth(chosen.health_score_max), random.Random(seed))
     for peer in peers:
         prober.watch(NodeId(peer), 0.0)
     return prober
@@ -37,7 +37,7 @@ def beats(prober, count):
     return pinged
 
 
-def test_nobody_to_probe_nothing_to_wait_for():
+def test_without_peers_to_probe_there_is_no_deadline():
     prober = make()
     assert prober.next_deadline() is None
     assert prober.tick(5.0) == []
@@ -88,13 +88,13 @@ def test_paper_mean_first_detection_by_anyone_is_about_e_over_e_minus_1_interval
     assert 1.3 < statistics.mean(intervals) < 1.9  # e / (e - 1) = 1.58
 
 
-def test_a_silent_peer_is_asked_for_through_helpers_and_then_failed():
+def test_a_silent_peer_is_probed_through_helpers_and_then_failed():
     prober = make("a", "b", "c", indirect_count=2)
     (ping,) = prober.probe_now(NodeId("a"), 10.0)
     prober._next_at = 99.0
     assert prober.next_deadline() == 10.1
     (ask,) = prober.tick(10.1)
-    assert isinstance(ask, AskHelpers)
+    assert isinstance(ask, SendPingReqs)
     assert (ask.peer, ask.seq, set(ask.helpers)) == ("a", ping.seq, {"b", "c"})
     assert prober.next_deadline() == 10.25
     assert prober.tick(10.2) == []
@@ -131,10 +131,10 @@ def test_an_ack_from_anyone_else_or_with_another_seq_counts_for_nothing():
     prober.on_ack(NodeId("b"), ping.seq, 10.05)  # not asked for help yet
     prober.on_ack(NodeId("a"), ping.seq + 1, 10.05)
     assert prober.unexpected_count == 2
-    assert isinstance(prober.tick(10.1)[0], AskHelpers)
+    assert isinstance(prober.tick(10.1)[0], SendPingReqs)
 
 
-def test_the_round_trip_is_smoothed_over_direct_answers():
+def test_the_round_trip_is_smoothed_over_direct_replies():
     prober = make("a")
     assert prober.rtt_s(NodeId("a")) is None
     for start, rtt in ((10.0, 0.008), (11.0, 0.016)):
@@ -156,15 +156,15 @@ def test_a_peer_is_probed_once_at_a_time():
     assert prober.rtt_s(NodeId("stranger")) is None
 
 
-def test_an_unreachable_peer_is_asked_for_through_helpers_at_once():
+def test_an_unreachable_peer_is_probed_through_helpers_at_once():
     prober = make("a", "b")
     (ask,) = prober.direct_failed(NodeId("a"), 10.0)
-    assert isinstance(ask, AskHelpers)
+    assert isinstance(ask, SendPingReqs)
     assert prober.direct_failed(NodeId("a"), 10.0) == []
     assert len(prober.direct_failed(NodeId("stranger"), 10.0)) == 1
 
 
-def test_who_is_no_longer_watched_fails_no_probe():
+def test_a_peer_that_is_no_longer_watched_fails_no_probe():
     prober = make("a", "b")
     prober.probe_now(NodeId("a"), 10.0)
     prober._next_at = 99.0
@@ -173,10 +173,10 @@ def test_who_is_no_longer_watched_fails_no_probe():
     assert prober.tick(11.0) == []
 
 
-def test_helping_sends_the_ack_back_to_who_asked():
+def test_a_helper_sends_the_ack_back_to_the_requester():
     prober = make("t", "r")
     prober._next_at = 99.0
-    (ping,) = prober.help(NodeId("r"), 77, NodeId("t"), 10.0)
+    (ping,) = prober.on_ping_req(NodeId("r"), 77, NodeId("t"), 10.0)
     assert prober.on_ack(NodeId("x"), ping.seq, 10.1) is None
     relay = prober.on_ack(NodeId("t"), ping.seq, 10.1)
     assert relay is not None
@@ -187,12 +187,12 @@ def test_helping_sends_the_ack_back_to_who_asked():
 def test_help_ends_with_the_interval_and_is_bounded():
     prober = make("t")
     prober._next_at = 99.0
-    asked = sum(len(prober.help(NodeId("r"), seq, NodeId("t"), 10.0)) for seq in range(5000))
+    asked = sum(len(prober.on_ping_req(NodeId("r"), seq, NodeId("t"), 10.0)) for seq in range(5000))
     assert asked == 1024
     assert len(prober.tick(10.08)) == 1024  # each requester is told once that there is no answer yet
     assert prober.next_deadline() == 10.25
     prober.tick(10.25)
-    assert len(prober.help(NodeId("r"), 1, NodeId("t"), 10.3)) == 1
+    assert len(prober.on_ping_req(NodeId("r"), 1, NodeId("t"), 10.3)) == 1
 
 
 def test_missed_beats_are_not_made_up_for():
@@ -205,7 +205,7 @@ def test_missed_beats_are_not_made_up_for():
 def test_time_that_we_did_not_run_does_not_count():
     prober = make("a", "b")
     prober.probe_now(NodeId("a"), 10.0)
-    prober.help(NodeId("r"), 1, NodeId("b"), 10.0)
+    prober.on_ping_req(NodeId("r"), 1, NodeId("b"), 10.0)
     prober._next_at = 99.0
     prober.postpone(5.0)
     assert prober.next_deadline() == pytest.approx(15.075)  # to tell the requester
@@ -215,7 +215,7 @@ def test_probes_begin_again_after_a_pause_of_ours():
     prober = make("a", "b")
     (lost,) = prober.probe_now(NodeId("a"), 10.0)
     prober._next_at = 99.0
-    (ping,) = prober.begin_again(20.0)
+    (ping,) = prober.restart_probes(20.0)
     assert (ping.peer, ping.seq != lost.seq) == ("a", True)
     assert prober.next_deadline() == 20.1
     assert not any(isinstance(event, ProbeFailed) for event in prober.tick(20.2))
@@ -227,7 +227,7 @@ def failures(prober, nacks, count):
     while len(waited) < count:
         _, events = next_events(prober)
         for event in events:
-            if isinstance(event, AskHelpers):
+            if isinstance(event, SendPingReqs):
                 for helper in event.helpers[:nacks]:
                     prober.on_nack(helper, event.seq)
             if isinstance(event, ProbeFailed):
@@ -235,7 +235,7 @@ def failures(prober, nacks, count):
     return waited
 
 
-def test_who_hears_nothing_from_helpers_either_takes_more_time():
+def test_silence_from_helpers_too_extends_the_probers_timeouts():
     assert failures(make(*"abcde"), 3, 5) == pytest.approx([0.25] * 5)
     slower = failures(make(*"abcde"), 2, 5)  # the next probe begins as the first fails
     assert slower == pytest.approx([0.25, 0.25, 0.5, 0.75, 1.0], abs=0.26)
@@ -246,7 +246,7 @@ def test_without_doubts_the_pace_stays():
     assert failures(make(*"abcde", health_score_max=0), 0, 5) == pytest.approx([0.25] * 5)
 
 
-def test_a_probe_that_takes_longer_asks_again():
+def test_a_probe_that_takes_longer_is_retried():
     """One that began while the network was parted would else accuse a living member long after that."""
     prober = make(*"abcde")
     prober._awareness.score = 3
@@ -262,7 +262,7 @@ def test_a_probe_that_takes_longer_asks_again():
     assert prober.next_deadline() == 99.0
 
 
-def test_an_answer_restores_the_pace():
+def test_a_reply_restores_the_pace():
     prober = make(*"abcde")
     failures(prober, 2, 3)
     for _ in range(20):
@@ -273,30 +273,30 @@ def test_an_answer_restores_the_pace():
     assert failures(prober, 3, 1) == pytest.approx([0.25])
 
 
-def test_a_helper_says_once_that_it_has_no_answer_in_time_for_the_requester():
+def test_a_helper_sends_one_nack_in_time_for_the_requester():
     prober = make("a", "b")
-    (ping,) = prober.help(NodeId("r"), 9, NodeId("a"), 10.0)
+    (ping,) = prober.on_ping_req(NodeId("r"), 9, NodeId("a"), 10.0)
     told = []
     for now in (10.07, 10.08, 10.2):
-        told += [(now, event) for event in prober.tick(now) if isinstance(event, TellRequester)]
-    assert told == [(10.08, TellRequester(NodeId("r"), 9))]
+        told += [(now, event) for event in prober.tick(now) if isinstance(event, SendNack)]
+    assert told == [(10.08, SendNack(NodeId("r"), 9))]
     relay = prober.on_ack(NodeId("a"), ping.seq, 10.21)  # it comes after all, and is passed on
     assert relay is not None
     assert relay.requester == "r"
 
 
-def test_a_nack_of_somebody_who_was_not_asked_means_nothing():
+def test_an_unrequested_nack_is_ignored():
     prober = make("a", "b")
     prober.on_nack(NodeId("b"), 12345)
     assert prober.unexpected_count == 1
 
 
-def test_nobody_is_accused_before_helpers_had_their_time_however_late_we_look():
+def test_no_peer_is_accused_before_helpers_had_their_time_however_late_the_check():
     prober = make("a", "b", "c", indirect_count=2)
     prober.probe_now(NodeId("a"), 10.0)
     prober._next_at = 99.0
     (ask,) = prober.tick(10.3)  # when the probe was to have failed already
-    assert isinstance(ask, AskHelpers)
+    assert isinstance(ask, SendPingReqs)
     assert prober.tick(10.44) == []
     (failed,) = prober.tick(10.46)
     assert isinstance(failed, ProbeFailed)
@@ -312,7 +312,7 @@ def probe_lasts_s(prober, now):
     return now, ping.seq
 
 
-def test_an_answer_that_comes_after_its_time_gives_the_next_one_more():
+def test_a_late_reply_extends_the_next_timeout():
     prober = make("a", "b")
     ended, seq = probe_lasts_s(prober, 10.0)
     assert ended == 10.25
@@ -323,19 +323,19 @@ def test_an_answer_that_comes_after_its_time_gives_the_next_one_more():
     assert ended == pytest.approx(30.75)
 
 
-def test_patience_ends_with_prompt_answers_and_has_a_bound():
+def test_the_timeout_extension_ends_with_prompt_replies_and_is_bounded():
     prober = make("a", "b")
     for _ in range(9):
-        prober.wronged(NodeId("a"))
+        prober.on_refuted(NodeId("a"))
     assert probe_lasts_s(prober, 10.0)[0] == pytest.approx(11.0)
     for now in range(20, 26):
         (ping,) = prober.probe_now(NodeId("a"), now)
         prober.on_ack(NodeId("a"), ping.seq, now + 0.001)
     assert probe_lasts_s(prober, 30.0)[0] == 30.25
-    assert not prober._patience_s
+    assert not prober._grace_s
 
 
-def test_what_is_known_of_late_answers_is_bounded():
+def test_the_memory_of_late_replies_is_bounded():
     prober = make("a")
     for now in range(10, 400):
         probe_lasts_s(prober, float(now))
@@ -348,7 +348,7 @@ def test_a_probe_of_a_non_neighbour_allows_for_the_dial(rtt_s, waited_s):
     [ping] = prober.probe_now("near", 0.0)
     prober.on_ack("near", ping.seq, rtt_s)
     prober.probe_now("far", rtt_s)
-    prober.leave_out("near")
+    prober.remove_from_rotation("near")
     while not (events := [it for it in next_events(prober)[1] if isinstance(it, ProbeFailed)]):
         pass
     assert events[0].waited_s == pytest.approx(waited_s)
@@ -365,7 +365,7 @@ def test_a_probe_of_a_non_neighbour_allows_for_the_dial(rtt_s, waited_s):
         (False, [0.04] * 5, 0.0),
     ],
 )
-def test_a_large_cluster_waits_longer_while_most_answers_are_slow(is_large, answers_s, extra_s):
+def test_a_large_cluster_waits_longer_while_most_replies_are_slow(is_large, answers_s, extra_s):
     prober = make()
     prober.is_large = is_large
     for took_s in answers_s:

@@ -27,6 +27,6 @@ def test_lan_and_wan_are_memberlists():
         ({"push_pull_claims_max": 1025}, "push_pull_claims_max is 1025; receivers read 1024"),
     ],
 )
-def test_what_makes_no_sense_is_refused(wrong, said):
+def test_invalid_settings_are_refused(wrong, said):
     with pytest.raises(ValueError, match=said):
         SwimSettings(**wrong)

@@ -45,15 +45,15 @@ def test_only_independent_confirmations_count_and_no_more_than_wanted():
 
 def test_proof_shortens_but_never_lengthens():
     suspicion = Suspicion(NodeId("a"), 3, LOCAL, now=100.0)
-    suspicion.hasten(100.25)
+    suspicion.cap_deadline(100.25)
     assert suspicion.deadline == 100.25
-    suspicion.hasten(100.75)
+    suspicion.cap_deadline(100.75)
     assert suspicion.deadline == 100.25
 
 
 def test_time_that_we_did_not_run_does_not_count():
     suspicion = Suspicion(NodeId("a"), 3, LOCAL, now=100.0)
-    suspicion.hasten(100.5)
+    suspicion.cap_deadline(100.5)
     suspicion.postpone(7.0)
     assert suspicion.deadline == 107.5
 
@@ -62,6 +62,6 @@ def test_suspects_of_whom_something_is_heard_are_not_silent():
     suspicions = Suspicions()
     for peer in ("a", "b"):
         suspicions.put(NodeId(peer), Suspicion(NodeId("x"), 10, SwimSettings(), 5.0))
-    suspicions.heard(NodeId("a"))
-    suspicions.heard(NodeId("stranger"))
+    suspicions.on_any_message(NodeId("a"))
+    suspicions.on_any_message(NodeId("stranger"))
     assert suspicions.silent() == {"b"}

@@ -7,26 +7,26 @@ from hypothesis import strategies as st
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import (
-    Evidence,
+    ClaimsBroadcast,
+    CpuStarved,
     EvidenceKind,
-    Late,
     LeaveCluster,
+    LinkEvidence,
     MemberChanged,
     MemberClaim,
-    Met,
     Neighbours,
+    PeerMet,
+    RanLate,
     Received,
     Refuted,
     Send,
-    Starved,
     Status,
     Swim,
     SwimSettings,
     Tick,
-    Told,
 )
 from fdn.topologies.swim.messages import (
-    COUNTER_LEAP_MAX,
+    COUNTER_JUMP_MAX,
     COUNTER_MAX,
     GENERATION_MAX,
     Ack,
@@ -55,7 +55,7 @@ class Driver:
 
     def quiet(self) -> None:
         """Let the news die down."""
-        while self.swim._teller.news and self.swim._membership.live_count:
+        while self.swim._gossiper.queue and self.swim._membership.live_count:
             self.now += 0.05
             self.acked_tick()
 
@@ -103,9 +103,9 @@ def test_alone_there_is_nothing_to_wait_for():
     assert Driver().swim.next_deadline() is None
 
 
-def test_who_is_met_for_the_first_time_is_alive_and_told_everything(claim_about):
+def test_a_newly_met_peer_is_alive_and_gets_the_full_state(claim_about):
     driver = Driver(claim_about("n2"))
-    effects = driver.feed(Met(claim_about("n1")))
+    effects = driver.feed(PeerMet(claim_about("n1")))
     assert effects[0] == MemberChanged(N1, None, claim_about("n1"), driver.now)
     (exchange,) = sends(effects, PushPull)
     assert exchange.peer == N1
@@ -113,48 +113,48 @@ def test_who_is_met_for_the_first_time_is_alive_and_told_everything(claim_about)
     assert {claim.subject for claim in exchange.message.claims} == {ME, N1, N2}
 
 
-def test_who_is_known_already_is_met_in_silence(claim_about):
-    assert Driver(claim_about("n1")).feed(Met(claim_about("n1"))) == []
+def test_meeting_a_known_peer_sends_nothing(claim_about):
+    assert Driver(claim_about("n1")).feed(PeerMet(claim_about("n1"))) == []
 
 
 @pytest.mark.parametrize("status", [Status.DEAD, Status.SUSPECT])
-def test_who_is_met_is_told_what_is_held_against_it(claim_about, status):
+def test_a_met_peer_is_notified_of_accusations_against_it(claim_about, status):
     held = claim_about("n1", status=status, by="n2", reason="no answer")
     driver = Driver(claim_about("n1"), held)
-    (told,) = sends(driver.feed(Met(claim_about("n1"))), Gossip)
+    (told,) = sends(driver.feed(PeerMet(claim_about("n1"))), Gossip)
     assert told.peer == N1
     assert [msgspec.structs.replace(claim, age_s=0.0) for claim in told.message.claims] == [held]
 
 
-def test_a_dead_one_that_is_met_in_a_new_life_is_alive_and_told_everything(claim_about):
+def test_a_dead_member_met_in_a_new_incarnation_is_alive_and_gets_the_full_state(claim_about):
     driver = Driver(claim_about("n1", status=Status.DEAD))
-    effects = driver.feed(Met(claim_about("n1", (2, 0))))
+    effects = driver.feed(PeerMet(claim_about("n1", (2, 0))))
     assert changes(effects) == [("n1", "alive")]
     assert len(sends(effects, PushPull)) == 1
 
 
-def test_one_met_in_an_older_life_than_is_believed_in_is_told_so(claim_about):
+def test_a_peer_met_in_an_outdated_incarnation_is_notified(claim_about):
     driver = Driver(claim_about("n1", (3, 4)))
-    (told,) = sends(driver.feed(Met(claim_about("n1", (1, 0)))), Gossip)
+    (told,) = sends(driver.feed(PeerMet(claim_about("n1", (1, 0)))), Gossip)
     assert told.message.claims == (claim_about("n1", (3, 4)),)
 
 
-def test_who_left_does_not_come_back_by_saying_hello(claim_about):
+def test_a_member_that_left_does_not_return_by_sending_hello(claim_about):
     driver = Driver(claim_about("n1", status=Status.LEFT))
-    effects = driver.feed(Met(claim_about("n1")))
+    effects = driver.feed(PeerMet(claim_about("n1")))
     assert changes(effects) == []
     assert driver.status(N1) == "left"
     (told,) = sends(effects, Gossip)  # in case somebody has lied about it: only it can say that it has not left
     assert [claim.status for claim in told.message.claims] == [Status.LEFT]
 
 
-def test_who_is_leaving_is_not_told_what_it_says_itself(claim_about):
+def test_a_leaving_member_is_not_sent_its_own_claim(claim_about):
     driver = Driver(claim_about("n1"))
     assert sends(driver.hear(N1, claim_about("n1", status=Status.LEFT)), Gossip) == []
     assert driver.status(N1) == "left"
 
 
-def test_one_that_speaks_though_it_is_said_to_have_left_is_told_so(claim_about):
+def test_an_active_member_that_is_recorded_as_left_is_notified(claim_about):
     driver = Driver(claim_about("n1", status=Status.LEFT))
     (told,) = sends(driver.hear(N1, claim_about("n2")), Gossip)
     assert told.message.claims[0].status is Status.LEFT
@@ -170,7 +170,7 @@ def test_claims_of_third_parties_are_believed_but_call_for_no_exchange(claim_abo
 # -- probing
 
 
-def test_a_ping_is_answered_whoever_asks(claim_about):
+def test_a_ping_from_any_sender_gets_a_reply(claim_about):
     driver = Driver()
     (ack,) = driver.feed(Received(NodeId("stranger"), Ping(7)))
     assert ack == Send(NodeId("stranger"), Ack(7))
@@ -190,9 +190,9 @@ def test_paper_a_failed_probe_makes_a_suspect_and_then_a_dead_one(claim_about):
     assert driver.swim.stats().deaths == 1
 
 
-def test_paper_helpers_are_asked_before_anyone_is_suspected(claim_about):
+def test_paper_indirect_probes_come_before_any_suspicion(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
-    effects = driver.feed(Evidence(N1, EvidenceKind.CLOSED)) + driver.tick(driver.now + 0.15)
+    effects = driver.feed(LinkEvidence(N1, EvidenceKind.CLOSED)) + driver.tick(driver.now + 0.15)
     assert next((effect.peer, effect.message.target) for effect in sends(effects, PingReq)) == (N2, N1)
     assert changes(effects) == []
 
@@ -204,7 +204,7 @@ def test_paper_a_helper_pings_and_passes_the_ack_on(claim_about):
     assert driver.feed(Received(N1, Ack(ping.message.seq))) == [Send(N2, Ack(55))]
 
 
-def test_nobody_is_helped_to_reach_a_stranger(claim_about):
+def test_no_indirect_probe_is_made_of_a_non_member(claim_about):
     driver = Driver(claim_about("n2"))
     assert driver.feed(Received(N2, PingReq(55, N1))) == []
     assert driver.feed(Received(N2, PingReq(55, ME))) == [Send(N2, Ack(55))]
@@ -223,7 +223,7 @@ def test_paper_an_accusation_is_refuted_with_a_higher_incarnation():
 
 
 @pytest.mark.parametrize("status", [Status.SUSPECT, Status.DEAD])
-def test_who_missed_the_refutation_is_told_again(status):
+def test_a_peer_that_missed_the_refutation_is_sent_it_again(status):
     driver = Driver()
     accusation = msgspec.structs.replace(driver.swim.me, status=status, by=N2)
     driver.hear(N2, accusation)
@@ -249,7 +249,7 @@ def test_a_refutation_rides_on_the_ack_of_the_ping_that_accused():
     assert ack == Send(N1, Ack(1, (driver.swim.me,)))
 
 
-def test_a_later_life_of_ours_is_outdone_at_a_walk():
+def test_refutations_of_our_own_later_incarnations_are_rate_limited():
     driver = Driver()
     for counter in range(5, 15):
         driver.hear(N1, msgspec.structs.replace(driver.swim.me, incarnation=(1, counter)))
@@ -264,7 +264,7 @@ def test_an_incarnation_that_cannot_be_outdone_is_counted():
     assert driver.swim.stats().claims_ignored == 1
 
 
-def test_nobody_is_taken_to_where_no_lie_can_be_refuted(claim_about):
+def test_a_claim_with_an_irrefutably_high_incarnation_is_ignored(claim_about):
     driver = Driver(claim_about("n1"))
     last = claim_about("n1", (GENERATION_MAX, COUNTER_MAX), Status.DEAD, by="n2")
     assert driver.hear(N2, last) == []
@@ -275,19 +275,19 @@ def test_nobody_is_taken_to_where_no_lie_can_be_refuted(claim_about):
     assert changes(driver.hear(N1, claim_about("n1", (GENERATION_MAX, 6)))) == [("n1", "alive")]
 
 
-def test_who_has_refuted_great_lies_is_known_to_who_comes_later(claim_about):
+def test_a_member_that_refuted_very_high_incarnations_is_known_to_later_joiners(claim_about):
     driver = Driver(claim_about("n1"))
     for step in (1, 2, 3):  # a liar takes n1 up, and n1 goes above
-        lie = claim_about("n1", (1, step * COUNTER_LEAP_MAX), Status.DEAD, by="n2")
+        lie = claim_about("n1", (1, step * COUNTER_JUMP_MAX), Status.DEAD, by="n2")
         assert changes(driver.hear(N2, lie)) == [("n1", "dead")]
-        assert changes(driver.hear(N1, claim_about("n1", (1, step * COUNTER_LEAP_MAX + 1)))) == [("n1", "alive")]
+        assert changes(driver.hear(N1, claim_about("n1", (1, step * COUNTER_JUMP_MAX + 1)))) == [("n1", "alive")]
     late = Driver()
-    assert changes(late.hear(N1, claim_about("n1", (1, 3 * COUNTER_LEAP_MAX + 1)))) == [("n1", "alive")]
+    assert changes(late.hear(N1, claim_about("n1", (1, 3 * COUNTER_JUMP_MAX + 1)))) == [("n1", "alive")]
 
 
 def test_many_steps_in_one_message_are_one(claim_about):
     driver = Driver(claim_about("n1"))
-    steps = [claim_about("n1", (1, step * COUNTER_LEAP_MAX), Status.DEAD, by="n2") for step in (1, 2, 3)]
+    steps = [claim_about("n1", (1, step * COUNTER_JUMP_MAX), Status.DEAD, by="n2") for step in (1, 2, 3)]
     assert driver.hear(N2, *steps) == []
 
 
@@ -297,7 +297,7 @@ def test_a_suspect_that_refutes_is_alive_again(claim_about):
     assert len(driver.swim._suspicions) == 0
 
 
-def test_lifeguard_a_suspect_is_told_first_with_every_message(claim_about):
+def test_lifeguard_every_message_to_a_suspect_carries_the_suspicion_first(claim_about):
     driver = Driver(claim_about("n1"))
     accusation = claim_about("n1", status=Status.SUSPECT, by="n2")
     driver.hear(N3, accusation)
@@ -305,7 +305,7 @@ def test_lifeguard_a_suspect_is_told_first_with_every_message(claim_about):
     assert ack.message.claims[0] == accusation
 
 
-def test_whoever_still_suspects_tells_the_suspect_again_and_again(claim_about):
+def test_a_node_that_still_suspects_keeps_notifying_the_suspect(claim_about):
     driver = Driver(*(claim_about(f"n{index}") for index in range(1, 30)), probe_interval_s=1.0, ack_timeout_s=0.4)
     accusation = claim_about("n1", status=Status.SUSPECT, by="n2")
     driver.hear(N3, accusation)
@@ -322,7 +322,7 @@ def test_whoever_still_suspects_tells_the_suspect_again_and_again(claim_about):
     assert not any(told() for _ in range(4))
 
 
-def test_who_accuses_a_member_that_has_refuted_is_told(claim_about):
+def test_the_accuser_of_a_member_that_has_refuted_is_notified(claim_about):
     refuted = claim_about("n1", (1, 1))
     driver = Driver(refuted, claim_about("n2"))
     (answer,) = sends(driver.hear(N2, claim_about("n1", status=Status.SUSPECT, by="n3")), Gossip)
@@ -339,7 +339,7 @@ def test_lifeguard_confirmations_hasten_the_end_and_are_passed_on(claim_about):
     assert {claim.by for claim in driver.swim._claims_for(N2) if claim.subject == N1} == {"n2", "n3"}
 
 
-def test_a_message_from_the_dead_is_answered_with_what_is_held_against_it(claim_about):
+def test_a_message_from_a_dead_member_gets_the_accusation_in_reply(claim_about):
     driver = Driver(claim_about("n1", status=Status.DEAD, by="n2"))
     (told,) = driver.feed(Received(N1, Ack(1)))
     assert told.peer == N1
@@ -348,7 +348,7 @@ def test_a_message_from_the_dead_is_answered_with_what_is_held_against_it(claim_
     assert ack.message.claims[0].status is Status.DEAD
 
 
-def test_the_dead_who_refute_to_us_are_told_everything(claim_about):
+def test_a_dead_member_that_refutes_to_us_gets_the_full_state(claim_about):
     driver = Driver(claim_about("n1", status=Status.DEAD))
     effects = driver.hear(N1, claim_about("n1", (1, 1)))
     assert changes(effects) == [("n1", "alive")]
@@ -360,43 +360,43 @@ def test_the_dead_who_refute_to_us_are_told_everything(claim_about):
 
 def test_a_closed_connection_has_its_peer_probed_at_once(claim_about):
     driver = Driver(claim_about("n1"))
-    (ping,) = driver.feed(Evidence(N1, EvidenceKind.CLOSED))
+    (ping,) = driver.feed(LinkEvidence(N1, EvidenceKind.CLOSED))
     assert isinstance(ping.message, Ping)
 
 
 def test_a_refused_connection_makes_a_suspect_with_one_interval_to_live(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
-    effects = driver.feed(Evidence(N1, EvidenceKind.REFUSED, "tcp://n1:1"))
+    effects = driver.feed(LinkEvidence(N1, EvidenceKind.REFUSED, "tcp://n1:1"))
     assert changes(effects) == [("n1", "suspect")]
     assert driver.swim.members()[N1].reason == "connection refused: tcp://n1:1"
     effects = driver.tick(driver.now + 0.26)
     assert ("n1", "dead") in changes(effects)
 
 
-def test_a_refused_connection_hastens_a_suspicion_under_way(claim_about):
+def test_a_refused_connection_hastens_a_suspicion_in_progress(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n1", status=Status.SUSPECT, by="n2"))
-    driver.feed(Evidence(N1, EvidenceKind.REFUSED))
+    driver.feed(LinkEvidence(N1, EvidenceKind.REFUSED))
     assert ("n1", "dead") in changes(driver.tick(driver.now + 0.26))
 
 
-def test_an_unreachable_peer_is_asked_for_through_others_at_once(claim_about):
+def test_an_unreachable_peer_is_probed_indirectly_at_once(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
-    (ask,) = driver.feed(Evidence(N1, EvidenceKind.UNREACHABLE))
+    (ask,) = driver.feed(LinkEvidence(N1, EvidenceKind.UNREACHABLE))
     assert (ask.peer, ask.message.target) == (N2, N1)
 
 
 @pytest.mark.parametrize("kind", EvidenceKind)
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
-def test_evidence_against_those_who_are_gone_means_nothing(claim_about, kind, status):
+def test_evidence_against_gone_members_is_ignored(claim_about, kind, status):
     driver = Driver(claim_about("n1", status=status))
-    assert driver.feed(Evidence(N1, kind)) == []
-    assert driver.feed(Evidence(NodeId("stranger"), kind)) == []
+    assert driver.feed(LinkEvidence(N1, kind)) == []
+    assert driver.feed(LinkEvidence(NodeId("stranger"), kind)) == []
 
 
 def test_a_pause_of_ours_is_held_against_nobody(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     driver.hear(N2, claim_about("n1", status=Status.SUSPECT, by="n2"))
-    driver.feed(Evidence(N2, EvidenceKind.CLOSED))
+    driver.feed(LinkEvidence(N2, EvidenceKind.CLOSED))
     driver.now += 60.0
     assert changes(driver.feed(Tick())) == []
     assert driver.swim.stats().pauses == 1
@@ -405,10 +405,10 @@ def test_a_pause_of_ours_is_held_against_nobody(claim_about):
     assert ("n1", "dead") in changes(driver.tick(driver.now + 1.5))
 
 
-def test_who_was_asked_before_a_pause_of_ours_is_asked_again(claim_about):
+def test_a_peer_probed_before_a_local_pause_is_probed_again(claim_about):
     """A stopped process went on, and accused all whose links had been closed meanwhile with its Pings in them."""
     driver = Driver(claim_about("n1"), claim_about("n2"))
-    driver.feed(Evidence(N2, EvidenceKind.CLOSED))
+    driver.feed(LinkEvidence(N2, EvidenceKind.CLOSED))
     driver.now += 60.0
     pings = [(effect.peer, effect.message.seq) for effect in sends(driver.feed(Tick()), Ping)]
     assert N2 in dict(pings)
@@ -417,20 +417,20 @@ def test_who_was_asked_before_a_pause_of_ours_is_asked_again(claim_about):
     assert ("n2", "suspect") not in changes(driver.tick(driver.now + 0.24))
 
 
-def test_who_was_stopped_gives_those_it_asks_again_more_time(claim_about):
+def test_a_node_that_was_paused_gives_its_repeated_probes_more_time(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
-    driver.feed(Evidence(N2, EvidenceKind.CLOSED))
+    driver.feed(LinkEvidence(N2, EvidenceKind.CLOSED))
     driver.now += 60.0
-    assert N2 in [effect.peer for effect in sends(driver.feed(Late(60.0)), Ping)]
+    assert N2 in [effect.peer for effect in sends(driver.feed(RanLate(60.0)), Ping)]
     assert driver.swim.stats().health_score == 3
     assert ("n2", "suspect") not in changes(driver.tick(driver.now + 0.9))
     assert ("n2", "suspect") in changes(driver.tick(driver.now + 0.2))
 
 
-def test_who_did_not_run_for_long_refutes_before_it_is_told_and_asks_what_it_missed(claim_about):
+def test_after_a_long_pause_a_node_refutes_in_advance_and_requests_missed_updates(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     driver.now += 5.0
-    effects = driver.feed(Late(5.0))
+    effects = driver.feed(RanLate(5.0))
     (refuted,) = (effect for effect in effects if isinstance(effect, Refuted))
     assert (refuted.me.incarnation, refuted.sender) == ((1, 1), ME)
     assert (refuted.heard.incarnation, refuted.heard.status) == ((1, 0), Status.SUSPECT)
@@ -438,25 +438,25 @@ def test_who_did_not_run_for_long_refutes_before_it_is_told_and_asks_what_it_mis
     assert sends(effects, Compare)
     assert any(driver.swim.me in effect.message.claims for effect in sends(effects, Gossip))
     driver.now += 2.0  # one that is always late does not tell everybody each time
-    assert not any(isinstance(effect, Refuted) for effect in driver.feed(Late(2.0)))
+    assert not any(isinstance(effect, Refuted) for effect in driver.feed(RanLate(2.0)))
     accused = driver.hear(N1, claim_about("n1"), MemberClaim(ME, (1, 0), Status.SUSPECT, "me", by=N1))
     assert not any(isinstance(effect, Refuted) for effect in accused)
 
 
-def test_a_short_pause_is_not_worth_telling_and_one_alone_has_nobody_to_tell(claim_about):
+def test_a_short_pause_or_the_pause_of_a_lone_node_is_not_announced(claim_about):
     driver = Driver(claim_about("n1"))
     driver.now += 0.6
-    assert not any(isinstance(effect, Refuted) for effect in driver.feed(Late(0.6)))
+    assert not any(isinstance(effect, Refuted) for effect in driver.feed(RanLate(0.6)))
     alone = Driver()
     alone.now += 60.0
-    assert alone.feed(Late(60.0)) == []
+    assert alone.feed(RanLate(60.0)) == []
 
 
-def test_who_was_accused_wrongly_has_more_time_to_answer(claim_about):
+def test_a_wrongly_accused_member_has_more_time_to_reply(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     driver.hear(N2, claim_about("n1", status=Status.SUSPECT, by="n2"))
     driver.hear(N2, claim_about("n1", incarnation=(1, 1)))
-    driver.feed(Evidence(N1, EvidenceKind.CLOSED))
+    driver.feed(LinkEvidence(N1, EvidenceKind.CLOSED))
     began = driver.now
     while ("n1", "suspect") not in changes(driver.tick(driver.now + 0.01)):
         assert driver.now < began + 5.0
@@ -466,7 +466,7 @@ def test_who_was_accused_wrongly_has_more_time_to_answer(claim_about):
 # -- telling others
 
 
-def test_news_is_not_heaped_upon_suspects(claim_about):
+def test_updates_are_not_piled_on_suspects(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     driver.hear(N2, claim_about("n1", status=Status.SUSPECT, by="n2"))
     driver.hear(N2, claim_about("n4"))
@@ -475,7 +475,7 @@ def test_news_is_not_heaped_upon_suspects(claim_about):
     assert N1 not in told
 
 
-def test_news_goes_out_at_once_and_then_no_more_than_needed(claim_about):
+def test_updates_go_out_at_once_and_then_no_more_than_needed(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     driver.tick(driver.now + 0.06)  # the last round is over
     driver.hear(N1, claim_about("n4"))
@@ -486,7 +486,7 @@ def test_news_goes_out_at_once_and_then_no_more_than_needed(claim_about):
     assert sends(driver.tick(driver.now + 0.01), Gossip) == []
 
 
-def test_views_are_compared_from_time_to_time_and_exchanged_in_pieces_where_they_differ(claim_about):
+def test_views_are_compared_periodically_and_exchanged_in_chunks_where_they_differ(claim_about):
     driver = Driver(
         *(claim_about(f"n{index}") for index in range(20)),
         probe_interval_s=100.0,
@@ -503,7 +503,7 @@ def test_views_are_compared_from_time_to_time_and_exchanged_in_pieces_where_they
     assert [piece.message.reply for piece in pieces] == [True, False]
 
 
-def test_an_exchange_is_answered_with_everything_but_not_over_and_over(claim_about):
+def test_an_exchange_gets_the_full_state_in_reply_but_not_repeatedly(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     ask = Received(N1, PushPull((), reply=True))
     (answer,) = sends(driver.feed(ask), PushPull)
@@ -513,7 +513,7 @@ def test_an_exchange_is_answered_with_everything_but_not_over_and_over(claim_abo
     assert driver.feed(Received(NodeId("stranger"), PushPull((), reply=True))) == []
 
 
-def test_dead_by_exchange_is_only_suspect_to_those_who_hold_it_alive(claim_about):
+def test_a_death_learned_by_exchange_only_makes_a_live_member_suspect(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     exchange = PushPull((claim_about("n1", status=Status.DEAD, by="n9"), claim_about("n8", status=Status.DEAD)))
     assert changes(driver.feed(Received(N2, exchange))) == [("n1", "suspect"), ("n8", "dead")]
@@ -529,7 +529,7 @@ def test_the_dead_are_forgotten_in_time(claim_about):
 # -- leaving
 
 
-def test_who_leaves_tells_all_and_watches_nobody(claim_about):
+def test_a_leaving_node_notifies_all_and_watches_no_member(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"), claim_about("n4", status=Status.SUSPECT))
     effects = driver.feed(LeaveCluster("done"))
     assert {effect.peer for effect in effects} == {N1, N2, "n4"}
@@ -541,11 +541,11 @@ def test_who_leaves_tells_all_and_watches_nobody(claim_about):
     assert driver.swim.next_deadline() is None
 
 
-def test_who_leaves_refutes_nothing_any_more(claim_about):
+def test_a_leaving_node_stops_refuting(claim_about):
     driver = Driver(claim_about("n1"))
     driver.feed(LeaveCluster("done"))
     assert driver.hear(N1, MemberClaim(ME, (1, 0), Status.DEAD)) == []
-    assert driver.feed(Evidence(N1, EvidenceKind.REFUSED)) == []
+    assert driver.feed(LinkEvidence(N1, EvidenceKind.REFUSED)) == []
     (ack,) = driver.feed(Received(N1, Ping(1)))
     assert ack.message.claims[0].status is Status.LEFT
 
@@ -573,7 +573,7 @@ def test_a_full_table_refuses_strangers(claim_about):
     assert driver.swim.stats().claims_ignored == 8
 
 
-def test_nobody_speaks_in_our_name(claim_about):
+def test_no_peer_can_make_claims_in_our_name(claim_about):
     driver = Driver()
     assert driver.hear(ME, claim_about("n1")) == []
     assert driver.swim.stats().claims_ignored == 1
@@ -599,8 +599,8 @@ messages = st.one_of(
 )
 inputs = st.one_of(
     st.builds(Received, ids, messages),
-    st.builds(Met, any_claim),
-    st.builds(Evidence, ids, st.sampled_from(EvidenceKind), st.text(max_size=3)),
+    st.builds(PeerMet, any_claim),
+    st.builds(LinkEvidence, ids, st.sampled_from(EvidenceKind), st.text(max_size=3)),
     st.just(Tick()),
     st.just(Tick()),
     st.builds(LeaveCluster),
@@ -636,19 +636,19 @@ def test_the_same_inputs_give_the_same_effects(claim_about):
 
 def test_a_death_can_be_traced_to_its_accusers(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"), claim_about("n3"))
-    assert driver.swim.why(N1) == ()
+    assert driver.swim.claim_history(N1) == ()
     driver.hear(N2, claim_about("n1", status=Status.SUSPECT, by="n2", reason="no answer"))
     driver.hear(N2, claim_about("n1", status=Status.SUSPECT, by="n3", reason="no answer to me"))
     driver.hear(N1, claim_about("n1", (1, 1)))
     driver.hear(N3, claim_about("n1", (1, 1), Status.DEAD, by="n3", reason="not refuted"))
-    assert [(it.status, it.by, it.from_whom, it.confirms) for it in driver.swim.why(N1)] == [
+    assert [(it.status, it.by, it.from_whom, it.confirms) for it in driver.swim.claim_history(N1)] == [
         (Status.SUSPECT, N2, N2, False),
         (Status.SUSPECT, N3, N2, True),
         (Status.ALIVE, N1, N1, False),
         (Status.DEAD, N3, N3, False),
     ]
     driver.tick(driver.now + 700.0)  # forgotten by now
-    assert driver.swim.why(N1) == ()
+    assert driver.swim.claim_history(N1) == ()
 
 
 def partial(claim_about, *neighbours, stranger_intervals=1e6):
@@ -704,7 +704,7 @@ def test_an_ack_names_our_neighbours_if_they_are_few(claim_about):
     assert ack.neighbours == ()
 
 
-def test_under_a_partial_overlay_a_neighbour_is_asked_about_a_suspect_that_is_none(claim_about):
+def test_under_a_partial_overlay_a_neighbour_is_queried_about_a_non_neighbour_suspect(claim_about):
     members = [claim_about(f"n{index}") for index in range(1, 30)]
     driver = Driver(*members, probe_interval_s=1.0, ack_timeout_s=0.4)
     driver.feed(Neighbours(frozenset({N2})))
@@ -733,10 +733,10 @@ def test_a_member_that_is_no_neighbour_dies_by_the_word_of_others(claim_about):
     assert verdicts(effects, N1) == [Status.DEAD]
 
 
-def test_who_was_a_neighbour_until_its_link_was_lost_is_probed_and_dies(claim_about):
+def test_a_former_neighbour_whose_link_was_lost_is_probed_and_dies(claim_about):
     driver = partial(claim_about, "n1", "n2")
     driver.feed(Neighbours(frozenset({N2})))
-    (ping,) = driver.feed(Evidence(N1, EvidenceKind.CLOSED))
+    (ping,) = driver.feed(LinkEvidence(N1, EvidenceKind.CLOSED))
     assert isinstance(ping, Send)
     assert (ping.peer, type(ping.message)) == (N1, Ping)
     effects = driver.tick(driver.now + 30.0)
@@ -752,38 +752,38 @@ def test_now_and_then_a_stranger_is_probed(claim_about):
 # -- broadcasts
 
 
-def test_what_came_by_a_broadcast_is_believed_and_not_gossiped_on(claim_about):
+def test_a_broadcast_claim_is_accepted_and_not_gossiped_on(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     told = claim_about("n1", status=Status.SUSPECT, by="n2", reason="no answer")
-    assert changes(driver.feed(Told((told,)))) == [(N1, "suspect")]
-    assert not driver.swim._teller.news
-    (statement,) = driver.swim.why(N1)
+    assert changes(driver.feed(ClaimsBroadcast((told,)))) == [(N1, "suspect")]
+    assert not driver.swim._gossiper.queue
+    (statement,) = driver.swim.claim_history(N1)
     assert (statement.by, statement.from_whom) == (N2, "")
-    assert driver.feed(Told((claim_about("n1", status=Status.SUSPECT, by="n3"),))) == []  # it confirms that
-    assert not driver.swim._teller.news
+    assert driver.feed(ClaimsBroadcast((claim_about("n1", status=Status.SUSPECT, by="n3"),))) == []  # it confirms that
+    assert not driver.swim._gossiper.queue
 
 
-def test_a_member_that_is_heard_of_by_a_broadcast_is_not_asked_for_everything(claim_about):
+def test_a_member_learned_from_a_broadcast_gets_no_full_state_request(claim_about):
     """All hear of it in the same moment."""
     driver = Driver(claim_about("n2"))
-    (change,) = driver.feed(Told((claim_about("n1"),)))
+    (change,) = driver.feed(ClaimsBroadcast((claim_about("n1"),)))
     assert isinstance(change, MemberChanged)
 
 
-def test_an_accusation_by_a_broadcast_is_refuted_by_every_way(claim_about):
+def test_an_accusation_by_a_broadcast_is_refuted_on_every_path(claim_about):
     driver = Driver(claim_about("n1"))
-    (refuted,) = driver.feed(Told((MemberClaim(ME, (1, 0), Status.SUSPECT, "me", by=N1),)))
+    (refuted,) = driver.feed(ClaimsBroadcast((MemberClaim(ME, (1, 0), Status.SUSPECT, "me", by=N1),)))
     assert isinstance(refuted, Refuted)
-    assert driver.swim._teller.news
+    assert driver.swim._gossiper.queue
 
 
 def test_an_overloaded_machine_bears_with_silence_but_not_with_a_refusal(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"))
     for _ in range(3):
-        driver.feed(Starved())
+        driver.feed(CpuStarved())
         assert changes(driver.tick(driver.now + 2.0)) == []
-    driver.feed(Starved())
-    driver.feed(Evidence(N1, EvidenceKind.REFUSED))
+    driver.feed(CpuStarved())
+    driver.feed(LinkEvidence(N1, EvidenceKind.REFUSED))
     driver.tick(driver.now + 0.3)
     assert (driver.status(N1), driver.status(N2)) == ("dead", "alive")
     driver.tick(driver.now + 10.0)

@@ -18,8 +18,8 @@ from fdn.topologies.overlay import (
 )
 from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, MemberClaim, Status
-from fdn.topologies.switching.layers import Layers
-from fdn.topologies.switching.messages import Layer, Said
+from fdn.topologies.switching.layers import OverlayLayers
+from fdn.topologies.switching.messages import Layer, LayerEnvelope
 
 ME, A, B = NodeId("me"), NodeId("a"), NodeId("b")
 OLD, NEW = Layer(0, NodeId(""), "full-mesh"), Layer(2, A, "hyparview")
@@ -29,8 +29,8 @@ def changed(node: NodeId, port: int = 1, status: Status = Status.ALIVE) -> Membe
     return MemberChanged(node, None, MemberClaim(node, (1, 0), status, node, {"gossip": f"tcp://{node}:{port}"}), 0.0)
 
 
-def both(*members: NodeId) -> Layers:
-    layers = Layers()
+def both(*members: NodeId) -> OverlayLayers:
+    layers = OverlayLayers()
     layers.add(OLD, FullMesh(), 0.0)
     for member in members:
         layers.handle(changed(member), 0.0)
@@ -41,20 +41,20 @@ def hyparview() -> HyParView:
     return HyParView(Peer(ME, (1, 0), {}), HyParViewSettings(), random.Random(1))
 
 
-def test_a_link_that_is_there_is_not_asked_for_again_and_is_up_at_once():
+def test_an_existing_link_is_not_requested_again_and_is_up_at_once():
     layers = both(A)
-    assert not layers.stands(OLD)
+    assert not layers.is_ready(OLD)
     layers.handle(LinkUp(A), 0.0)
-    assert layers.stands(OLD)
+    assert layers.is_ready(OLD)
     effects = layers.add(NEW, hyparview(), 0.0)
     (said,) = effects  # it has asked over the open link
     assert isinstance(said, OverlaySend)
-    assert isinstance(said.message, Said)
+    assert isinstance(said.message, LayerEnvelope)
     assert said.message.layer == NEW
     assert isinstance(said.message.message, Join)
 
 
-def test_who_begins_later_is_told_how_long_an_open_link_took():
+def test_a_later_layer_learns_how_long_an_open_link_took():
     told = []
 
     class Overlay(FullMesh):
@@ -93,16 +93,16 @@ def test_a_member_that_moved_is_dialled_anew_once():
     layers.handle(LinkUp(A), 0.0)
     effects = layers.handle(changed(A, port=2), 0.0)
     assert [type(effect) for effect in effects] == [DropLink, Connect]
-    assert not layers.stands(OLD)
+    assert not layers.is_ready(OLD)
     layers.handle(LinkUp(A), 0.0)
-    assert layers.stands(OLD)
-    assert layers.stands(NEW)
+    assert layers.is_ready(OLD)
+    assert layers.is_ready(NEW)
     layers.handle(LinkDown(A), 0.0)
-    assert not layers.stands(NEW)
+    assert not layers.is_ready(NEW)
 
 
-def test_one_that_begins_later_is_told_who_is_pinned():
-    layers = Layers()
+def test_a_later_layer_learns_the_pinned_peers():
+    layers = OverlayLayers()
     layers.handle(changed(A), 0.0)
     layers.handle(Pinned({A: {"gossip": "tcp://a:1"}, B: {"gossip": "tcp://b:1"}}), 0.0)
     (connect,) = layers.add(NEW, StaticOverlay(ME, ME, []), 0.0)
@@ -114,5 +114,5 @@ def test_one_that_begins_later_is_told_who_is_pinned():
 def test_links_that_nobody_holds_mean_nothing():
     layers = both()
     assert layers.handle(LinkUp(A), 0.0) == []
-    assert layers.stands(OLD)  # there is nobody to have for a neighbour
+    assert layers.is_ready(OLD)  # there is nobody to have for a neighbour
     assert layers.endpoints(A) == {}

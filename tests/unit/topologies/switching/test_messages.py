@@ -12,12 +12,12 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import OverlayMessage
 from fdn.topologies.switching.messages import (
     VERSION,
-    Agreed,
+    AnnounceDecision,
+    DecisionAck,
     Layer,
-    Prepare,
-    Ready,
-    Said,
-    Settle,
+    LayerEnvelope,
+    PrepareSwitch,
+    SwitchReady,
     TopologyDecision,
     decode,
     encode,
@@ -27,11 +27,13 @@ A, B = NodeId("a"), NodeId("b")
 LAYER = Layer(2, A, "hyparview")
 SETTLED = TopologyDecision(2, A, LAYER)
 MESSAGES = {
-    "01 95 a7Prepare 93 02 a1a a9hyparview a1a 01 c3": Prepare(LAYER, A, 1, True),
-    "01 94 a5Ready 93 02 a1a a9hyparview 91 a1b a0": Ready(LAYER, (B,)),
-    "01 94 a6Settle 93 02 a1a 93 02 a1a a9hyparview 00 c2": Settle(SETTLED),
-    "01 92 a6Agreed 93 02 a1a 93 02 a1a a9hyparview": Agreed(SETTLED),
-    "01 93 a4Said 93 02 a1a a9hyparview 93 a4Join 07 93 a1b 92 01 00 80": Said(LAYER, Join(7, Peer(B, (1, 0), {}))),
+    "01 95 a7Prepare 93 02 a1a a9hyparview a1a 01 c3": PrepareSwitch(LAYER, A, 1, True),
+    "01 94 a5Ready 93 02 a1a a9hyparview 91 a1b a0": SwitchReady(LAYER, (B,)),
+    "01 94 a6Settle 93 02 a1a 93 02 a1a a9hyparview 00 c2": AnnounceDecision(SETTLED),
+    "01 92 a6Agreed 93 02 a1a 93 02 a1a a9hyparview": DecisionAck(SETTLED),
+    "01 93 a4Said 93 02 a1a a9hyparview 93 a4Join 07 93 a1b 92 01 00 80": LayerEnvelope(
+        LAYER, Join(7, Peer(B, (1, 0), {}))
+    ),
 }
 
 
@@ -52,7 +54,7 @@ def test_golden_bytes(notation: str):
 
 def test_messages_of_every_overlay_travel():
     attach = client_server.messages.Attach(3, {"gossip": "tcp://b:1"})
-    assert decode(encode(Said(LAYER, attach))) == Said(LAYER, attach)
+    assert decode(encode(LayerEnvelope(LAYER, attach))) == LayerEnvelope(LAYER, attach)
 
 
 def test_other_versions_and_nonsense_are_refused():
@@ -65,7 +67,7 @@ def test_other_versions_and_nonsense_are_refused():
 
 
 def test_fields_that_a_later_version_appends_are_ignored():
-    assert decode(msgspec.msgpack.encode((1, ["Agreed", [2, "a", [2, "a", "hyparview"], 5], "more"]))) == Agreed(
+    assert decode(msgspec.msgpack.encode((1, ["Agreed", [2, "a", [2, "a", "hyparview"], 5], "more"]))) == DecisionAck(
         SETTLED
     )
 

@@ -6,6 +6,6 @@ from fdn.topologies.switching import SwitchingSettings
 
 
 @pytest.mark.parametrize("value", [0.0, -1.0, math.inf, math.nan])
-def test_what_makes_no_sense_is_refused(value: float):
+def test_invalid_settings_are_refused(value: float):
     with pytest.raises(ValueError, match="timeout_s"):
         SwitchingSettings(timeout_s=value)

@@ -13,8 +13,25 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Overlay, OverlayMessage, OverlayReceived, OverlaySend
 from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, Status, Tick
-from fdn.topologies.switching import Decide, Decided, Shape, Switch, Switched, SwitchEnded, Switcher, SwitchingSettings
-from fdn.topologies.switching.messages import Agreed, Layer, Prepare, Ready, Said, Settle, TopologyDecision
+from fdn.topologies.switching import (
+    CommitSwitch,
+    OverlaySwitcher,
+    Shape,
+    Switch,
+    SwitchCommitResult,
+    Switched,
+    SwitchEnded,
+    SwitchingSettings,
+)
+from fdn.topologies.switching.messages import (
+    AnnounceDecision,
+    DecisionAck,
+    Layer,
+    LayerEnvelope,
+    PrepareSwitch,
+    SwitchReady,
+    TopologyDecision,
+)
 from tools.sim.graphs import components
 from tools.sim.overlay_network import Host, OverlayNetwork, claim_of, is_server, peer_of, pin
 
@@ -43,10 +60,10 @@ class Cluster(OverlayNetwork):
 
     def __init__(self, seed: int, count: int, first: Shape = FULL_MESH, latency: tuple[float, float] = (0.001, 0.01)):
         self.events: list[tuple[NodeId, Any]] = []
-        self.consensus: Callable[[Layer], Decided | None] = Decided
+        self.consensus: Callable[[Layer], SwitchCommitResult | None] = SwitchCommitResult
 
         def make(me: Peer, rng: random.Random) -> Overlay:
-            switcher = Switcher(me.node, first, maker(me, rng), SETTINGS, joins=me.node != "n0")
+            switcher = OverlaySwitcher(me.node, first, maker(me, rng), SETTINGS, joins=me.node != "n0")
             return cast("Overlay", switcher)
 
         super().__init__(seed, make, latency=latency)
@@ -59,14 +76,14 @@ class Cluster(OverlayNetwork):
         self.events += [(host.id, effect) for effect in effects if isinstance(effect, Switched | SwitchEnded)]
         super()._carry_out(host, effects)
         for effect in effects:
-            if isinstance(effect, Decide) and (answer := self.consensus(effect.layer)) is not None:
+            if isinstance(effect, CommitSwitch) and (answer := self.consensus(effect.layer)) is not None:
                 self.feed(host, cast("Any", answer))
 
-    def core(self, name: str) -> Switcher:
-        return cast("Switcher", self.hosts[NodeId(name)].overlay)
+    def core(self, name: str) -> OverlaySwitcher:
+        return cast("OverlaySwitcher", self.hosts[NodeId(name)].overlay)
 
-    def cores(self) -> list[Switcher]:
-        return [cast("Switcher", host.overlay) for host in self.living()]
+    def cores(self) -> list[OverlaySwitcher]:
+        return [cast("OverlaySwitcher", host.overlay) for host in self.living()]
 
     def switch(self, shape: Shape) -> None:
         lead = self.hosts[self.cores()[0].coordinator]
@@ -75,7 +92,7 @@ class Cluster(OverlayNetwork):
     def ends(self) -> list[SwitchEnded]:
         return [event for _, event in self.events if isinstance(event, SwitchEnded)]
 
-    def shapes(self) -> set[Shape]:
+    def log_ends(self) -> set[Shape]:
         return {core.shape for core in self.cores()}
 
     def is_whole(self) -> bool:
@@ -85,14 +102,14 @@ class Cluster(OverlayNetwork):
 @pytest.mark.parametrize("count", [1, 2, 3, 25])
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.long(keep_one_in=3)
-def test_there_and_back_and_the_cluster_is_in_one_piece_all_the_time(seed: int, count: int):
+def test_the_cluster_stays_connected_while_switching_there_and_back(seed: int, count: int):
     cluster = Cluster(seed, count)
     for shape in (HYPARVIEW, CLIENT_SERVER, FULL_MESH):
         cluster.switch(shape)
         for _ in range(60):
             cluster.run(0.1)
             assert cluster.is_whole()
-        assert cluster.shapes() == {shape}
+        assert cluster.log_ends() == {shape}
         cluster.run(REST_S)
         assert cluster.asymmetric() == []
         for host in cluster.living():
@@ -107,16 +124,16 @@ def test_links_that_both_overlays_want_stay_open():
     cluster = Cluster(3, 8)
     cluster.switch(HYPARVIEW)
     cluster.run(SETTINGS.drain_s / 2)
-    assert cluster.shapes() == {HYPARVIEW}
+    assert cluster.log_ends() == {HYPARVIEW}
     for host in cluster.living():
         assert {host.dials[peer] for peer in host.overlay.neighbours()} == {1}
 
 
-def test_one_that_cannot_have_it_keeps_all_from_it():
+def test_a_member_that_cannot_run_the_topology_blocks_the_switch():
     cluster = Cluster(1, 6)
     cluster.switch(STATIC)
     cluster.run(6.0)
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
     (end,) = cluster.ends()
     assert "n3 cannot: it has no list" in end.why_not
     assert end.settled.layer.shape == FULL_MESH
@@ -131,31 +148,31 @@ def test_an_overlay_that_does_not_stand_in_time_is_given_up():
     cluster.run(SETTINGS.timeout_s + 2)
     (end,) = cluster.ends()
     assert end.why_not == "it was not ready in time at n2"
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
 
 
-def test_an_overlay_that_came_apart_does_not_keep_its_pieces_from_the_next():
+def test_a_fragmented_overlay_does_not_keep_its_fragments_from_the_next():
     cluster = Cluster(1, 3, first=STATIC)  # n2 has no neighbour in it
     assert not cluster.is_whole()
     cluster.switch(FULL_MESH)
     cluster.run(6.0)
     (end,) = cluster.ends()
     assert (end.why_not, end.late) == ("", ())
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
     assert cluster.is_whole()
 
 
 def test_consensus_has_the_last_word_and_orders_decisions():
     cluster = Cluster(2, 5)
-    cluster.consensus = lambda layer: Decided(layer, why_not="no majority can be reached")
+    cluster.consensus = lambda layer: SwitchCommitResult(layer, why_not="no majority can be reached")
     cluster.switch(HYPARVIEW)
     cluster.run(REST_S)
     assert [end.why_not for end in cluster.ends()] == ["no majority can be reached"]
-    assert cluster.shapes() == {FULL_MESH}
-    cluster.consensus = lambda layer: Decided(layer, revision=10**9)  # after a day of many writes
+    assert cluster.log_ends() == {FULL_MESH}
+    cluster.consensus = lambda layer: SwitchCommitResult(layer, revision=10**9)  # after a day of many writes
     cluster.switch(HYPARVIEW)
     cluster.run(REST_S)
-    assert cluster.shapes() == {HYPARVIEW}
+    assert cluster.log_ends() == {HYPARVIEW}
     assert {core.settled.epoch for core in cluster.cores()} == {10**9 + 3}  # after 1 and 2
 
 
@@ -165,20 +182,20 @@ def test_without_a_word_of_consensus_nothing_changes():
     cluster.switch(HYPARVIEW)
     cluster.run(2 * SETTINGS.timeout_s)
     assert "not decided it in time" in cluster.ends()[0].why_not
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
 
 
-def test_a_member_that_does_not_answer_keeps_all_from_it():
+def test_a_member_that_does_not_reply_blocks_the_switch():
     cluster = Cluster(2, 10)
     cluster.kill([NodeId("n7")])  # membership has not noticed
     cluster.switch(HYPARVIEW)
     cluster.run(SETTINGS.timeout_s - 1)
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
     cluster.run(10.0)
     (end,) = cluster.ends()
     assert end.why_not == "it was not ready in time at n7"
     assert end.late == ("n7",)
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
 
 
 def test_a_member_that_dies_meanwhile_does_not():
@@ -188,7 +205,7 @@ def test_a_member_that_dies_meanwhile_does_not():
     cluster.run(3.0)
     cluster.bury([NodeId("n7")])
     cluster.run(5.0)
-    assert cluster.shapes() == {HYPARVIEW}
+    assert cluster.log_ends() == {HYPARVIEW}
 
 
 @pytest.mark.parametrize("after_s", [0.002, 0.01, 0.02, 0.03, 0.04, 0.06, 0.1])
@@ -201,7 +218,7 @@ def test_when_the_leader_dies_the_next_goes_on(after_s: float):
     cluster.run(1.0)
     cluster.bury([dead])
     cluster.run(4 * SETTINGS.timeout_s)
-    assert len(cluster.shapes()) == 1
+    assert len(cluster.log_ends()) == 1
     assert len({core.settled.layer for core in cluster.cores()}) == 1
     assert all(core.planned is None for core in cluster.cores())
     assert cluster.is_whole()
@@ -212,11 +229,11 @@ def test_when_the_leader_dies_the_next_goes_on(after_s: float):
 def test_with_lost_messages_all_end_with_the_same(seed: int):
     cluster = Cluster(seed, 12)
     cluster.drop = lambda one, other, message: (
-        isinstance(message, Prepare | Ready | Settle | Agreed) and cluster.rng.random() < 0.3
+        isinstance(message, PrepareSwitch | SwitchReady | AnnounceDecision | DecisionAck) and cluster.rng.random() < 0.3
     )
     cluster.switch(HYPARVIEW)
     cluster.run(2 * SETTINGS.timeout_s)
-    assert cluster.shapes() == {HYPARVIEW}
+    assert cluster.log_ends() == {HYPARVIEW}
     assert len({core.settled for core in cluster.cores()}) == 1
 
 
@@ -228,29 +245,29 @@ def test_a_pinned_member_that_is_dead_does_not_keep_all_from_it(shape: Shape):
     cluster.bury([NodeId("n3")])
     cluster.switch(shape)
     cluster.run(5.0)
-    assert cluster.shapes() == {shape}
+    assert cluster.log_ends() == {shape}
     cluster.start_member("n3", generation=2)
     cluster.run(SETTINGS.timeout_s)
     assert NodeId("n3") in cluster.core("n1").neighbours()
 
 
-def test_a_leader_that_was_held_dead_follows_who_led_on():
+def test_a_leader_wrongly_declared_dead_follows_its_successor():
     cluster = Cluster(2, 5)
     lead = cluster.hosts[NodeId("n0")]
-    cluster.drop = lambda one, other, message: isinstance(message, Ready)
+    cluster.drop = lambda one, other, message: isinstance(message, SwitchReady)
     cluster.switch(HYPARVIEW)
     cluster.run(1.5)
     layer = cluster.core("n0").planned
     assert layer is not None
     decided = TopologyDecision(layer.epoch, NodeId("n1"), layer)
-    cluster.feed(lead, OverlayReceived(NodeId("n1"), Settle(decided)))
+    cluster.feed(lead, OverlayReceived(NodeId("n1"), AnnounceDecision(decided)))
     cluster.run(2 * SETTINGS.timeout_s)
     (end,) = cluster.ends()
     assert (end.settled, end.why_not) == (decided, "")
     assert {core.settled for core in cluster.cores()} == {decided}
 
 
-def test_a_leader_that_slept_through_the_decision_is_told():
+def test_a_leader_that_slept_through_the_decision_is_notified():
     cluster = Cluster(2, 5)
     cluster.consensus = lambda layer: None
     cluster.switch(HYPARVIEW)
@@ -260,25 +277,25 @@ def test_a_leader_that_slept_through_the_decision_is_told():
     decided = TopologyDecision(layer.epoch, NodeId("n1"), layer)  # by who led on, while n0 heard nothing
     cluster.drop = lambda one, other, message: other == "n0"
     for host in cluster.living()[1:]:
-        cluster.feed(host, OverlayReceived(NodeId("n1"), Settle(decided)))
+        cluster.feed(host, OverlayReceived(NodeId("n1"), AnnounceDecision(decided)))
     cluster.run(0.5)
     cluster.drop = None
     lead = cluster.core("n0")
-    lead._decide(lead._led, "too late", cluster.now)  # type: ignore[arg-type]  # its own timer was first
+    lead._decide(lead._leader_state, "too late", cluster.now)  # type: ignore[arg-type]  # its own timer was first
     cluster.run(3.0)
     assert {core.settled for core in cluster.cores()} == {decided}
-    assert cluster.shapes() == {HYPARVIEW}
+    assert cluster.log_ends() == {HYPARVIEW}
 
 
-def test_one_that_joins_meanwhile_does_not_lead_because_it_knows_few():
-    core = Switcher(NodeId("a"), FULL_MESH, maker(peer_of("a"), random.Random(1)), SETTINGS, joins=True)
-    plan = Prepare(Layer(2, NodeId("n0"), HYPARVIEW), NodeId("n0"), 1, True)
+def test_a_node_that_joins_meanwhile_does_not_lead_because_it_knows_few_members():
+    core = OverlaySwitcher(NodeId("a"), FULL_MESH, maker(peer_of("a"), random.Random(1)), SETTINGS, joins=True)
+    plan = PrepareSwitch(Layer(2, NodeId("n0"), HYPARVIEW), NodeId("n0"), 1, True)
     core.handle(OverlayReceived(NodeId("n1"), plan), 0.0)
     effects = core.handle(MemberChanged(NodeId("n1"), None, claim_of("n1"), 0.0), 0.0)
-    assert not [said for said in effects if isinstance(said, OverlaySend) and isinstance(said.message, Prepare)]
+    assert not [said for said in effects if isinstance(said, OverlaySend) and isinstance(said.message, PrepareSwitch)]
 
 
-def test_one_that_knows_no_server_yet_follows_when_it_does():
+def test_a_node_that_knows_no_server_yet_follows_when_it_does():
     servers: list[str] = []
 
     def make(shape: Shape) -> Overlay:
@@ -286,10 +303,10 @@ def test_one_that_knows_no_server_yet_follows_when_it_does():
             raise ValueError("no member is a server")
         return maker(peer_of("n9"), random.Random(1))(shape)
 
-    core = Switcher(NodeId("n9"), FULL_MESH, make, SETTINGS, joins=True)
+    core = OverlaySwitcher(NodeId("n9"), FULL_MESH, make, SETTINGS, joins=True)
     core.handle(MemberChanged(NodeId("n1"), None, claim_of("n1"), 0.0), 0.0)
     settled = TopologyDecision(2, NodeId("n0"), Layer(2, NodeId("n0"), CLIENT_SERVER))
-    core.handle(OverlayReceived(NodeId("n1"), Settle(settled)), 0.0)
+    core.handle(OverlayReceived(NodeId("n1"), AnnounceDecision(settled)), 0.0)
     assert core.shape is FULL_MESH
     servers.append("n4")
     core.handle(MemberChanged(NodeId("n4"), None, claim_of("n4"), 0.0), 1.0)
@@ -303,11 +320,11 @@ def test_two_that_both_believe_to_lead_end_with_one_decision():
         cluster.feed(cluster.hosts[NodeId(name)], cast("Any", Switch(shape)))
     cluster.run(3 * SETTINGS.timeout_s)
     assert len({core.settled for core in cluster.cores()}) == 1
-    assert len(cluster.shapes()) == 1
+    assert len(cluster.log_ends()) == 1
     assert cluster.is_whole()
 
 
-def test_one_that_was_away_follows_when_it_is_back():
+def test_an_absent_node_follows_when_it_returns():
     cluster = Cluster(6, 10)
     away = NodeId("n9")
     others = [host.id for host in cluster.living() if host.id != away]
@@ -325,25 +342,25 @@ def test_one_that_was_away_follows_when_it_is_back():
         cluster.tell(cluster.hosts[node], away)
         cluster.tell(cluster.hosts[away], node)
     cluster.run(SETTINGS.timeout_s + 10)
-    assert cluster.shapes() == {HYPARVIEW}
+    assert cluster.log_ends() == {HYPARVIEW}
     assert cluster.is_whole()
 
 
-def test_one_that_joins_with_other_settings_does_as_the_cluster_does():
+def test_a_joiner_with_other_settings_adopts_the_clusters_topology():
     cluster = Cluster(7, 5)
     make = cluster.make
 
     def other(me: Peer, rng: random.Random) -> Overlay:
-        return cast("Overlay", Switcher(me.node, HYPARVIEW, maker(me, rng), SETTINGS, joins=True))
+        return cast("Overlay", OverlaySwitcher(me.node, HYPARVIEW, maker(me, rng), SETTINGS, joins=True))
 
     cluster.make = other
     cluster.start_member("n9")
     cluster.make = make
     cluster.run(SETTINGS.timeout_s + 5)
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
 
 
-def test_what_cannot_be_begun_is_said_at_once():
+def test_a_switch_that_cannot_begin_is_reported_at_once():
     cluster = Cluster(1, 3)
     lead = cluster.core("n0")
     with pytest.raises(ValueError, match="full-mesh already"):
@@ -353,7 +370,7 @@ def test_what_cannot_be_begun_is_said_at_once():
         lead.handle(Switch(CLIENT_SERVER), cluster.now)
 
 
-def test_broadcasts_take_the_old_and_the_new_ways_while_it_changes():
+def test_broadcasts_use_the_old_and_the_new_overlay_during_a_switch():
     cluster = Cluster(2, 20)
     core = cluster.core("n1")
     assert core.broadcast_peers() == frozenset()  # in a full mesh everybody is told directly
@@ -369,7 +386,7 @@ def test_broadcasts_take_the_old_and_the_new_ways_while_it_changes():
     assert core.broadcast_peers() == core.neighbours()
 
 
-def test_what_is_absurd_or_over_is_counted():
+def test_implausible_and_stale_messages_are_counted():
     cluster = Cluster(1, 3)
     host, other = cluster.hosts[NodeId("n0")], NodeId("n1")
     past = Layer(0, NodeId("n7"), HYPARVIEW)
@@ -378,7 +395,7 @@ def test_what_is_absurd_or_over_is_counted():
     class Foreign(OverlayMessage, frozen=True, tag="Foreign"):
         pass
 
-    for message in (Said(past, Foreign()), Ready(past), Foreign(), Settle(later, 1)):
+    for message in (LayerEnvelope(past, Foreign()), SwitchReady(past), Foreign(), AnnounceDecision(later, 1)):
         before = cluster.core("n0").stats().ignored
         cluster.feed(host, OverlayReceived(other, message))
         assert cluster.core("n0").stats().ignored == before + 1
@@ -389,12 +406,12 @@ def test_no_lie_leaves_a_cluster_without_epochs():
     cluster = Cluster(1, 3)
     last = Layer(2**64 - 1, NodeId("n9"), "hyparview")
     for message in (
-        Prepare(last, NodeId("n9"), 1, True),
-        Settle(TopologyDecision(last.epoch, NodeId("n9"), last), 1, True),
+        PrepareSwitch(last, NodeId("n9"), 1, True),
+        AnnounceDecision(TopologyDecision(last.epoch, NodeId("n9"), last), 1, True),
     ):
         cluster.feed(cluster.hosts[NodeId("n1")], OverlayReceived(NodeId("n9"), message))
     cluster.run(5.0)
-    assert cluster.shapes() == {FULL_MESH}
+    assert cluster.log_ends() == {FULL_MESH}
     cluster.switch(HYPARVIEW)
     cluster.run(SETTINGS.timeout_s)
-    assert cluster.shapes() == {HYPARVIEW}
+    assert cluster.log_ends() == {HYPARVIEW}

@@ -5,17 +5,17 @@ import numpy as np
 import pytest
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.parcel import EXT_BODY, EXT_BUFFER, Parcel, lay_out, whole
+from fdn.transports.parcel import EXT_BODY, EXT_BUFFER, Parcel, lay_out, resolve_attachments
 from fdn.transports.shm.handles import (
     HANDLE_BYTES,
     ReceivedHandle,
     SegmentHandle,
     as_handles,
     handle_frames,
+    handle_weight,
     read_handle,
-    weight,
 )
-from fdn.transports.shm.pool import Loan, SegmentPool
+from fdn.transports.shm.pool import SegmentLender, SegmentPool
 from fdn.transports.shm.segment import segment_of
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -33,7 +33,7 @@ def raw(value: object) -> msgspec.Raw:
     return msgspec.Raw(msgspec.msgpack.encode(value))
 
 
-def test_what_lies_in_a_segment_becomes_a_handle_and_the_rest_stays(pool):
+def test_a_buffer_in_a_segment_becomes_a_handle_and_the_rest_stays(pool):
     segment = pool.allocate(100_000)
     view = memoryview(segment)
     array = np.frombuffer(view, np.uint8)
@@ -50,7 +50,7 @@ def test_what_lies_in_a_segment_becomes_a_handle_and_the_rest_stays(pool):
 
 
 def test_a_segment_is_lent_when_the_handle_leaves(pool):
-    loan = Loan(pool, "n2")
+    loan = SegmentLender(pool, "n2")
     segment = pool.allocate(100)
     parts, _ = as_handles([memoryview(segment)])
     assert pool.stats().in_flight == 0
@@ -66,10 +66,10 @@ def test_a_segment_is_lent_when_the_handle_leaves(pool):
 def test_both_sides_weigh_a_handle_alike(pool):
     segment = pool.allocate(MIB)
     parts, _ = as_handles([b"frame", memoryview(segment), memoryview(segment)[1:4003]])
-    frames = handle_frames(parts, Loan(pool, "n2"))
+    frames = handle_frames(parts, SegmentLender(pool, "n2"))
     came = [frames[0], *map(read_handle, frames[1:])]
-    assert weight(parts) == weight(came) == MIB // 4 + 1000
-    assert weight([ReceivedHandle(1, NAME, 0, 1 << 40)]) == 4 * MIB
+    assert handle_weight(parts) == handle_weight(came) == MIB // 4 + 1000
+    assert handle_weight([ReceivedHandle(1, NAME, 0, 1 << 40)]) == 4 * MIB
 
 
 def test_a_part_of_a_received_segment_can_be_passed_on(pool, tmp_path):
@@ -104,24 +104,24 @@ def test_a_part_of_a_received_segment_can_be_passed_on(pool, tmp_path):
         ),
     ],
 )
-def test_what_is_no_handle_spoils_only_its_envelope(frame):
+def test_an_invalid_handle_spoils_only_its_envelope(frame):
     with pytest.raises(ValueError):  # noqa: PT011  # msgspec words most of them
         read_handle(frame)
     envelope = Envelope(Kind.CAST, "t", 0, 0, {6: [0], int(MetaKey.SHARED): [0]}, raw(Ext(EXT_BUFFER, b"\0\0")))
-    assert whole([envelope, Envelope(Kind.CAST)], [memoryview(frame)]) == ([Envelope(Kind.CAST)], 1)
+    assert resolve_attachments([envelope, Envelope(Kind.CAST)], [memoryview(frame)]) == ([Envelope(Kind.CAST)], 1)
 
 
 @pytest.mark.parametrize("places", [[1], ["0"], [0, 0], 0, None, [None], {"a": 1}])
 def test_places_that_are_none_spoil_only_their_envelope(places):
     good = msgspec.msgpack.encode([1, NAME, 0, 1])
     envelope = Envelope(Kind.CAST, "t", 0, 0, {6: [0], int(MetaKey.SHARED): places}, raw(Ext(EXT_BUFFER, b"\0\0")))
-    assert whole([envelope], [memoryview(good)]) == ([], 1)
+    assert resolve_attachments([envelope], [memoryview(good)]) == ([], 1)
 
 
 def test_a_body_is_never_in_shared_memory():
     good = msgspec.msgpack.encode([1, NAME, 0, 1 << 40])
     envelope = Envelope(Kind.CAST, "t", 0, 0, {6: [0], int(MetaKey.SHARED): [0]}, raw(Ext(EXT_BODY, b"\0\0")))
-    assert whole([envelope], [memoryview(good)]) == ([], 1)
+    assert resolve_attachments([envelope], [memoryview(good)]) == ([], 1)
 
 
 def test_a_message_with_handles_there_and_back(pool, tmp_path):
@@ -130,8 +130,8 @@ def test_a_message_with_handles_there_and_back(pool, tmp_path):
     body = raw([Ext(EXT_BUFFER, b"\0\0"), Ext(EXT_BUFFER, b"\0\1")])
     parts, places = as_handles([b"frame", memoryview(segment)])
     envelope, attachments = lay_out(Envelope(Kind.CALL, "t.f", 1, 0, {1: "trace"}, Parcel(body, parts)), places)
-    frames = [memoryview(frame) for frame in handle_frames(attachments, Loan(pool, "n2"))]
-    [[came], unsound] = whole([envelope], frames)
+    frames = [memoryview(frame) for frame in handle_frames(attachments, SegmentLender(pool, "n2"))]
+    [[came], unsound] = resolve_attachments([envelope], frames)
     assert unsound == 0
     assert came.meta == {1: "trace"}
     [handle] = came.body.handles

@@ -3,7 +3,7 @@ import os
 import pytest
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.shm.mappings import Mappings
+from fdn.transports.shm.mappings import MappingCache
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
 MIB = 1 << 20
@@ -15,15 +15,15 @@ def folder(tmp_path) -> str:
 
 
 @pytest.fixture
-def mappings(folder) -> Mappings:
-    return Mappings(folder, 2 * MIB, lambda fd, name, size: release_segment(folder, fd, name))
+def mappings(folder) -> MappingCache:
+    return MappingCache(folder, 2 * MIB, lambda fd, name, size: release_segment(folder, fd, name))
 
 
 def made(folder: str, size: int = MIB) -> Segment:
     return make_segment(folder, size, lambda fd, name, size: release_segment(folder, fd, name))
 
 
-def passed(mappings: Mappings, segment: Segment) -> int:
+def passed(mappings: MappingCache, segment: Segment) -> int:
     """Map it, look at it, let go of it. Returns where it was."""
     mapped = mappings.map(segment.name, 1)
     assert mapped[0] == segment[0]
@@ -77,11 +77,11 @@ def test_one_whose_maker_has_removed_it_does_not_rest_for_ever(folder, mappings)
     assert os.listdir(folder) == []
     with pytest.raises(SegmentUnavailable):
         mappings.map(name, 1)
-    mappings.end_resting(only_removed=True)
+    mappings.drop_idle(only_removed=True)
     assert len(mappings) == 0
 
 
-def test_what_rests_is_bounded(folder, mappings):
+def test_idle_mappings_are_bounded(folder, mappings):
     segments = [made(folder) for _ in range(3)]
     for segment in segments:
         passed(mappings, segment)
@@ -89,6 +89,6 @@ def test_what_rests_is_bounded(folder, mappings):
     large = made(folder, 3 * MIB)
     passed(mappings, large)
     assert len(mappings) == 2
-    mappings.end_resting()
+    mappings.drop_idle()
     assert len(mappings) == 0
     assert len(os.listdir(folder)) == 4  # their makers have them

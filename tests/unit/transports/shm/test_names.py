@@ -52,7 +52,7 @@ def test_only_the_last_removes_it(folder):
     assert os.listdir(folder) == []
 
 
-def test_what_is_not_ours_is_left_alone(folder):
+def test_foreign_files_are_left_alone(folder):
     name = "fdn-" + "0" * 32
     os.mkdir(os.path.join(folder, name))
     os.symlink("/etc/passwd", os.path.join(folder, "fdn-" + "1" * 32))

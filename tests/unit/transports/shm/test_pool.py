@@ -3,7 +3,7 @@ import os
 import pytest
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.shm.pool import Loan, SegmentPool
+from fdn.transports.shm.pool import SegmentLender, SegmentPool
 
 MIB = 1 << 20
 
@@ -23,7 +23,7 @@ def two(folder) -> SegmentPool:
     return SegmentPool(16 * MIB, 3, 4 * MIB, folder)
 
 
-def test_what_one_fills_the_other_receives(one, two):
+def test_a_segment_filled_by_one_pool_is_received_by_another(one, two):
     segment = one.allocate(100_000)
     segment[5:10] = b"hello"
     view = two.receive(segment.name, 5, 5)
@@ -34,7 +34,7 @@ def test_what_one_fills_the_other_receives(one, two):
 
 
 def test_a_handle_in_flight_keeps_the_segment(one, two, folder):
-    loan = Loan(one, "n2")
+    loan = SegmentLender(one, "n2")
     segment = one.allocate(MIB)
     name = segment.name
     token = loan.lend(segment)
@@ -53,7 +53,7 @@ def test_a_handle_in_flight_keeps_the_segment(one, two, folder):
 
 
 def test_a_connection_that_ends_gives_back_what_it_had_lent(one, folder):
-    ended, lives = Loan(one, "n2"), Loan(one, "n2")
+    ended, lives = SegmentLender(one, "n2"), SegmentLender(one, "n2")
     for loan in (ended, lives):
         loan.lend(one.allocate(MIB))
     ended.end()
@@ -95,8 +95,8 @@ def test_a_spare_that_its_last_reader_removed_is_not_used(one, two, folder):
     assert sorted(os.listdir(folder)) == sorted([busy.name, fresh.name])
 
 
-def test_what_is_lent_or_referred_to_is_no_spare(one):
-    loan = Loan(one, "n2")
+def test_a_lent_or_referenced_segment_is_not_reused(one):
+    loan = SegmentLender(one, "n2")
     segment = one.allocate(MIB)
     inode = os.fstat(segment.shared_fd).st_ino
     token = loan.lend(segment)
@@ -156,7 +156,7 @@ def test_past_the_bound_what_comes_is_copied(one, two):
 
 
 @pytest.mark.parametrize(("offset", "length"), [(-1, 5), (0, 0), (0, 1 << 40), (4096, 1), (1 << 62, 1 << 62)])
-def test_what_it_does_not_have_is_not_given(one, two, offset, length):
+def test_a_range_outside_the_segment_is_unavailable(one, two, offset, length):
     segment = one.allocate(4096)
     for _ in range(2):  # mapped or not
         with pytest.raises(SegmentUnavailable):

@@ -21,7 +21,7 @@ def retire(folder):
     return lambda fd, name, size: release_segment(folder, fd, name)
 
 
-def test_what_one_writes_the_other_reads_and_cannot_change(folder, retire):
+def test_a_reader_sees_the_written_data_and_cannot_change_it(folder, retire):
     made = make_segment(folder, PAGE, retire)
     made[:5] = b"hello"
     read = mapped(folder, made.name, 5, retire)
@@ -35,7 +35,7 @@ def mapped(folder: str, name: str, size: int, retire) -> Segment:
     return map_segment(open_segment(folder, name), name, size, retire)
 
 
-def test_it_lives_as_long_as_anything_refers_to_it(folder, retire):
+def test_a_segment_lives_as_long_as_anything_refers_to_it(folder, retire):
     made = make_segment(folder, PAGE, retire)
     array = np.frombuffer(made, np.uint8)[10:20]
     del made
@@ -69,7 +69,7 @@ def test_the_segment_of_a_buffer_is_found(folder, retire):
         assert segment_of(other) is None
 
 
-def test_full_memory_is_told_when_it_is_made_and_leaves_nothing(folder, retire, monkeypatch):
+def test_full_memory_is_reported_at_creation_and_leaves_nothing(folder, retire, monkeypatch):
     def full(fd: int, offset: int, length: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -79,7 +79,7 @@ def test_full_memory_is_told_when_it_is_made_and_leaves_nothing(folder, retire, 
     assert os.listdir(folder) == []
 
 
-def test_a_system_without_shared_memory_says_so(folder, retire, monkeypatch):
+def test_a_system_without_shared_memory_reports_it(folder, retire, monkeypatch):
     with pytest.raises(SegmentUnavailable, match="No such file"):
         make_segment("/nowhere", PAGE, retire)
     monkeypatch.delattr(os, "posix_fallocate")
@@ -88,7 +88,7 @@ def test_a_system_without_shared_memory_says_so(folder, retire, monkeypatch):
     assert os.listdir(folder) == []
 
 
-def test_what_was_not_announced_is_not_mapped(folder, retire):
+def test_an_unannounced_segment_is_not_mapped(folder, retire):
     made = make_segment(folder, PAGE, retire)
     with pytest.raises(SegmentUnavailable, match="4097 were announced"):
         mapped(folder, made.name, PAGE + 1, retire)

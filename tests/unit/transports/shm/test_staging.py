@@ -53,7 +53,7 @@ def test_an_idle_area_keeps_only_the_pages_in_use(area):
         area.loop.call_later.call_args.args[1]()
     assert area.budget.bytes == 64 * 1024
     assert kept == [b"x" * 1000]
-    assert area.writer.has_room(2 * MIB)
+    assert area.writer.try_reserve(2 * MIB)
 
 
 def test_a_trickle_of_messages_does_not_keep_the_pages_of_a_burst(area):
@@ -63,20 +63,20 @@ def test_a_trickle_of_messages_does_not_keep_the_pages_of_a_burst(area):
     assert area.budget.bytes == 64 * 1024
 
 
-def test_promised_room_is_there_although_the_budget_is_spent(area):
+def test_reserved_space_is_available_although_the_budget_is_spent(area):
     low, _kept, high = (area.reader.read(area.writer.stage([bytes(size)])) for size in (1000, 1000, MIB))
     del low
     for _ in range(2):
         area.loop.call_later.call_args.args[1]()
     del high
     area.budget.bytes_max = area.budget.bytes
-    assert area.writer.has_room(70_000)
+    assert area.writer.try_reserve(70_000)
     assert area.writer.stage([b"batch", bytes(60_000)])  # it also fits the lowest gap, which has no pages
 
 
 def test_an_equal_message_reuses_the_blocks_of_a_released_one(area):
     def stage():
-        assert area.writer.has_room(MIB + 100_000)
+        assert area.writer.try_reserve(MIB + 100_000)
         return area.writer.stage([bytes(MIB)])
 
     first, _ = stage(), stage()
@@ -86,10 +86,10 @@ def test_an_equal_message_reuses_the_blocks_of_a_released_one(area):
 
 def test_half_of_the_file_system_is_left_alone(area, monkeypatch):
     monkeypatch.setattr(os, "fstatvfs", lambda fd: types.SimpleNamespace(f_frsize=MIB, f_blocks=64, f_bavail=33))
-    assert not area.writer.has_room(2 * MIB)
-    assert area.writer.has_room(MIB)
+    assert not area.writer.try_reserve(2 * MIB)
+    assert area.writer.try_reserve(MIB)
     monkeypatch.setattr(os, "fstatvfs", lambda fd: types.SimpleNamespace(f_frsize=MIB, f_blocks=0, f_bavail=0))
-    assert area.writer.has_room(3 * MIB), "a file system without a size limit"
+    assert area.writer.try_reserve(3 * MIB), "a file system without a size limit"
 
 
 @pytest.mark.parametrize("position", [(0, [1]), (1, []), (1, [-1]), (1023, [MIB]), (1 << 63, [1]), "text"])

@@ -17,7 +17,7 @@ from fdn.transports.wire.batch import (
     decode_batch,
     encode_batch,
     encode_envelope,
-    encode_pieces,
+    encode_fragments,
     join_batch,
 )
 from fdn.transports.wire.envelope import NIL, Envelope, Kind
@@ -72,7 +72,7 @@ def is_int(value: Any) -> bool:
 
 @pytest.mark.long
 @given(st.lists(envelopes, min_size=1, max_size=8))
-def test_what_is_encoded_is_decoded(batch: list[Envelope]):
+def test_batches_round_trip(batch: list[Envelope]):
     decoded, malformed = decode_batch(encode_batch(batch))
     assert malformed == 0
     for sent, received in zip(batch, decoded, strict=True):
@@ -84,7 +84,7 @@ def test_what_is_encoded_is_decoded(batch: list[Envelope]):
 
 
 @given(st.lists(odd_values, max_size=6))
-def test_good_and_bad_envelopes_are_told_apart_as_the_specification_says(parts: list[Any]):
+def test_good_and_bad_envelopes_are_distinguished_as_specified(parts: list[Any]):
     good = [part for part in parts if is_envelope(part)]
     try:
         decoded, malformed = decode_batch(frame(*parts))
@@ -212,12 +212,12 @@ def test_an_unknown_version_is_named():
     ],
     ids=["id", "to", "meta", "body"],
 )
-def test_what_cannot_be_encoded_says_so(envelope: Envelope):
+def test_an_unencodable_envelope_is_a_local_protocol_error(envelope: Envelope):
     with pytest.raises(LocalProtocolError, match="cannot encode"):
         encode_batch([envelope])
 
 
-def test_a_deadline_beyond_what_the_wire_can_say_is_malformed():
+def test_a_deadline_beyond_the_wire_range_is_malformed():
     for deadline_ms, good in ((2**63 - 1, 1), (2**63, 0)):
         frame = b"\x01" + msgspec.msgpack.encode([[5, "a.b", 1, deadline_ms], [5, "a.b", 2]])
         envelopes, malformed = decode_batch(frame)
@@ -230,13 +230,13 @@ def test_envelopes_that_were_encoded_singly_make_the_same_batch(count: int):
     assert join_batch([encode_envelope(envelope) for envelope in envelopes]) == encode_batch(envelopes)
 
 
-def test_one_that_cannot_be_encoded_says_so():
+def test_an_unencodable_envelope_is_reported():
     with pytest.raises(LocalProtocolError, match="give bytes"):
         encode_envelope(Envelope(Kind.ITEM, "x", 1, 0, {1: object()}))
 
 
 @pytest.mark.parametrize("count", [1, 4])
-def test_the_pieces_are_the_same_frame(count):
+def test_the_fragments_join_to_the_same_frame(count):
     bodies = [None, b"small", bytes(65_535), bytes(65_536), msgspec.Raw(b"\x01")] * count
     envelopes = [Envelope(Kind.CAST, "to", 0, 5, {1: 2}, body) for body in bodies]
-    assert b"".join(encode_pieces(envelopes)) == encode_batch(envelopes)
+    assert b"".join(encode_fragments(envelopes)) == encode_batch(envelopes)

@@ -3,7 +3,7 @@ import msgspec
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
 
-def test_numbers_are_those_of_the_specification():
+def test_numbers_match_the_specification():
     names = (
         "HELLO WELCOME REFUSED BYE CALL REPLY ERROR ITEM END CANCEL CAST SUBSCRIBE UNSUBSCRIBE EVENT ACK CREDIT CHUNK"
     )

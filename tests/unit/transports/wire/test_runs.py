@@ -3,7 +3,7 @@ import pytest
 
 from fdn.transports.wire.batch import decode_batch, encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.runs import RUN_BYTES_MAX, members, split_run
+from fdn.transports.wire.runs import RUN_BYTES_MAX, run_length, split_run
 
 
 def received(body: object) -> Envelope:
@@ -14,7 +14,7 @@ def received(body: object) -> Envelope:
 @pytest.mark.parametrize("count", [1, 15, 16, 500])
 def test_a_run_knows_how_many_it_holds_and_stands_for_as_many_casts(count: int):
     run = received(list(range(count)))
-    assert members(run) == count
+    assert run_length(run) == count
     casts = split_run(run)
     assert [msgspec.msgpack.decode(cast.body) for cast in casts] == list(range(count))
     assert {(cast.kind, cast.to, cast.id, cast.meta) for cast in casts} == {(Kind.CAST, "log.write", 0, None)}
@@ -23,5 +23,5 @@ def test_a_run_knows_how_many_it_holds_and_stands_for_as_many_casts(count: int):
 @pytest.mark.parametrize(
     "body", [None, 7, b"bytes", {}, [], [b"x" * RUN_BYTES_MAX], [0] * 65_536], ids=lambda body: type(body).__name__
 )
-def test_what_is_no_run_holds_none(body: object):
-    assert members(received(body)) == 0
+def test_a_malformed_run_has_no_members(body: object):
+    assert run_length(received(body)) == 0

@@ -41,7 +41,7 @@ async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 
 
 @scenario
-async def test_a_port_that_accepts_and_says_nothing_is_unreachable_and_gets_no_frame(rig: Rig):
+async def test_a_port_that_accepts_and_stays_silent_is_unreachable_and_gets_no_frame(rig: Rig):
     async with serving(hold) as endpoint:
         dialled = Dialled(rig.transport(BRISK), endpoint)
         dialled.connection.send(cast(1))
@@ -51,7 +51,7 @@ async def test_a_port_that_accepts_and_says_nothing_is_unreachable_and_gets_no_f
 
 
 @scenario
-async def test_a_machine_that_does_not_answer_is_unreachable(rig: Rig):
+async def test_a_machine_that_does_not_respond_is_unreachable(rig: Rig):
     # A full backlog drops what else arrives: the nearest thing to an unplugged machine that loopback has.
     with sockets.socket() as full, contextlib.ExitStack() as others:
         full.bind(("127.0.0.1", 0))
@@ -168,7 +168,7 @@ async def test_last_words_are_heard_even_when_the_end_is_noticed_first(rig: Rig)
 
 
 @scenario
-async def test_it_never_dials_again_by_itself(rig: Rig):
+async def test_a_connection_never_redials_by_itself(rig: Rig):
     listening, dialled = rig.pair()
     await dialled.connected()
     assert isinstance(dialled.connection, ZmqConnection)

@@ -12,10 +12,10 @@ from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
 from fdn.transports.transport import Batch, EventKind
 from fdn.transports.wire.batch import encode_batch
+from fdn.transports.zmq.admission_control import ListenerAdmission
 from fdn.transports.zmq.connection import ZmqConnection
-from fdn.transports.zmq.door import Door
 from fdn.transports.zmq.transport import ZmqTransport
-from fdn.transports.zmq.unread import Unread
+from fdn.transports.zmq.unread_limit import UnreadLimit
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, scenario
 
 LIMITS = Limits(introduction_s=3600, strangers_max=4)
@@ -43,7 +43,7 @@ class Host:
         if batch.envelopes[0].id != UNWELCOME:
             self.listener.admit(batch.source)
         if batch.envelopes[0].id == FLOOD:
-            self.listener.blame(batch.source, LIMITS.flood_per_s + 1)
+            self.listener.count_unexpected(batch.source, LIMITS.flood_per_s + 1)
         self.inbox(batch)
 
     async def hears(self, dialled: Dialled, number: int) -> bytes:
@@ -54,10 +54,10 @@ class Host:
 
     def wait_out(self) -> None:
         """What an hour does."""
-        door = self.listener._door
+        door = self.listener._admission
         assert door is not None
         for _ in range(4):
-            door._look()
+            door._check_timeouts()
 
 
 async def closed(dialled: Dialled) -> None:
@@ -65,7 +65,7 @@ async def closed(dialled: Dialled) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "ipc"])
-def test_whoever_introduces_itself_stays_and_others_go(scheme, tmp_path):
+def test_peers_that_identify_themselves_stay_and_others_are_disconnected(scheme, tmp_path):
     @scenario
     async def run(rig: Rig) -> None:
         host = Host(rig, "" if scheme == "tcp" else f"ipc://{tmp_path}/s")
@@ -83,13 +83,13 @@ def test_whoever_introduces_itself_stays_and_others_go(scheme, tmp_path):
 
 
 @scenario
-async def test_nobody_gets_in_while_too_much_is_unread(rig: Rig, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Unread, "flooding", lambda *_: [])  # else the watchdog's next look clears `is_full`
+async def test_no_peer_is_admitted_while_too_much_is_unread(rig: Rig, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(UnreadLimit, "choose_to_close", lambda *_: [])  # else the watchdog's next look clears `is_full`
     host = Host(rig)
     first = Dialled(rig.transport(), host.listener.endpoint)
     await host.hears(first, 1)
     host.transport._unread.is_full = True
-    host.transport.relieve({})  # as the watchdog may, at any moment
+    host.transport.close_flooders({})  # as the watchdog may, at any moment
     late = Dialled(rig.transport(), host.listener.endpoint)
     await late.events.until(lambda: bool({EventKind.CLOSED, EventKind.FAILED} & {*late.events.kinds}))
     await host.hears(first, 2)
@@ -98,7 +98,7 @@ async def test_nobody_gets_in_while_too_much_is_unread(rig: Rig, monkeypatch: py
 
 
 @scenario
-async def test_who_was_admitted_can_be_sent_away(rig: Rig):
+async def test_an_admitted_peer_can_be_disconnected(rig: Rig):
     host = Host(rig)
     first, second = (Dialled(rig.transport(), host.listener.endpoint) for _ in range(2))
     source = await host.hears(first, 1)
@@ -110,7 +110,7 @@ async def test_who_was_admitted_can_be_sent_away(rig: Rig):
 
 
 @scenario
-async def test_a_peer_of_zmtp_2_stays_though_nobody_tells_its_descriptor(rig: Rig):
+async def test_a_peer_of_zmtp_2_stays_though_its_descriptor_is_unknown(rig: Rig):
     host = Host(rig)
     reader, writer = await asyncio.open_connection("127.0.0.1", Endpoint.parse(host.listener.endpoint).port)
 
@@ -129,7 +129,7 @@ async def test_a_peer_of_zmtp_2_stays_though_nobody_tells_its_descriptor(rig: Ri
 
 
 @scenario
-async def test_who_floods_is_disconnected_and_nobody_else(rig: Rig, caplog: pytest.LogCaptureFixture):
+async def test_only_the_flooding_peer_is_disconnected(rig: Rig, caplog: pytest.LogCaptureFixture):
     host = Host(rig)
     honest, flood = (Dialled(rig.transport(), host.listener.endpoint) for _ in range(2))
     await host.hears(honest, 1)
@@ -176,12 +176,16 @@ def test_nothing_but_connections_of_this_listener_is_closed():
             near = socket.create_connection(("127.0.0.1", port))
             far, _ = server.accept()
             with near, far:
-                other = Door(loop, "tcp://127.0.0.1:1", Limits(introduction_s=1, strangers_max=1), lambda: None)
-                ours = Door(loop, f"tcp://127.0.0.1:{port}", Limits(introduction_s=1, strangers_max=1), lambda: None)
+                other = ListenerAdmission(
+                    loop, "tcp://127.0.0.1:1", Limits(introduction_s=1, strangers_max=1), lambda: None
+                )
+                ours = ListenerAdmission(
+                    loop, f"tcp://127.0.0.1:{port}", Limits(introduction_s=1, strangers_max=1), lambda: None
+                )
                 for door, turned_away in ((other, 0), (ours, 1)):
                     door.on_event(zmq.EVENT_ACCEPTED, far.fileno())
                     door.on_event(zmq.EVENT_ACCEPTED, 1_000_000)  # one too many; and there is no such descriptor
-                    assert door.turned_away == turned_away
+                    assert door.rejected == turned_away
                     door.close()
                 assert near.recv(1) == b""
 
@@ -190,20 +194,20 @@ def test_nothing_but_connections_of_this_listener_is_closed():
 
 def test_a_descriptor_that_is_used_again_is_another_connection():
     async def run() -> None:
-        door = Door(asyncio.get_running_loop(), "tcp://127.0.0.1:1", LIMITS, lambda: None)
+        door = ListenerAdmission(asyncio.get_running_loop(), "tcp://127.0.0.1:1", LIMITS, lambda: None)
         door.on_event(zmq.EVENT_ACCEPTED, 1_000_000)
         door.admit(b"one", 1_000_000)
         door.on_event(zmq.EVENT_DISCONNECTED, 1_000_000)
         door.on_event(zmq.EVENT_ACCEPTED, 1_000_000)
         door.admit(b"two", 1_000_000)
         door.expel(b"one")
-        assert door.strangers == 0
+        assert door.unidentified == 0
         door.admit(b"one", 1_000_000)  # its last words, read too late
         door.admit(b"two", 1_000_000)
         door.expel(b"one")
-        assert door.strangers == 0
+        assert door.unidentified == 0
         door.expel(b"two")
-        assert door.strangers == 1
+        assert door.unidentified == 1
         door.close()
 
     asyncio.run(run())

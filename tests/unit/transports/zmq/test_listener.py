@@ -14,7 +14,7 @@ from tests.unit.transports.harness import Dialled, Inbox, Listening, Rig, cast, 
 
 
 @scenario
-async def test_an_ephemeral_port_is_told(rig: Rig):
+async def test_an_ephemeral_port_is_reported(rig: Rig):
     endpoint = Endpoint.parse(Listening(rig.transport(), "tcp://127.0.0.1:0").endpoint)
     assert endpoint.host == "127.0.0.1"
     assert endpoint.port > 0
@@ -86,14 +86,14 @@ async def test_a_stale_path_is_taken_over_and_a_file_is_not(rig: Rig, tmp_path: 
     "endpoint", ["tcp://192.0.2.1:0", "tcp://no-such-host.invalid:0", "ipc:///no/such/dir/x", "memory://x"]
 )
 @scenario
-async def test_what_cannot_be_bound_says_why(rig: Rig, endpoint: str):
+async def test_a_bind_failure_reports_why(rig: Rig, endpoint: str):
     with pytest.raises(EndpointInvalid) as caught:
         rig.transport().listen(Channel.DATA, endpoint, Inbox())
     assert caught.value.endpoint == endpoint
 
 
 @scenario
-async def test_a_port_taken_by_another_program_says_so(rig: Rig):
+async def test_a_port_taken_by_another_program_is_reported(rig: Rig):
     with sockets.create_server(("127.0.0.1", 0)) as server:
         endpoint = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         with pytest.raises(EndpointInUse, match="port 0"):

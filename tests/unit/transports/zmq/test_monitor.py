@@ -9,7 +9,7 @@ from fdn.transports.zmq.reactor import Reactor
 from tests.unit.transports.harness import Log
 
 
-def test_what_becomes_of_a_connection_is_told_in_order():
+def test_connection_events_are_reported_in_order():
     async def body() -> None:
         events = Log[int]()
         reactor = Reactor(asyncio.get_running_loop(), Limits())

@@ -8,7 +8,7 @@ import pytest
 
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.transport import EventKind
-from fdn.transports.zmq.probe import probe, resolve
+from fdn.transports.zmq.dial_diagnosis import probe, resolve
 
 
 def ask(endpoint: Endpoint) -> tuple[EventKind, str]:
@@ -56,6 +56,6 @@ def test_names_become_addresses_each_once():
     assert all(endpoint.port == 7400 and not endpoint.is_name for endpoint in found)
 
 
-def test_a_name_that_does_not_resolve_says_so():
+def test_a_name_that_does_not_resolve_is_reported():
     with pytest.raises(OSError, match=r"."):
         asyncio.run(resolve(Endpoint("tcp", "no-such-host.invalid", 7400)))

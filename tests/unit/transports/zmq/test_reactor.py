@@ -19,26 +19,26 @@ class Pair:
     """An inproc PAIR whose near end is in a reactor; the far end is written from the test."""
 
     def __init__(self, context: zmq.Context, reactor: Reactor, channel: Channel, log: Log[str], name: str) -> None:
-        self.far = context.socket(zmq.PAIR)
-        self.far.bind(f"inproc://{name}")
-        self.near = context.socket(zmq.PAIR)
-        self.near.connect(f"inproc://{name}")
+        self.listener_socket = context.socket(zmq.PAIR)
+        self.listener_socket.bind(f"inproc://{name}")
+        self.dialler_socket = context.socket(zmq.PAIR)
+        self.dialler_socket.connect(f"inproc://{name}")
         self._log = log
         self._name = name
-        self.pump = SocketPump(reactor, self.near, channel, self._read)
+        self.pump = SocketPump(reactor, self.dialler_socket, channel, self._read)
 
     def fill(self, count: int) -> None:
         for _ in range(count):
-            self.far.send(b"", zmq.NOBLOCK)
+            self.listener_socket.send(b"", zmq.NOBLOCK)
 
     def _read(self) -> None:
-        self.near.recv(zmq.NOBLOCK)
+        self.dialler_socket.recv(zmq.NOBLOCK)
         self._log(self._name)
 
     def close(self) -> None:
         self.pump.close()
-        self.near.close(0)
-        self.far.close(0)
+        self.dialler_socket.close(0)
+        self.listener_socket.close(0)
 
 
 def test_a_flood_yields_after_its_budget_and_control_goes_first():
@@ -87,7 +87,7 @@ def test_a_handler_that_raises_does_not_silence_the_socket():
             read = pair.pump._read
 
             def stumble() -> None:
-                pair.near.recv(zmq.NOBLOCK)
+                pair.dialler_socket.recv(zmq.NOBLOCK)
                 raise ZeroDivisionError
 
             pair.pump._read = stumble
@@ -185,7 +185,7 @@ def test_a_backlog_that_waits_long_for_its_turn_is_given_more_time_but_not_for_p
         assert data <= 4
 
 
-def test_it_keeps_on_asking_for_a_moment_after_each_message_and_then_sleeps():
+def test_the_reactor_spins_for_a_moment_after_each_message_and_then_sleeps():
     log = Log[str]()
     loop, reactor = stepped(0.5)
     with zmq.Context() as context:
@@ -211,7 +211,7 @@ def test_it_keeps_on_asking_for_a_moment_after_each_message_and_then_sleeps():
 
 
 @pytest.mark.parametrize(("spin_s", "channel"), [(0.0, Channel.DATA), (0.5, Channel.COORDINATION)])
-def test_without_it_and_for_control_sockets_nobody_is_asked(spin_s: float, channel: Channel):
+def test_the_reactor_does_not_spin_when_disabled_or_for_control_sockets(spin_s: float, channel: Channel):
     log = Log[str]()
     loop, reactor = stepped(spin_s)
     with zmq.Context() as context:
@@ -222,7 +222,7 @@ def test_without_it_and_for_control_sockets_nobody_is_asked(spin_s: float, chann
         pair.close()
 
 
-def test_a_handler_that_raises_does_not_end_the_asking_for_good():
+def test_a_handler_that_raises_does_not_end_spinning_for_good():
     log = Log[str]()
     loop, reactor = stepped(0.5)
     with zmq.Context() as context:
@@ -231,7 +231,7 @@ def test_a_handler_that_raises_does_not_end_the_asking_for_good():
         read = pair.pump._read
 
         def stumble() -> None:
-            pair.near.recv(zmq.NOBLOCK)
+            pair.dialler_socket.recv(zmq.NOBLOCK)
             raise ZeroDivisionError
 
         pair.pump._read = stumble
@@ -249,7 +249,7 @@ def test_a_handler_that_raises_does_not_end_the_asking_for_good():
 
 
 @scenario
-async def test_calls_and_answers_pass_while_both_ends_keep_on_asking(rig: Rig):
+async def test_calls_and_replies_pass_while_both_ends_spin(rig: Rig):
     limits = Limits(spin_s=0.01)
     listening = Listening(rig.transport(limits), rig.fresh)
     dialled = await Dialled(rig.transport(limits), listening.endpoint).connected()
@@ -295,7 +295,7 @@ async def test_traffic_both_ways_never_stalls(rig: Rig, window: int):
     assert dialled.inbox.ids == list(range(total))
 
 
-def test_a_look_does_not_swallow_the_word_that_there_is_room_again():
+def test_a_poll_does_not_swallow_the_signal_that_capacity_is_free_again():
     async def body() -> None:
         reactor = Reactor(asyncio.get_running_loop(), Limits(spin_s=3600))
         with zmq.Context() as context, context.socket(zmq.PAIR) as far, context.socket(zmq.PAIR) as near:

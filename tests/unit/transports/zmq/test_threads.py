@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 import zmq
 
-from fdn.transports.zmq.threads import be_nice, io_threads, name_threads
+from fdn.transports.zmq.io_threads import io_threads, name_threads, set_nice
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="threads are found in /proc, which only Linux has")
 
@@ -22,16 +22,16 @@ def test_the_threads_of_one_context_are_found_and_made_nice():
         number, another = name_threads(context), name_threads(other)
         assert number != another
         assert io_threads(number) == []
-        assert not be_nice(number, 3, 2)  # they begin with the first socket
+        assert not set_nice(number, 3, 2)  # they begin with the first socket
         with context.socket(zmq.PULL), other.socket(zmq.PULL):
-            until(lambda: be_nice(number, 3, 2))
+            until(lambda: set_nice(number, 3, 2))
             until(lambda: bool(io_threads(another)))
             own = os.getpriority(os.PRIO_PROCESS, 0)
             assert [os.getpriority(os.PRIO_PROCESS, thread) for thread in io_threads(number)] == [3, 3]
             assert [os.getpriority(os.PRIO_PROCESS, thread) for thread in io_threads(another)] == [own]
 
 
-def test_what_the_system_does_not_allow_is_logged(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
+def test_a_refusal_by_the_system_is_logged(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch):
     def refuse(which: int, who: int, nice: int) -> None:
         raise PermissionError("not yours")
 
@@ -39,5 +39,5 @@ def test_what_the_system_does_not_allow_is_logged(caplog: pytest.LogCaptureFixtu
         number = name_threads(context)
         with context.socket(zmq.PULL):
             monkeypatch.setattr(os, "setpriority", refuse)
-            until(lambda: be_nice(number, 3, 1))
+            until(lambda: set_nice(number, 3, 1))
     assert "not yours" in caplog.text

@@ -13,7 +13,7 @@ from fdn.transports.channel import Channel
 from fdn.transports.errors import NoSocket
 from fdn.transports.limits import Limits
 from fdn.transports.transport import EventKind, Transport
-from fdn.transports.zmq.unread import resident
+from fdn.transports.zmq.unread_limit import resident
 from tests.unit.transports.harness import Dialled, Listening, Rig, cast, scenario
 
 
@@ -83,7 +83,7 @@ async def test_closing_does_not_wait_longer_than_the_linger(rig: Rig):
 
 
 @scenario
-async def test_what_waits_to_be_read_takes_no_more_memory_than_it_is_long(rig: Rig):
+async def test_unread_messages_take_no_more_memory_than_their_length(rig: Rig):
     _, stuck = rig.parked()
     endpoint = stuck.listen(Channel.DATA, rig.fresh, print).endpoint
 

@@ -15,8 +15,16 @@ from fdn.transports.limits import Limits
 from fdn.transports.transport import EventKind, Listener
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.zmq import ZmqTransport
-from fdn.transports.zmq.unread import Tallies, Tally, Unread, brought, resident, shut, traffic
-from fdn.transports.zmq.watch import watch
+from fdn.transports.zmq.unread_limit import (
+    ConnectionTally,
+    ListenerTallies,
+    UnreadLimit,
+    received_bytes,
+    resident,
+    shut_down_connection,
+    traffic,
+)
+from fdn.transports.zmq.unread_watchdog import watch
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, scenario
 
 KIB = 1024
@@ -28,7 +36,7 @@ READY = b"\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
 
 @pytest.fixture
 def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
-    monkeypatch.setattr(watch, "look", lambda: None)  # each test decides when connections are closed
+    monkeypatch.setattr(watch, "check", lambda: None)  # each test decides when connections are closed
     return Rig("zmq")
 
 
@@ -55,7 +63,7 @@ def _stuck(rig: Rig) -> tuple[ZmqTransport, Listener, int]:
 
 
 @scenario
-async def test_who_floods_a_loop_that_stands_still_is_disconnected_and_nobody_else(rig: Rig):
+async def test_only_the_peer_that_floods_a_stalled_loop_is_disconnected(rig: Rig):
     stuck, listener, port = _stuck(rig)
     honest, hostile = Dialled(rig.transport(), listener.endpoint), Dialled(rig.transport(), listener.endpoint)
     await honest.connected()
@@ -64,11 +72,11 @@ async def test_who_floods_a_loop_that_stands_still_is_disconnected_and_nobody_el
     for number in range(4):
         hostile.connection.send(cast(number, bytes(100 * KIB)))
     await arrived(port, 500 * KIB)
-    stuck.relieve(traffic())
+    stuck.close_flooders(traffic())
     assert not stuck.is_full  # there is room yet
     hostile.connection.send(cast(4, bytes(100 * KIB)))
     await arrived(port, 600 * KIB)
-    stuck.relieve(traffic())
+    stuck.close_flooders(traffic())
     await hostile.events.kind(EventKind.CLOSED)
     assert EventKind.CLOSED not in honest.events.kinds
     assert listener.stats().turned_away == 1
@@ -82,12 +90,12 @@ async def test_many_that_bring_little_each_are_bounded_together(rig: Rig):
     for number, dialled in enumerate(many):
         dialled.connection.send(cast(1, bytes((50 + number) * KIB)))
     await arrived(port, sum(50 + number for number in range(12)) * KIB)
-    stuck.relieve(traffic())
+    stuck.close_flooders(traffic())
     count = listener.stats().turned_away
     assert 0 < count < 12  # as many as hold a multiple of what is too much
     for dialled in many[-count:]:
         await dialled.events.kind(EventKind.CLOSED)
-    stuck.relieve(traffic())
+    stuck.close_flooders(traffic())
     assert listener.stats().turned_away == count  # nothing more has come, so nobody else has to go
     assert EventKind.CLOSED not in many[0].events.kinds
 
@@ -114,7 +122,7 @@ async def test_a_message_that_never_ends_is_noticed_by_a_loop_that_sees_nothing_
         await arrived(port, sent)
         honest.connection.send(cast(next(numbers)))  # messages of others are read meanwhile
         await inbox.count(sent // (100 * KIB))
-        transport.relieve(traffic())
+        transport.close_flooders(traffic())
     with contextlib.suppress(ConnectionResetError):
         while await reader.read(100):
             pass
@@ -124,11 +132,11 @@ async def test_a_message_that_never_ends_is_noticed_by_a_loop_that_sees_nothing_
 
 
 @scenario
-async def test_a_listener_that_floods_whoever_dials_it_is_left(rig: Rig):
+async def test_a_listener_that_floods_its_dialler_is_disconnected(rig: Rig):
     loop, stuck = rig.parked(LIMITS)
     assert isinstance(stuck, ZmqTransport)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as hostile:
-        hostile.linger = 0
+        hostile.before_race_decision = 0
         port = hostile.bind_to_random_port("tcp://127.0.0.1")
 
         async def dial() -> Dialled:
@@ -138,24 +146,24 @@ async def test_a_listener_that_floods_whoever_dials_it_is_left(rig: Rig):
 
         dialled = await asyncio.to_thread(loop.run_until_complete, dial())
         source, _ = await asyncio.to_thread(hostile.recv_multipart)
-        here = next(at for at, found in traffic().items() if any(brought(each, port) for each in found))
+        here = next(at for at, found in traffic().items() if any(received_bytes(each, port) for each in found))
         hostile.send_multipart([source, bytes(600 * KIB)])
         await arrived(here, 600 * KIB)
-        stuck.relieve(traffic())
+        stuck.close_flooders(traffic())
         await asyncio.to_thread(loop.run_until_complete, dialled.events.kind(EventKind.CLOSED))
 
 
 @scenario
-async def test_who_is_still_dialling_has_brought_nothing(rig: Rig):
+async def test_a_connection_that_is_still_dialling_counts_no_bytes(rig: Rig):
     transport = rig.transport()
     assert isinstance(transport, ZmqTransport)
     dialled = Dialled(transport, rig.nowhere())
-    transport.relieve(traffic())
+    transport.close_flooders(traffic())
     await dialled.events.kind(EventKind.REFUSED)
 
 
 @scenario
-async def test_what_was_read_is_counted_to_the_octet(rig: Rig):
+async def test_read_data_is_counted_to_the_octet(rig: Rig):
     inbox = Inbox()
     transport = rig.transport(LIMITS)
     assert isinstance(transport, ZmqTransport)
@@ -169,83 +177,83 @@ async def test_what_was_read_is_counted_to_the_octet(rig: Rig):
         await asyncio.to_thread(dealer.send, encode_batch([cast(1)]))
         await inbox.until(lambda: 1 in inbox.ids)
         [tally] = listener._tallies._open.values()
-        transport.relieve(traffic())
-        assert 0 < tally.brought - tally._read < 1000  # the greeting
+        transport.close_flooders(traffic())
+        assert 0 < tally.received - tally._read < 1000  # the greeting
 
 
-def test_growth_ends_whoever_takes_part_in_it() -> None:
+def test_growth_of_unread_data_disconnects_the_contributing_connections() -> None:
     """A thousand connections, each with as much as the others, while nothing is read."""
     for share in (1, 4, 40):  # KiB that each brings between two looks
-        unread, held, left, most = Unread(256 * MIB), dict.fromkeys(range(1000), 0), 0, 0
+        unread, held, left, most = UnreadLimit(256 * MIB), dict.fromkeys(range(1000), 0), 0, 0
         while held:
             for each in held:
                 held[each] += share * KIB
             most = max(most, left + sum(held.values()))
-            for each in unread.flooding(held, left):
+            for each in unread.choose_to_close(held, left):
                 left += held.pop(each)
         assert most < 256 * MIB * 4 / 3 + 1000 * share * KIB * 2
 
 
-def test_who_holds_little_stays_when_nothing_more_comes() -> None:
-    unread = Unread(100)
+def test_a_connection_with_little_unread_data_stays_when_nothing_more_comes() -> None:
+    unread = UnreadLimit(100)
     held = {1: 10, 2: 5, 3: 90}
-    assert unread.flooding(held, 0) == [3]
+    assert unread.choose_to_close(held, 0) == [3]
     assert unread.is_full
     del held[3]
-    assert unread.flooding(held, 90) == []
-    assert unread.flooding(held, 0) == []
+    assert unread.choose_to_close(held, 90) == []
+    assert unread.choose_to_close(held, 0) == []
     assert not unread.is_full
 
 
 def test_tiny_messages_count_as_what_they_take() -> None:
-    tally = Tally(with_keys=False, now=0.0)
+    tally = ConnectionTally(with_keys=False, now=0.0)
     for _ in range(10):
         tally.on_read(bytes(10))
-    tally.brought = 100 * KIB
-    assert tally.waiting(0.0) > 1000 * KIB
+    tally.received = 100 * KIB
+    assert tally.unread_bytes(0.0) > 1000 * KIB
 
 
-def test_what_a_connection_has_left_counts_until_all_was_read() -> None:
-    tallies = Tallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
+def test_unread_data_of_an_ended_connection_counts_until_all_was_read() -> None:
+    tallies = ListenerTallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
     tallies.begin(b"a", 3)
-    assert tallies.look({7: {3: ("127.0.0.1", 100 * KIB)}}, was_empty=False) == ({3: 96 * KIB}, 0)
-    assert tallies.look({}, was_empty=False) == ({}, 96 * KIB)  # it has gone, and the loop has not heard of it
+    assert tallies.measure({7: {3: ("127.0.0.1", 100 * KIB)}}, was_empty=False) == ({3: 96 * KIB}, 0)
+    assert tallies.measure({}, was_empty=False) == ({}, 96 * KIB)  # it has gone, and the loop has not heard of it
     tallies.on_ended(3)
-    assert tallies.look({}, was_empty=False) == ({}, 96 * KIB)
+    assert tallies.measure({}, was_empty=False) == ({}, 96 * KIB)
     tally = tallies.of(b"a")
     assert tally is not None
     tally.on_read(bytes(50 * KIB))
-    assert 0 < tallies.look({}, was_empty=False)[1] < 60 * KIB
-    assert tallies.look({}, was_empty=True) == ({}, 0)
+    assert 0 < tallies.measure({}, was_empty=False)[1] < 60 * KIB
+    assert tallies.measure({}, was_empty=True) == ({}, 0)
 
 
 def test_a_descriptor_that_is_used_again_is_another_connection() -> None:
-    tallies = Tallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
+    tallies = ListenerTallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
     tallies.begin(b"a", 3).on_read(bytes(100 * KIB))
     tallies.on_ended(3)
-    assert tallies.look({7: {3: ("127.0.0.1", 100 * KIB)}}, was_empty=False) == ({3: 96 * KIB}, 0)
+    assert tallies.measure({7: {3: ("127.0.0.1", 100 * KIB)}}, was_empty=False) == ({3: 96 * KIB}, 0)
     tallies.begin(b"b", 3).on_read(bytes(100 * KIB))
-    assert tallies.look({7: {3: ("127.0.0.1", 101 * KIB)}}, was_empty=False) == ({3: 0}, 0)
+    assert tallies.measure({7: {3: ("127.0.0.1", 101 * KIB)}}, was_empty=False) == ({3: 0}, 0)
 
 
 def test_connections_of_another_address_are_not_ours() -> None:
-    tallies = Tallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
-    assert tallies.look({7: {3: ("127.0.0.2", 100 * KIB)}}, was_empty=False) == ({}, 0)
-    anywhere = Tallies("tcp://0.0.0.0:7", with_keys=False, now=lambda: 0.0)
-    assert anywhere.look({7: {3: ("127.0.0.2", 100 * KIB)}}, was_empty=False) == ({3: 96 * KIB}, 0)
+    tallies = ListenerTallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
+    assert tallies.measure({7: {3: ("127.0.0.2", 100 * KIB)}}, was_empty=False) == ({}, 0)
+    anywhere = ListenerTallies("tcp://0.0.0.0:7", with_keys=False, now=lambda: 0.0)
+    assert anywhere.measure({7: {3: ("127.0.0.2", 100 * KIB)}}, was_empty=False) == ({3: 96 * KIB}, 0)
 
 
-def test_whoever_may_speak_an_old_zmtp_is_not_counted() -> None:
+def test_a_peer_that_may_use_an_old_zmtp_is_not_counted() -> None:
     """Nobody tells which descriptor is his."""
-    tallies = Tallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
+    tallies = ListenerTallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
     tallies.begin(b"old", None)
     tallies.begin(b"new", 4)
     found = {7: {3: ("127.0.0.1", 100 * KIB), 4: ("127.0.0.1", 100 * KIB)}}
-    assert tallies.look(found, was_empty=False) == ({4: 96 * KIB}, 0)
+    assert tallies.measure(found, was_empty=False) == ({4: 96 * KIB}, 0)
 
 
 def test_of_connections_that_have_ended_no_more_than_some_are_remembered() -> None:
-    tallies = Tallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
+    tallies = ListenerTallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: 0.0)
     for number in range(3000):
         tallies.begin(b"%d" % number, 3)
         tallies.on_ended(3)
@@ -253,7 +261,7 @@ def test_of_connections_that_have_ended_no_more_than_some_are_remembered() -> No
 
 
 def test_a_connection_that_ended_long_ago_is_forgotten() -> None:
-    tallies = Tallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: at)
+    tallies = ListenerTallies("tcp://127.0.0.1:7", with_keys=False, now=lambda: at)
     for at in (0.0, 200.0, 400.0):
         tallies.begin(b"%d" % at, 3)
         tallies.on_ended(3)
@@ -268,13 +276,13 @@ def test_only_connections_of_that_port_are_shut() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)) as mine, server.accept()[0] as accepted:
-            assert shut(mine.fileno(), port) == ""
-            assert shut(server.fileno(), port) == ""
-            assert shut(10**6, port) == ""
+            assert shut_down_connection(mine.fileno(), port) == ""
+            assert shut_down_connection(server.fileno(), port) == ""
+            assert shut_down_connection(10**6, port) == ""
             with open(os.devnull) as file:
-                assert shut(file.fileno(), port) == ""
+                assert shut_down_connection(file.fileno(), port) == ""
             mine.sendall(b"here")
             assert accepted.recv(4) == b"here"
             assert traffic()[port][accepted.fileno()] == ("127.0.0.1", 4)
-            assert shut(accepted.fileno(), port) == f"127.0.0.1:{mine.getsockname()[1]}"
+            assert shut_down_connection(accepted.fileno(), port) == f"127.0.0.1:{mine.getsockname()[1]}"
             assert mine.recv(1) == b""

@@ -40,10 +40,10 @@ def rig() -> Rig:
 
 
 @scenario
-async def test_who_does_not_read_is_sent_no_more(rig: Rig):
+async def test_a_peer_that_does_not_read_is_sent_no_more(rig: Rig):
     host = Host(rig)
     with zmq.Context() as context, context.socket(zmq.DEALER) as deaf:
-        deaf.linger = 0
+        deaf.before_race_decision = 0
         deaf.rcvhwm = 1
         deaf.rcvbuf = 64 * 1024
         deaf.connect(host.listener.endpoint)
@@ -58,7 +58,7 @@ async def test_who_does_not_read_is_sent_no_more(rig: Rig):
 
 
 @scenario
-async def test_who_reads_gets_all(rig: Rig):
+async def test_a_peer_that_reads_gets_everything(rig: Rig):
     host = Host(rig)
     reader = Dialled(rig.transport(), host.listener.endpoint)
     reader.connection.send(cast(1))

@@ -14,7 +14,7 @@ from fdn.transports.wire.envelope import Envelope
 from fdn.transports.zmq import ZmqTransport
 from fdn.transports.zmq.keypair import new_keypair
 from fdn.transports.zmq.listener import ZmqListener
-from fdn.transports.zmq.unread import traffic
+from fdn.transports.zmq.unread_limit import traffic
 from tests.unit.transports.harness import HARD_TIMEOUT_S, Dialled, Listening
 
 
@@ -73,7 +73,7 @@ def scenario(play: Any) -> None:
     asyncio.run(main)
 
 
-def test_what_was_read_is_counted_to_the_octet():
+def test_read_data_is_counted_to_the_octet():
     async def play(rig: Rig) -> None:
         dialled = await rig.dial().connected()
         for number, size in enumerate((0, 150, 190, 200, 210, 240, 300, 70_000) * 100, 1):
@@ -81,10 +81,10 @@ def test_what_was_read_is_counted_to_the_octet():
                 Envelope(5, id=number, body=msgspec.Raw(msgspec.msgpack.encode(bytes(size))))
             )
             await rig.listening.inbox.count(number)
-        rig.transports[1].relieve(traffic())
+        rig.transports[1].close_flooders(traffic())
         assert isinstance(rig.listening.listener, ZmqListener)
         [tally] = rig.listening.listener._tallies._open.values()
-        assert 0 < tally.brought - tally._read < 2000  # the handshake
+        assert 0 < tally.received - tally._read < 2000  # the handshake
 
     scenario(play)
 
@@ -103,7 +103,7 @@ def test_both_sides_learn_the_other_key():
     scenario(play)
 
 
-def test_an_unknown_key_is_told_so():
+def test_a_peer_with_an_unknown_key_is_notified():
     async def play(rig: Rig) -> None:
         rig.there.admitted.clear()
         denied = await rig.dial().events.kind(EventKind.DENIED)
@@ -136,7 +136,7 @@ def test_a_listener_without_the_right_key_gets_nothing():
     scenario(play)
 
 
-def test_whoever_has_no_key_is_refused():
+def test_a_peer_without_a_key_is_refused():
     async def play(rig: Rig) -> None:
         loop = asyncio.get_running_loop()
         bare = ZmqTransport(loop)
@@ -153,7 +153,7 @@ def test_plain_is_refused():
     async def play(rig: Rig) -> None:
         context = zmq.Context()
         socket = context.socket(zmq.DEALER)
-        socket.linger = 0
+        socket.before_race_decision = 0
         socket.plain_username, socket.plain_password = b"admin", b"admin"
         socket.connect(rig.listening.endpoint)
         socket.send(b"let me in")

@@ -102,7 +102,7 @@ class Machines:
             if cluster[name] in cluster._killed:
                 await asyncio.shield(cluster._killed[cluster[name]])
             if name in self.stores:
-                cluster._disk(name).settle()
+                cluster._disk(name).apply_crash()
 
     async def stop(self, name: str) -> None:
         """Stop a node gracefully. A node that is still starting is killed."""
@@ -132,7 +132,7 @@ class Machines:
             return
         disk = self.cluster._disk(name)
         disk._survivors = dict(copy.files)
-        disk.settle()
+        disk.apply_crash()
         for path in sorted(disk.folder.rglob("*"), reverse=True):
             if path.is_dir() and not any(path.iterdir()):
                 path.rmdir()

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 import fdn
-from fdn.services.log.records import StreamRow, apply_changes
+from fdn.services.log.records import LogMetadata, apply_changes
 
 __all__ = ("CONSENSUS", "Replica", "replicas_of")
 
@@ -35,21 +35,21 @@ def replicas_of(node: fdn.Node) -> Mapping[str, Replica]:
 
 def _replicas(node: fdn.Node) -> Iterator[tuple[str, Replica]]:
     parts: dict[str, Any] = {noun: node._parts.get(name) for name, noun in _PARTS.items()}
-    member = parts["stream"].kernel.consensus.awake
+    member = parts["stream"].kernel.consensus.started_member
     if member is not None and member.group is not None:
         is_witness = node.settings.consensus.witness
         yield CONSENSUS, Replica("", None if is_witness else b"".join(member.group.machine.dump()))
     for noun, part in parts.items():
-        if part is None or part._holder is None:
+        if part is None or part._driver is None:
             continue
         read = _stream if noun == "stream" else _partition
-        for name, row in part.catalog.rows.items():
+        for name, row in part.catalog.records.items():
             if row.uid:
-                content = read(part._holder.disk.store, row) if name in part._holder.copies else None
+                content = read(part._driver.disk.store, row) if name in part._driver.replicas else None
                 yield f"{noun} {name}", Replica(row.uid, content)
 
 
-def _stream(store: Any, row: StreamRow) -> bytes:
+def _stream(store: Any, row: LogMetadata) -> bytes:
     log, last = store._find(row.uid)
     events = [(it.last, it.events) for it in store._batches.walk(log, log.base.index, last) if it.events]
     state = store._items(log)
@@ -57,7 +57,7 @@ def _stream(store: Any, row: StreamRow) -> bytes:
     return msgspec.msgpack.encode([events, sorted(state.items())])
 
 
-def _partition(store: Any, row: StreamRow) -> bytes:
+def _partition(store: Any, row: LogMetadata) -> bytes:
     rows = {key: value for key, _, value in store._page(row.uid, "")}  # a seed writes less than one page
     apply_changes(rows, store._changes(*store._find(row.uid))[0])
     return msgspec.msgpack.encode(sorted(rows.items()))

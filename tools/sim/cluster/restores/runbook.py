@@ -13,8 +13,8 @@ from unittest import mock
 
 import fdn
 from fdn.cli.root import run
-from fdn.problems import Problem
 from fdn.services.partitions.requests import RecoverPartitions
+from fdn.warnings.problems import Problem
 from tools.sim.cluster.restores.machines import Machines
 from tools.sim.cluster.restores.tokens import STREAMS
 from tools.sim.cluster.world import PASSING

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import fdn
-from fdn.testing.nemesis import Injected, PlannedFault
+from fdn.testing.nemesis import InjectedFault, PlannedFault
 from tools.sim.cluster.restores.machines import SETTLED_S, DirectoryCopy, Machines
 from tools.sim.cluster.restores.runbook import RestoreOperator
 from tools.sim.cluster.restores.tokens import LOG_ENTRIES, STORES, Tokens
@@ -219,7 +219,7 @@ class RestoreStory:
                 for number in range(LOG_ENTRIES // 10 + 2):  # a tenth stays behind a snapshot
                     await self._cluster[running[0]].kv.put("filler", str(number), timeout=2)
             for name in running:
-                await self._ask(name, "fdn.raft.snapshot")
+                await self._send_request(name, "fdn.raft.snapshot")
 
     # -- helpers
 
@@ -234,13 +234,13 @@ class RestoreStory:
 
     async def _with_role(self, role: str) -> list[str]:
         running = self._machines.running()
-        return [it for it in running if (await self._ask(it, "fdn.raft.status") or {}).get("role") == role]
+        return [it for it in running if (await self._send_request(it, "fdn.raft.status") or {}).get("role") == role]
 
     async def _make_leader(self, name: str) -> None:
         self._note(name, kind="election")
-        await self._ask(name, "fdn.raft.transfer", {"target": self._cluster[name].id})
+        await self._send_request(name, "fdn.raft.transfer", {"target": self._cluster[name].id})
 
-    async def _ask(self, name: str, request: str, payload: object = None) -> Any:
+    async def _send_request(self, name: str, request: str, payload: object = None) -> Any:
         """Send a request of `fdn raft`. Returns None if the node refuses, as one that stands aside may."""
         node = self._cluster[name]
         with contextlib.suppress(fdn.Error):
@@ -249,5 +249,5 @@ class RestoreStory:
 
     def _note(self, *names: str, kind: str = "") -> None:
         step = self._step
-        fault = Injected(number=step.number, kind=kind or step.kind, names=names, began_at=self._world.now)
+        fault = InjectedFault(number=step.number, kind=kind or step.kind, names=names, began_at=self._world.now)
         self._world.faults.append(fault)

@@ -88,11 +88,11 @@ class Tokens(Workload):
 
         app.task(name="task")(work)
 
-    async def demand(self, demands: Iterable[tuple[str, str]], patience_s: float) -> list[tuple[str, str]]:
+    async def demand(self, demands: Iterable[tuple[str, str]], timeout_s: float) -> list[tuple[str, str]]:
         """Let processes write to stores until each has an acknowledgement. Returns the pairs that have got none."""
         self._demands = {*demands}
         self.errors.clear()
-        ends_at = self.world.now + patience_s
+        ends_at = self.world.now + timeout_s
         while self._demands and self.world.now < ends_at:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         left, self._demands = self._demands, set()

@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
-from fdn.problems import Problem
+from fdn.warnings.problems import Problem
 from tools.sim.cluster.restores.machines import SETTLED_S, DirectoryCopy, Machines
 from tools.sim.cluster.restores.replicas import CONSENSUS, replicas_of
 from tools.sim.cluster.restores.runbook import RestoreOperator, record_of
@@ -15,7 +15,7 @@ from tools.sim.cluster.world import PASSING, Process
 
 __all__ = ("RestoreVerdicts",)
 
-_PATIENCE_S: Final = 45.0
+_TIMEOUT_S: Final = 45.0
 _OF_DATA: Final = ("consensus", "store_", "stream_", "partition_", "node_gone")  # the starts of problems' ids
 _OF_A_LOST_MACHINE: Final = ("consensus:margin", "stream_copies", "partition_copies")
 
@@ -57,7 +57,7 @@ class RestoreVerdicts:
         discarded = self._discarded()
         for noun in {log.split()[0] for log in discarded}:
             self._world.reach(f"restore: writes of a {noun} log were discarded")
-        await self._until_none("restore: no problem tells of a discarded write", lambda: self._untold(discarded))
+        await self._until_none("restore: no problem tells of a discarded write", lambda: self._unreported(discarded))
         await self._until_none("restore: a problem does not end", self._lasting_problems)
 
     async def _read_back(self, reader: Process, store: str) -> None:
@@ -117,9 +117,9 @@ class RestoreVerdicts:
                     discarded[copy.held[token][0]].append(f"{token} of {name}")
         return discarded
 
-    async def _untold(self, discarded: Mapping[str, list[str]]) -> str:
-        told = {_log_of(it) for it in await self._operator.problems() if record_of(it)}
-        return "; ".join(f"{log}: {tokens}" for log, tokens in discarded.items() if log not in told)
+    async def _unreported(self, discarded: Mapping[str, list[str]]) -> str:
+        reported = {_log_of(it) for it in await self._operator.problems() if record_of(it)}
+        return "; ".join(f"{log}: {tokens}" for log, tokens in discarded.items() if log not in reported)
 
     async def _lasting_problems(self) -> str:
         problems = await self._operator.problems()
@@ -131,7 +131,7 @@ class RestoreVerdicts:
 
     async def _until_none(self, promise: str, find: Callable[[], Awaitable[str]]) -> None:
         """Fail the run unless `find` soon returns no evidence."""
-        ends_at = self._world.now + _PATIENCE_S
+        ends_at = self._world.now + _TIMEOUT_S
         pause_s = 0.3
         while not self._world.violations:
             try:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Collection, Iterator
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.world import FOUNDED_AT, SEVERING, Injected, Process, World
+from tools.sim.cluster.world import FOUNDED_AT, SEVERING, InjectedFault, Process, World
 
 __all__ = (
     "TASK_CRASHES_MAX",
@@ -44,13 +44,13 @@ def state_nodes(world: World) -> list[Process]:
     return [it for it in world.processes if it.kind == "state"]
 
 
-def faults_of(world: World, among: Collection[Process], since: float, until: float) -> list[Injected]:
+def faults_of(world: World, among: Collection[Process], since: float, until: float) -> list[InjectedFault]:
     """Return the faults that touched these processes' machines in the span, by themselves or by their aftermath."""
     hosts = {it.host for it in among}
     return [it for it in world.faults if it.began_at <= until and since <= _over_at(it) and hosts & {*it.names}]
 
 
-def _over_at(fault: Injected) -> float:
+def _over_at(fault: InjectedFault) -> float:
     """Return the end of a fault's aftermath. The backoff of redials and elections grows with its length."""
     if fault.ended_at is None:
         return math.inf
@@ -101,7 +101,7 @@ def may_be_in_minority(world: World, process: Process, since: float, until: floa
     return may_be_cut_off(world, since, until, among=nodes_of(world) if process.kind == "client" else [process])
 
 
-def _silences(faults: Collection[Injected], until: float) -> Iterator[Injected]:
+def _silences(faults: Collection[InjectedFault], until: float) -> Iterator[InjectedFault]:
     """Yield each cut that could be noticed by `until`. A machine's resets in a row are one cut."""
     resets: dict[str, tuple[float, float]] = {}
     for it in faults:

@@ -17,16 +17,16 @@ __all__ = (
     "Rounds",
     "Run",
     "Runs",
-    "crowd",
     "insist",
     "paced",
+    "peak_overlap",
     "wait_until",
 )
 
 _T = TypeVar("_T")
 SLACK_S: Final = 0.5  # for the messages and commits between a due time and its run
 _FAULTS_S: Final = 25.0  # the usual length of the faults
-_PATIENCE_S: Final = 60.0  # the longest wait for a healed cluster
+_TIMEOUT_S: Final = 60.0  # the longest wait for a healed cluster
 _AIM_S: Final = 0.1
 
 
@@ -104,7 +104,7 @@ class Rounds:
     """
 
     def __init__(self, world: World, count: int, play: Callable[[Process], Awaitable[object]]) -> None:
-        self._under_way = 0
+        self._in_flight = 0
         self._world = world
         self._count = count
         self._aims_left = count
@@ -130,18 +130,18 @@ class Rounds:
 
     async def ended(self) -> None:
         """Wait for the rounds that began during the faults."""
-        await wait_until(self._world, lambda: not self._under_way, 5 * _PATIENCE_S)
-        self._world.require(not self._under_way, "liveness: a request does not end in the healed cluster")
+        await wait_until(self._world, lambda: not self._in_flight, 5 * _TIMEOUT_S)
+        self._world.require(not self._in_flight, "liveness: a request does not end in the healed cluster")
 
     async def _counted(self, process: Process) -> None:
-        self._under_way += 1
+        self._in_flight += 1
         try:
             await self._play(process)
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
 
 
-def crowd(runs: Iterable[Run]) -> list[Run]:
+def peak_overlap(runs: Iterable[Run]) -> list[Run]:
     """Return the largest group of `runs` that ran at the same time."""
     largest: list[Run] = []
     running: list[Run] = []
@@ -169,20 +169,20 @@ async def insist(
 
     The seed fails if the request keeps failing in the healed cluster.
     """
-    gives_up_at, patience_s = math.inf, FINISH_S if ".result" in what else _PATIENCE_S
+    gives_up_at, timeout_s = math.inf, FINISH_S if ".result" in what else _TIMEOUT_S
     while True:
         answer = await world.ask(process, what, request(), expected)
         if answer.outcome is Outcome.OK or isinstance(answer.error, expected):
             return answer
         if not world.is_busy:
-            gives_up_at = min(gives_up_at, world.now + patience_s)
+            gives_up_at = min(gives_up_at, world.now + timeout_s)
         if world.now > gives_up_at:
             world.require(False, f"liveness: {what.split()[0]} fails in the healed cluster", f"{what}: {answer.error}")
             return answer
         await asyncio.sleep(1)
 
 
-async def wait_until(world: World, condition: Callable[[], object], limit_s: float = _PATIENCE_S) -> bool:
+async def wait_until(world: World, condition: Callable[[], object], limit_s: float = _TIMEOUT_S) -> bool:
     """Wait for a condition of a workload's own record, and return whether it came within `limit_s`."""
     ends_at = world.now + limit_s
     while not condition() and world.now < ends_at:  # noqa: ASYNC110

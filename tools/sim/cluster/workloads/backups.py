@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.services.backup import requests
-from fdn.services.backup.file import RecordParser
+from fdn.services.backup.file_format import RecordParser
 from fdn.testing import Cluster
 from tools.sim.cluster.workloads._runs import Rounds, insist
 from tools.sim.cluster.world import Answer, Process, Workload, World
@@ -101,12 +101,12 @@ class Backups(Workload):
         pause_s = process.rng.choice([0, 0, 0.5, 2])  # of a slow target
 
         async def read() -> list[bytes]:
-            id = await _ask(node, requests.BeginBackup())
+            id = await _send_request(node, requests.BeginBackup())
             blocks: list[bytes] = []
-            while block := (await _ask(node, requests.ReadBackup(id, sum(map(len, blocks)))))[0]:
+            while block := (await _send_request(node, requests.ReadBackup(id, sum(map(len, blocks)))))[0]:
                 blocks.append(block)
                 await asyncio.sleep(pause_s)
-            await _ask(node, requests.EndBackup(id, "sim.fdn", sum(map(len, blocks))))
+            await _send_request(node, requests.EndBackup(id, "sim.fdn", sum(map(len, blocks))))
             return blocks
 
         # reference/errors.md: `Conflict` says that a leader has changed, and asks to run the backup again.
@@ -137,10 +137,10 @@ class Backups(Workload):
         async with Cluster() as cluster:
             node = await cluster.start("restored", expect=1)
             await insist(self.world, process, "kv.list", lambda: node.kv.list(_NAME))
-            id = await _ask(node, requests.BeginRestore(parser.manifest(), "sim.fdn"))
+            id = await _send_request(node, requests.BeginRestore(parser.manifest(), "sim.fdn"))
             for place, block in enumerate(blocks):
-                await _ask(node, requests.WriteRestore(id, sum(map(len, blocks[:place])), block))
-            await _ask(node, requests.FinishRestore(id))
+                await _send_request(node, requests.WriteRestore(id, sum(map(len, blocks[:place])), block))
+            await _send_request(node, requests.FinishRestore(id))
             tokens = [row.key.removeprefix(f"{_NAME}/") for row in await node.kv.list(f"{_NAME}/")]
             if any(it.name == _NAME for it in await node.streams.list()):
                 tokens += [event.payload async for event in node.replay(f"{_NAME}.>")]
@@ -169,5 +169,5 @@ class Backups(Workload):
                 world.reach("backups: a write was under way during a backup")
 
 
-async def _ask(node: fdn.Node, request: Any) -> Any:
-    return request.read_answer(await node.ask(node.id, request.NAME, request.to_payload(), timeout=120))
+async def _send_request(node: fdn.Node, request: Any) -> Any:
+    return request.read_reply(await node.ask(node.id, request.NAME, request.to_payload(), timeout=120))

@@ -111,7 +111,7 @@ class Copies(Drills):
             await asyncio.sleep(0.2)
         self.crash(leader)
         self.cluster.slow(one, other, 0.02)
-        await until(lambda: not self._copy(one).row.leader, "the seal begins")
+        await until(lambda: not self._copy(one).metadata.leader, "the seal begins")
         for message in held_up:
             self._copy(one).on_message(message, self.world.now)
 
@@ -126,7 +126,7 @@ class Copies(Drills):
 
     def _copy(self, name: str) -> Any:
         part: Any = self.cluster[name]._parts.get("streaming")
-        return part._holder.copies[_STREAM]
+        return part._driver.replicas[_STREAM]
 
     @contextlib.contextmanager
     def _deaf(self, name: str) -> Iterator[list[Any]]:

@@ -11,7 +11,7 @@ from typing import Final
 from unittest import mock
 
 import fdn
-from fdn.coordination.founding import service
+from fdn.coordination.founding import bootstrap_driver
 from fdn.testing import until
 from fdn.transports.endpoint import Endpoint
 from tools.sim.cluster.workloads._drills import Drills
@@ -81,7 +81,7 @@ class Founding(Drills):
 
         for name in others:
             self.cluster.pause(name)
-        with mock.patch.object(service, "joiners_of", joiners_of):
+        with mock.patch.object(bootstrap_driver, "joiners_of", joiners_of):
             await self._restart(seed)
 
     async def seed_forgets_behind_a_partition(self) -> None:

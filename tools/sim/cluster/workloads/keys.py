@@ -122,7 +122,7 @@ class Keys(Workload):
         known = self._values.setdefault((key, revision), value)
         self.world.require(known == value, "keys: one revision has two values", (key, revision, known, value))
 
-    async def _ask(self, process: Process, operation: Operation, request: Awaitable[Any]) -> Answer[Any]:
+    async def _request(self, process: Process, operation: Operation, request: Awaitable[Any]) -> Answer[Any]:
         """Await a request, and record a refusal in the history. The caller records a result."""
         what = f"kv.{operation.op} {operation.key} {operation.input}"
         answer = await self.world.ask(process, what, request, (fdn.Conflict,) if operation.op == "cas" else ())
@@ -136,7 +136,7 @@ class Keys(Workload):
     async def _put(self, process: Process, key: str) -> None:
         value = self._latest[key] = f"v{next(self._numbers)}"
         operation = self._history.invoke(self.world.processes.index(process), "put", key, value)
-        answer = await self._ask(process, operation, process.api.kv.put(key, value, timeout=draw_timeout(process)))
+        answer = await self._request(process, operation, process.api.kv.put(key, value, timeout=draw_timeout(process)))
         if answer.value is not None:
             self._history.ok(operation)
             self._record(key, answer.value, value.encode())
@@ -145,7 +145,7 @@ class Keys(Workload):
         operation = self._history.invoke(self.world.processes.index(process), "get", key)
         consistency: Any = process.rng.choice(("linearizable", "lease"))
         request = process.api.kv.get(key, consistency=consistency, timeout=draw_timeout(process))
-        answer = await self._ask(process, operation, request)
+        answer = await self._request(process, operation, request)
         if not answer.is_ok:
             self._history.fail(operation)
         elif (row := answer.value) is None:
@@ -160,18 +160,18 @@ class Keys(Workload):
         operation = self._history.invoke(self.world.processes.index(process), "cas", key, [expected, value])
         kv = process.api.kv
         if process.rng.random() < 0.5:
-            answer = await self._ask(process, operation, kv.cas(key, value, expected=expected))
+            answer = await self._request(process, operation, kv.cas(key, value, expected=expected))
             has_swapped = answer.is_ok
         else:
             is_expected = fdn.Compare(key, fdn.Property.VALUE, fdn.Operator.EQUAL, value=expected.encode())
-            answer = await self._ask(process, operation, kv.txn([is_expected], [fdn.Put(key, value.encode())]))
+            answer = await self._request(process, operation, kv.txn([is_expected], [fdn.Put(key, value.encode())]))
             has_swapped = answer.value is not None and answer.value.succeeded
         if answer.is_ok:
             self._history.ok(operation, has_swapped)
 
     async def _delete(self, process: Process, key: str) -> None:
         operation = self._history.invoke(self.world.processes.index(process), "delete", key)
-        if (await self._ask(process, operation, process.api.kv.delete(key, timeout=draw_timeout(process)))).is_ok:
+        if (await self._request(process, operation, process.api.kv.delete(key, timeout=draw_timeout(process)))).is_ok:
             self._history.ok(operation)
 
     # Values that a repeated request would change twice

@@ -17,7 +17,7 @@ from tools.sim.cluster.workloads._excuses import (
     may_be_cut_off,
     nodes_of,
 )
-from tools.sim.cluster.workloads._runs import SLACK_S, Rounds, Run, Runs, crowd, insist, wait_until
+from tools.sim.cluster.workloads._runs import SLACK_S, Rounds, Run, Runs, insist, peak_overlap, wait_until
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -160,7 +160,7 @@ class Schedules(Workload):
             if self._tasks[run] not in repeated
             or not may_be_cut_off(world, run.began_at, run.ended_at, among=[run.process])
         ]
-        world.require(len(crowd(held)) <= 1, "schedules: runs of one schedule overlap", crowd(held))
+        world.require(len(peak_overlap(held)) <= 1, "schedules: runs of one schedule overlap", peak_overlap(held))
         self._judge_gaps(runs, "schedule")
         # A delayed task, the run that makes up for the delay, and the next due one may follow each other closely.
         for first, fourth in zip(last_runs, last_runs[3:], strict=False):
@@ -177,7 +177,9 @@ class Schedules(Workload):
             for run in runs
             if all(it.kind != "pause" for it in faults_of(world, [run.process], run.began_at, run.ended_at))
         ]
-        world.require(len(crowd(held)) <= 1, "schedules: a singleton timer ran twice at once", crowd(held))
+        world.require(
+            len(peak_overlap(held)) <= 1, "schedules: a singleton timer ran twice at once", peak_overlap(held)
+        )
         if len({run.process.name for run in runs}) > 1:
             world.reach("schedules: the singleton timer changed its node")
         self._judge_gaps(runs, "singleton timer")

@@ -255,7 +255,7 @@ class Streams(Workload):
             self._see(process, event.sequence, event.payload)
         return answer
 
-    async def _ask_group(self, process: Process, verb: str) -> Any:
+    async def _group_request(self, process: Process, verb: str) -> Any:
         client: Any = process.api
         request = client.call(f"fdn.stream.{verb}", {"stream": _STREAM, "group": _GROUP}, channel="coordination")
         return (await self.world.ask(process, f"streams.{verb}", request, (fdn.NotFound,))).value
@@ -264,14 +264,14 @@ class Streams(Workload):
         if self._bursts.unfinished:
             return self._bursts.unfinished
         replay = await self._replay(process)
-        dead = await self._ask_group(process, "dead.ls")
+        dead = await self._group_request(process, "dead.ls")
         if replay.value is None or dead is None:
             return f"the stream or its group cannot be read: {replay.error}"
         for letter in dead["letters"]:
             self._check_dead_letter(letter)
         if dead["letters"]:
             self.world.reach("streams: a dead letter was retried")
-            await self._ask_group(process, "dead.retry")
+            await self._group_request(process, "dead.retry")
             return "dead letters wait"
         for event in replay.value:
             if not self._events[event.payload].is_handled:
@@ -297,7 +297,7 @@ class Streams(Workload):
         lost = max(self._numbers, default=0) + 1 - first - sum(it.is_handled for it in self._events)
         if not lost:
             return ""
-        groups = await self._ask_group(process, "groups")
+        groups = await self._group_request(process, "groups")
         counted = sum(it["expired"] for it in groups or ())
         return f"the group has not handled {lost} events, and counts {counted} as expired" if lost > counted else ""
 

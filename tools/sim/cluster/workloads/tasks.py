@@ -21,7 +21,7 @@ from tools.sim.cluster.workloads._excuses import (
     state_nodes,
     with_blame_as_failure,
 )
-from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Run, Runs, crowd, insist
+from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Run, Runs, insist, peak_overlap
 from tools.sim.cluster.workloads._traffic import LongWork, was_hit
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
@@ -300,7 +300,7 @@ class Tasks(Workload):
             held = {job: self._held(job) for job in jobs}
             runs = sorted(itertools.chain(*held.values()), key=lambda it: it.number)
             if "concurrency" in options:
-                together = crowd(runs)
+                together = peak_overlap(runs)
                 is_within = len(together) <= options["concurrency"]
                 self.world.require(is_within, f"tasks: {group[0]} passed its concurrency", (options, together))
             if "ordered" in options:

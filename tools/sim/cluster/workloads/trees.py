@@ -40,7 +40,7 @@ class Trees(Workload):
         super().__init__(world)
         self._strategy = world.rng.choice(["one_for_one", "one_for_all", "rest_for_one"])
         self._runs = Runs(world)  # by path, with the fencing token as the attempt
-        self._doom: dict[Run, asyncio.Event] = {}
+        self._fail_signals: dict[Run, asyncio.Event] = {}
         self._deaths: dict[int, fdn.ChildDeath] = {}
         self._counts = {2}  # the numbers of hands that the tree may have
         self._is_scaling = False
@@ -51,8 +51,8 @@ class Trees(Workload):
         @app.child(_MEMBER)
         async def member(me: fdn.ChildContext) -> None:
             with self._runs.record(process, _path(me.path), me.run) as run:
-                self._doom[run] = asyncio.Event()
-                await self._doom[run].wait()
+                self._fail_signals[run] = asyncio.Event()
+                await self._fail_signals[run].wait()
                 raise Planned(f"run {run.number}.")
 
     async def _spawn(self, process: Process) -> None:
@@ -88,7 +88,7 @@ class Trees(Workload):
             while await paced(world, process, rounds=14):
                 choice = rng.random()
                 if choice < 0.5 and self._running():
-                    self._doom[rng.choice(self._running())].set()
+                    self._fail_signals[rng.choice(self._running())].set()
                 elif choice < 0.75:
                     await self._scale(process, rng.randint(1, 4))
                 else:
@@ -169,7 +169,7 @@ class Trees(Workload):
             self.world.require(False, "trees: the healed tree is not whole", before)
             return
         victim = self.world.rng.choice([run for run in before if run.id in (_HEAD, _TAIL)])
-        self._doom[victim].set()
+        self._fail_signals[victim].set()
         await asyncio.sleep(3)
         takes_all = self._strategy == "one_for_all" or (self._strategy == "rest_for_one" and victim.id == _HEAD)
         expected = sorted(run.id for run in before) if takes_all else [victim.id]
@@ -199,13 +199,13 @@ class Trees(Workload):
         if any(death.kind == "lost" for death in deaths):
             world.reach("trees: a child was lost with its node")
         raised = [death for death in deaths if death.kind == "raised"]
-        told = 0
+        reported = 0
         for run in self._runs.all:
             own = [death for death in raised if f"run {run.number}." in death.reason]
-            told += len(own)
+            reported += len(own)
             is_true = all((_path(death.path), death.node) == (run.id, run.process.name) for death in own)
             world.require(is_true and len(own) <= 1, "trees: a death was told twice or wrongly", (run, own))
-        world.require(raised and told == len(raised), "trees: the deaths do not match the exceptions", raised)
+        world.require(raised and reported == len(raised), "trees: the deaths do not match the exceptions", raised)
 
 
 def _path(path: str) -> str:

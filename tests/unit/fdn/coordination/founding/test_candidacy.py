@@ -7,10 +7,10 @@ import pytest
 import fdn
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
-from fdn.coordination.founding.rule import FoundingRule
+from fdn.coordination.founding.rule import BootstrapRule
 from fdn.coordination.raft_group.log_opening import open_log
-from fdn.runtime.membership.identity import establish
-from fdn.runtime.membership.joining import VACANT
+from fdn.runtime.membership.identity import establish_identity
+from fdn.runtime.membership.join_attempt import VACANT
 from fdn.runtime.membership.view import Member, Standing
 from fdn.testing import Cluster, virtual
 
@@ -43,7 +43,7 @@ async def test_a_minority_of_the_listed_addresses_waits_and_names_the_others():
 
 
 @virtual
-async def test_a_mostly_vacant_list_founds_within_the_default_timeout():
+async def test_a_mostly_vacant_list_bootstraps_within_the_default_timeout():
     async with Cluster(expect=3) as cluster:
         join = [f"memory://n{number}" for number in range(1, 8)]
         nodes = [await cluster.start(join=join) for _ in range(3)]
@@ -58,21 +58,21 @@ async def test_a_mostly_vacant_list_founds_within_the_default_timeout():
 )
 def test_the_wait_for_dead_addresses_is_bounded(seeds, wait_s):
     members = {"me": Member("me", "me", "alive", (1, 0), {}, {}, reachable=True, standing=Standing(expect=1))}
-    rule = FoundingRule("me", fdn.Settings(expect=1), 0.0)
+    rule = BootstrapRule("me", fdn.Settings(expect=1), 0.0)
     voters = [rule.decide("", members, {}, 100 + it, "", seeds).voters for it in (0.0, wait_s - 0.1, wait_s)]
     assert voters == [(), (), ("me",)]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
 @virtual
-async def test_an_overtaken_founder_does_not_lead_under_the_winners_id(tmp_path, crashes):
-    identity = establish("n1", str(tmp_path))
+async def test_an_overtaken_bootstrapper_does_not_lead_under_the_winners_id(tmp_path, crashes):
+    identity = establish_identity("n1", str(tmp_path))
     founding = Configuration((NodeId(identity.node),))
     if crashes:  # between the creation of the log and the record of it
         await (await open_log(identity, founding, "own", print))[0].close()
-        identity.belong("winner", has_log=False)
+        identity.set_cluster("winner", has_log=False)
     opening = asyncio.create_task(open_log(identity, Configuration() if crashes else founding, "own", print))
-    identity.belong("winner", has_log=False)
+    identity.set_cluster("winner", has_log=False)
     thread, opened, _ = await opening
     await thread.close()
     identity.release()

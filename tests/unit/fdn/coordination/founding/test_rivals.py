@@ -2,7 +2,7 @@ import itertools
 
 import pytest
 
-from fdn.coordination.founding.rivals import describe_groups, new_cluster_id
+from fdn.coordination.founding.split_brain import describe_groups, new_cluster_id
 
 
 def test_the_recovered_or_else_the_older_group_is_kept():

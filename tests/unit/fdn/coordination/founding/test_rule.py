@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.coordination.founding.rule import FoundingRule, obstacle_to_founding
+from fdn.coordination.founding.rule import BootstrapRule, obstacle_to_bootstrap
 from fdn.runtime.membership.view import Member, Standing
 from fdn.settings import ConsensusSettings, DiscoverySettings, Settings
 
@@ -21,8 +21,8 @@ HOST = {"bind": "192.0.2.1:7400", "join": ("192.0.2.1:7400",), "insecure": True}
         (SEED | {"discovery": DiscoverySettings(sources=("dns://localhost:7400",))}, True, False),
     ],
 )
-def test_which_settings_allow_founding(settings, is_own, may):
-    assert (not obstacle_to_founding(Settings(**settings), is_own)) == may
+def test_which_settings_allow_bootstrap(settings, is_own, may):
+    assert (not obstacle_to_bootstrap(Settings(**settings), is_own)) == may
 
 
 @pytest.mark.parametrize(
@@ -37,12 +37,12 @@ def test_which_settings_allow_founding(settings, is_own, may):
         ("abc", Standing(), {}, 9.0, "log of cluster abc"),
     ],
 )
-def test_when_a_seed_founds(cluster_id, other, joiners, now, reason):
+def test_when_a_seed_bootstraps(cluster_id, other, joiners, now, reason):
     members = {
         node: Member(node, node, "alive", (1, 0), {}, {}, reachable=True, standing=standing)
         for node, standing in (("me", Standing(founds=True)), ("a", other))
     }
-    rule = FoundingRule("me", Settings(**SEED), 0.0)
+    rule = BootstrapRule("me", Settings(**SEED), 0.0)
     rule.observe(members)
     decision = rule.decide(cluster_id, members, joiners, now)
     assert reason in decision.reason

@@ -14,7 +14,7 @@ def standing(node):
 
 
 @virtual
-async def test_a_seed_founds_after_its_wait_and_rejoins_after_a_crash():
+async def test_a_seed_bootstraps_after_its_wait_and_rejoins_after_a_crash():
     loop = asyncio.get_running_loop()
     async with Cluster() as cluster:
         started_at = loop.time()

@@ -42,7 +42,7 @@ async def test_an_item_is_set_aside_after_its_tries_and_can_be_retried(spoil, ca
 
 @virtual
 async def test_an_item_that_cannot_be_moved_is_skipped_and_kept(monkeypatch, caplog):
-    monkeypatch.setattr("fdn.coordination.job_queue.queue.failed_queue", lambda name: "x" * 10_000)
+    monkeypatch.setattr("fdn.coordination.job_queue.queue.dead_letter_queue", lambda name: "x" * 10_000)
     async with Cluster(1) as cluster:
         queue = await filled(cluster[0], tries=1)
         await fail(queue)

@@ -28,7 +28,7 @@ async def test_each_item_is_dealt_with_by_one_and_in_order() -> None:
 
 
 @virtual
-async def test_what_nobody_was_done_with_is_handed_out_again() -> None:
+async def test_an_unfinished_job_is_handed_out_again() -> None:
     async with three_voters() as cluster:
         queue = cluster[0].queue("jobs")
         for value in ("one", "two"):

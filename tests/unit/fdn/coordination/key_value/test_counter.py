@@ -16,7 +16,7 @@ async def test_nothing_that_was_added_is_lost() -> None:
 
 
 @virtual
-async def test_nobody_gets_the_number_of_another() -> None:
+async def test_no_two_callers_get_the_same_number() -> None:
     async with Cluster(2) as cluster:
         sequences = [node.sequence("invoice", block=3) for node in cluster.nodes]
         numbers = await asyncio.gather(*(sequences[number % 2].next() for number in range(20)))

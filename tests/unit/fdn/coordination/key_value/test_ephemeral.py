@@ -26,7 +26,7 @@ WRITES = {
 @pytest.mark.parametrize("is_strict", [False, True])
 @pytest.mark.parametrize("is_client", [False, True])
 @virtual
-async def test_the_owner_keeps_the_lifetime_or_is_told(is_client, is_strict, caplog):
+async def test_the_owner_keeps_the_lifetime_or_is_notified(is_client, is_strict, caplog):
     async with Cluster(1, strict=is_strict) as cluster:
         kv = (cluster.client(strict=is_strict) if is_client else cluster[0]).kv
         for name, (write, stays, warns) in WRITES.items():
@@ -41,7 +41,7 @@ async def test_the_owner_keeps_the_lifetime_or_is_told(is_client, is_strict, cap
 
 
 @virtual
-async def test_another_process_takes_no_key_over_and_is_told(caplog):
+async def test_another_process_takes_no_key_over_and_is_notified(caplog):
     async with Cluster(1) as cluster:
         await cluster[0].kv.put("k", "0", ephemeral=True)
         async with cluster.client() as client:
@@ -66,7 +66,7 @@ async def test_the_keys_of_a_client_survive_a_failover_and_end_with_it():
 
 
 @virtual
-async def test_a_silent_client_loses_its_keys_and_says_so(caplog):
+async def test_a_silent_client_loses_its_keys_and_reports_it(caplog):
     async with Cluster(1) as cluster, cluster.client() as client:
         await client.kv.put("k", "", ephemeral=True)
         errors = {"fdn.session.renew": fdn.NoQuorum("cut")}

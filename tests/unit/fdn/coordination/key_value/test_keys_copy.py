@@ -35,7 +35,7 @@ async def begin(cluster: Cluster) -> Node:
 @pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["full-mesh", "hyparview"])
 @virtual
-async def test_a_node_that_is_cut_off_reads_what_it_has_and_says_how_old(topology: str) -> None:
+async def test_a_node_that_is_cut_off_reads_its_replica_and_reports_its_age(topology: str) -> None:
     async with Cluster(6, topology=topology, consensus=SMALL) as cluster:
         node = await begin(cluster)
         await cluster[0].kv.put("k", "2")
@@ -71,7 +71,7 @@ async def test_a_copy_ends_when_nobody_reads() -> None:
 
 
 @virtual
-async def test_more_than_may_be_copied_is_asked_for_each_time() -> None:
+async def test_data_too_large_to_replicate_is_requested_each_time() -> None:
     small = ConsensusSettings(voters_target=3, learners_target=0, copy_bytes_max=1000)
     async with Cluster(4, consensus=small) as cluster:
         await cluster[0].kv.put("large", bytes(1001))
@@ -99,7 +99,7 @@ async def test_long_lists_are_copied_in_parts_while_they_change() -> None:
 
 
 @virtual
-async def test_who_may_not_read_everything_gets_no_copy() -> None:
+async def test_a_node_that_may_not_read_everything_gets_no_replica() -> None:
     async with Cluster(4, consensus=SMALL) as cluster:
         await cluster[0].kv.put("k", "1")
         await until(lambda: [m.standing and m.standing.role for m in cluster[0].members()].count("voter") == 2, "vote")

@@ -9,7 +9,7 @@ import pytest
 import fdn
 from fdn.consensus.machine import Compare, Get, KeyChange, Operator, Property, Put
 from fdn.coordination.key_value.kv import Compacted, Kv
-from fdn.coordination.requests.messages import Answer, Changes
+from fdn.coordination.requests.messages import ConsensusReply, KeyWatchReply
 from fdn.errors import BadRequest, Conflict, NoQuorum, Overloaded
 from fdn.node import Node
 from fdn.testing import Cluster, until, virtual
@@ -64,7 +64,7 @@ async def test_compare_and_set_changes_only_what_was_expected() -> None:
 
 
 @virtual
-async def test_nobody_is_told_that_it_was_done_without_a_majority() -> None:
+async def test_no_write_is_acknowledged_without_a_majority() -> None:
     async with three_voters() as cluster:
         cluster.kill(0)
         await cluster[1].kv.put("still", "here")  # two of three are enough
@@ -106,7 +106,7 @@ async def test_a_watch_misses_nothing_when_the_leader_dies() -> None:
 
 @pytest.mark.long
 @virtual
-async def test_what_is_ephemeral_goes_with_its_node() -> None:
+async def test_an_ephemeral_key_ends_with_its_node() -> None:
     async with three_voters() as cluster:
         await cluster[2].kv.put("alive/n3", "", ephemeral=True)
         assert await cluster[1].kv.get("alive/n3") is not None
@@ -131,14 +131,14 @@ async def test_all_come_back_with_what_they_had() -> None:
 
 
 @virtual
-async def test_who_waits_for_a_key_reads_it_again_when_changes_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_waiter_reads_its_key_again_when_changes_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         kv = cluster[0].kv
 
-        async def slept(self: Kv, key: str, *wanted: object) -> Changes:
+        async def slept(self: Kv, key: str, *wanted: object) -> KeyWatchReply:
             monkeypatch.undo()
             revision = await self.put(key, "done")
-            return Changes((), revision, compacted=revision)
+            return KeyWatchReply((), revision, compacted=revision)
 
         monkeypatch.setattr(Kv, "_poll", slept)
         row = await kv.wait("job", lambda row: row is not None and row.value == b"done", timeout=5.0)
@@ -146,18 +146,18 @@ async def test_who_waits_for_a_key_reads_it_again_when_changes_are_forgotten(mon
 
 
 @virtual
-async def test_a_watch_that_is_refused_asks_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_refused_watch_retries_after_a_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         kv, asked = cluster[0].kv, 0
 
-        def full(*question: object) -> asyncio.Future[Answer]:
+        def full(*question: object) -> asyncio.Future[ConsensusReply]:
             nonlocal asked
             asked += 1
-            answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+            answered: asyncio.Future[ConsensusReply] = asyncio.get_running_loop().create_future()
             answered.set_exception(Overloaded("too much is unanswered"))
             return answered
 
-        monkeypatch.setattr(kv._bridge, "ask", full)
+        monkeypatch.setattr(kv._bridge, "send_request", full)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(10.0):
                 await anext(kv.watch("k"))

@@ -39,7 +39,7 @@ async def test_a_client_writes_reads_and_watches() -> None:
 
 
 @virtual
-async def test_a_client_with_a_session_may_ask_again_through_another_node() -> None:
+async def test_a_client_with_a_session_may_retry_through_another_node() -> None:
     async with Cluster(2) as cluster:
         session = await ask(cluster[0], "fdn.session.open", owner="script", ttl_s=30.0)
         once = {"session": session, "sequence": 1, "then": [{"op": "put", "key": "n", "value": "1"}]}
@@ -51,7 +51,7 @@ async def test_a_client_with_a_session_may_ask_again_through_another_node() -> N
 
 
 @virtual
-async def test_nobody_ends_a_session_that_he_only_sees() -> None:
+async def test_a_client_cannot_end_a_session_that_it_only_sees() -> None:
     async with Cluster(1) as cluster:
         node = cluster[0]
         session = await ask(node, "fdn.session.open", owner="script", ttl_s=30.0)
@@ -66,7 +66,7 @@ async def test_nobody_ends_a_session_that_he_only_sees() -> None:
 
 
 @virtual
-async def test_what_makes_no_sense_is_refused() -> None:
+async def test_an_invalid_request_is_refused() -> None:
     async with Cluster(1) as cluster:
         for name, payload in (
             ("fdn.kv.get", {"consistency": "eventual"}),
@@ -96,7 +96,7 @@ async def test_a_time_that_is_no_number_is_refused() -> None:
 
 
 @virtual
-async def test_clients_of_one_node_leave_room_for_sessions_of_others() -> None:
+async def test_clients_of_one_node_leave_capacity_for_sessions_of_others() -> None:
     async with Cluster(2, consensus=ConsensusSettings(client_sessions_max=6)) as cluster:
         one, other = cluster.nodes
         kept, closed, _ = [await ask(one, "fdn.session.open", ttl_s=20.0) for _ in range(3)]
@@ -116,7 +116,7 @@ async def test_clients_of_one_node_leave_room_for_sessions_of_others() -> None:
 
 
 @virtual
-async def test_one_client_leaves_room_for_the_sessions_of_others() -> None:
+async def test_one_client_leaves_capacity_for_the_sessions_of_others() -> None:
     async with Cluster(4, consensus=ConsensusSettings(client_sessions_max=6)) as cluster:
         asked, greedy, second, third = cluster.nodes
         opened = [await greedy.ask(asked.id, "fdn.session.open", {}) for _ in range(3)]

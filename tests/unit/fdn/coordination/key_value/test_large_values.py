@@ -35,7 +35,7 @@ async def test_a_watcher_that_keeps_up_misses_nothing():
 
 
 @virtual
-async def test_a_late_watcher_loses_only_old_large_values_and_is_told():
+async def test_a_late_watcher_loses_only_old_large_values_and_is_notified():
     async with Cluster(1) as cluster:
         since = await cluster[0].kv.put("small", b"1")
         for _ in range(WRITES):

@@ -68,7 +68,7 @@ async def test_only_a_lone_deletion_may_exceed_one_transaction():
 
 
 @virtual
-async def test_a_repeated_request_gets_its_first_answer_and_deletes_nothing():
+async def test_a_duplicate_request_gets_its_first_reply_and_deletes_nothing():
     async with Cluster(1) as cluster, cluster.client() as client:
         await fill(client.kv, KEYS)
         session = await client.call("fdn.session.open", {}, channel="coordination")

@@ -7,8 +7,8 @@ import fdn
 import fdn.sync
 from fdn.cli.root import run
 from fdn.consensus.machine import Get, MachineLimits, Put, TxnResult
-from fdn.consensus.machine.commands import CutRows
-from fdn.coordination.key_value.paging import ROWS_MAX
+from fdn.consensus.machine.commands import TruncatedEntries
+from fdn.coordination.key_value.paging import PAGE_ENTRIES_MAX
 from fdn.testing import Cluster, virtual
 
 
@@ -51,9 +51,9 @@ def test_clients_and_commands_list_and_count_everything(agreeing, count, size, c
 
 
 def test_a_full_page_is_the_limit_of_the_store():
-    assert MachineLimits().rows_max == ROWS_MAX
+    assert MachineLimits().rows_max == PAGE_ENTRIES_MAX
 
 
 def test_totals_do_not_change_snapshots():
-    cut, plain = (TxnResult(True, (rows,), 1) for rows in (CutRows.of((), 5), ()))
+    cut, plain = (TxnResult(True, (rows,), 1) for rows in (TruncatedEntries.of((), 5), ()))
     assert msgspec.msgpack.encode(cut) == msgspec.msgpack.encode(plain)

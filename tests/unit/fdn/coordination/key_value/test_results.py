@@ -91,7 +91,7 @@ async def test_a_watch_misses_no_change_after_an_empty_or_paged_listing(is_clien
                 await kv.put("p/a", "new")
             return await read(wanted, **options)
 
-        monkeypatch.setattr("fdn.coordination.key_value.paging.ROWS_MAX", 2)
+        monkeypatch.setattr("fdn.coordination.key_value.paging.PAGE_ENTRIES_MAX", 2)
         monkeypatch.setattr(kv, "_read", read_and_change)
         paged = await kv.list("p/")
         assert [row.value for row in paged] == [b"old"] * 3

@@ -38,7 +38,7 @@ def test_both_sides_of_a_partition_go_on_and_end_up_equal(topology):
 
 
 @virtual
-async def test_who_comes_later_and_who_was_dead_gets_all():
+async def test_a_late_joiner_and_a_restarted_node_get_all_values():
     async with Cluster(2) as cluster:
         await cluster[0].eventual.set("s").add("early")
         await cluster.advance(1)
@@ -62,7 +62,7 @@ async def test_a_change_is_on_the_disk_when_it_returns():
 
 
 @virtual
-async def test_nobody_writes_in_the_name_of_the_future(caplog: pytest.LogCaptureFixture):
+async def test_a_write_with_a_future_timestamp_is_not_accepted(caplog: pytest.LogCaptureFixture):
     async with Cluster(2) as cluster:
         await cluster[0].eventual.map("m").put("a", b"true")
         await cluster.advance(1)
@@ -86,7 +86,7 @@ async def test_is_bounded():
 
 
 @virtual
-async def test_large_values_that_change_at_once_are_told_one_by_one(caplog: pytest.LogCaptureFixture):
+async def test_large_values_that_change_at_once_are_broadcast_one_by_one(caplog: pytest.LogCaptureFixture):
     """Along trees a message has a bound, and where one is too long all that follow it would go untold."""
     async with Cluster(3, topology="hyparview", replicas=ReplicaSettings(value_bytes_max=60 << 10)) as cluster:
         values = cluster[0].eventual.map("m")

@@ -14,18 +14,18 @@ async def test_nothing_begins_before_somebody_wants_it():
 
 
 @virtual
-async def test_answers_clients_in_plain_values():
+async def test_clients_get_replies_in_plain_values():
     async with Cluster(1) as cluster:
         part = await cluster[0]._parts.load("leaderless")
         quorum = {"name": "r", "key": "k", "replicas": ["n1"]}
-        version = await part.answer("fdn.quorum.write", quorum | {"value": "text"})
-        found = await part.answer("fdn.quorum.read", quorum)
+        version = await part.handle_request("fdn.quorum.write", quorum | {"value": "text"})
+        found = await part.handle_request("fdn.quorum.read", quorum)
         assert (found["value"], found["version"], found["said"]) == (b"text", version, {"n1": version})
-        await part.answer("fdn.eventual.change", {"kind": "map", "name": "m", "key": "k", "value": "v"})
-        assert await part.answer("fdn.eventual.read", {"kind": "map", "name": "m"}) == {"k": b"v"}
-        assert await part.answer("fdn.eventual.read", {"kind": "map", "name": "m", "key": "x"}) == {}
+        await part.handle_request("fdn.eventual.change", {"kind": "map", "name": "m", "key": "k", "value": "v"})
+        assert await part.handle_request("fdn.eventual.read", {"kind": "map", "name": "m"}) == {"k": b"v"}
+        assert await part.handle_request("fdn.eventual.read", {"kind": "map", "name": "m", "key": "x"}) == {}
         with pytest.raises(BadRequest):
-            await part.answer("fdn.eventual.read", {"kind": "tree", "name": "m"})
+            await part.handle_request("fdn.eventual.read", {"kind": "tree", "name": "m"})
 
 
 @virtual

@@ -21,7 +21,7 @@ async def test_a_minority_may_die():
 
 
 @virtual
-async def test_says_in_time_who_is_missing():
+async def test_missing_replicas_are_named_in_time():
     async with Cluster(4) as cluster:
         carts = cluster[3].quorum("carts", THREE)
         await carts.write("a", b"1")
@@ -34,7 +34,7 @@ async def test_says_in_time_who_is_missing():
 
 
 @virtual
-async def test_replicas_have_on_their_disks_what_they_said():
+async def test_replicas_have_acknowledged_writes_on_disk():
     async with Cluster(4) as cluster:
         await cluster[3].quorum("carts", THREE).write("a", b"1")
         await cluster.advance(1)
@@ -85,10 +85,10 @@ async def test_refuses_what_does_not_fit():
             await node.quorum("carts", THREE).write("b", b"", timeout=1)
         assert "1 keys already" in failed.value.hint
         with pytest.raises(Overloaded):
-            await (await node._parts.load("leaderless")).answer(
+            await (await node._parts.load("leaderless")).handle_request(
                 "fdn.quorum.store", {"key": "c", "stamp": [1, 1], "value": b""}
             )
         with pytest.raises(BadRequest):
-            await (await node._parts.load("leaderless")).answer(
+            await (await node._parts.load("leaderless")).handle_request(
                 "fdn.quorum.store", {"key": "a", "stamp": [2**63, 1], "value": b""}
             )

@@ -7,14 +7,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
-from fdn.coordination.leaderless.replica import ForgetRemoved, Forgotten, Make, Replica, RestoreEntry
+from fdn.coordination.leaderless.crdt_replica import (
+    ApplyUpdate,
+    CrdtReplica,
+    PurgeTombstones,
+    RestoreEntry,
+    TombstonePurged,
+)
+from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
 from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
     EntryChanged,
-    Sync,
+    StartSync,
     VersionedEntry,
 )
 from fdn.topologies.anti_entropy.messages import Entries
@@ -35,31 +41,31 @@ CHANGES = st.one_of(
 )
 
 
-def a_replica(name: str) -> Replica:
-    return Replica(NodeId(name), AntiEntropySettings(), random.Random(name))
+def a_replica(name: str) -> CrdtReplica:
+    return CrdtReplica(NodeId(name), AntiEntropySettings(), random.Random(name))
 
 
-def make(replica: Replica, change: ObjectUpdate, wall_ms: int = 0) -> list[VersionedEntry]:
-    effects = replica.handle(Make(change, wall_ms), 0.0)
+def make(replica: CrdtReplica, change: ObjectUpdate, wall_ms: int = 0) -> list[VersionedEntry]:
+    effects = replica.handle(ApplyUpdate(change, wall_ms), 0.0)
     assert all(isinstance(effect, EntryChanged) for effect in effects)
     return [effect.entry for effect in effects if isinstance(effect, EntryChanged)]
 
 
-def merged(entries: list[VersionedEntry]) -> Replica:
+def merged(entries: list[VersionedEntry]) -> CrdtReplica:
     replica = a_replica("z")
     for entry in entries:
         replica.handle(AntiEntropyReceived(NodeId("a"), Entries((entry,))), 0.0)
     return replica
 
 
-def contents(replica: Replica) -> list[object]:
+def contents(replica: CrdtReplica) -> list[object]:
     return [replica.root(), *(replica.read(kind, "o") for kind in CrdtKind)]
 
 
-def compare(one: Replica, other: Replica) -> None:
+def compare(one: CrdtReplica, other: CrdtReplica) -> None:
     """A whole round between two, and all that follows from it."""
     sides = {NodeId("one"): one, NodeId("other"): other}
-    waiting = [(NodeId("one"), effect) for effect in one.handle(Sync(NodeId("other")), 0.0)]
+    waiting = [(NodeId("one"), effect) for effect in one.handle(StartSync(NodeId("other")), 0.0)]
     while waiting:
         sender, effect = waiting.pop(0)
         if isinstance(effect, AntiEntropySend):
@@ -69,7 +75,7 @@ def compare(one: Replica, other: Replica) -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(NAMES), CHANGES, st.integers(0, 3)), max_size=12), st.randoms())
-def test_order_and_repetition_do_not_matter(steps, chance):
+def test_order_and_duplicates_do_not_matter(steps, chance):
     writers = {name: a_replica(name) for name in NAMES}
     entries: list[VersionedEntry] = []
     for name, change, wall_ms in steps:
@@ -103,16 +109,16 @@ def test_goes_on_with_what_was_on_the_disk():
     assert before.read(CrdtKind.COUNTER, "o") == after.read(CrdtKind.COUNTER, "o") == 8
 
 
-def test_what_was_removed_long_ago_makes_room():
+def test_old_removals_are_purged_to_free_capacity():
     replica = a_replica("a")
     for kind in (CrdtKind.SET, CrdtKind.MAP):
         make(replica, ObjectUpdate(kind, "o", "x"), 1000)
         make(replica, ObjectUpdate(kind, "o", "x", gone=True), 2000)
         make(replica, ObjectUpdate(kind, "o", "y", gone=True), 2000)
     make(replica, ObjectUpdate(CrdtKind.MAP, "o", "x", b"again"), 3000)
-    assert replica.handle(ForgetRemoved(2000), 0.0) == []
-    forgotten = replica.handle(ForgetRemoved(2001), 0.0)
-    assert [type(effect) for effect in forgotten] == [Forgotten]
+    assert replica.handle(PurgeTombstones(2000), 0.0) == []
+    forgotten = replica.handle(PurgeTombstones(2001), 0.0)
+    assert [type(effect) for effect in forgotten] == [TombstonePurged]
     assert replica.stats().entries == 1
     assert replica.read(CrdtKind.SET, "o") == []
     assert replica.read(CrdtKind.MAP, "o") == {"x": b"again"}
@@ -131,7 +137,7 @@ def test_passes_on_what_it_does_not_understand():
 
 
 def test_is_bounded():
-    replica = Replica(NodeId("a"), AntiEntropySettings(entries_max=1), random.Random(0))
+    replica = CrdtReplica(NodeId("a"), AntiEntropySettings(entries_max=1), random.Random(0))
     make(replica, ObjectUpdate(CrdtKind.SET, "o", "x"))
     with pytest.raises(ValueError, match="entries_max"):
         make(replica, ObjectUpdate(CrdtKind.SET, "o", "y"))

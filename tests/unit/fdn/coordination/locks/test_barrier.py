@@ -9,7 +9,7 @@ from tests.unit.fdn.coordination.voters import three_voters
 
 
 @virtual
-async def test_nobody_goes_on_before_all_are_there() -> None:
+async def test_no_participant_proceeds_before_all_have_arrived() -> None:
     async with Cluster(2) as cluster:
         phases: list[tuple[int, int]] = []
 
@@ -28,7 +28,7 @@ async def test_nobody_goes_on_before_all_are_there() -> None:
 
 
 @virtual
-async def test_nobody_leaves_before_all_are_done() -> None:
+async def test_no_participant_leaves_before_all_are_done() -> None:
     async with Cluster(1) as cluster:
         done: list[int] = []
 
@@ -43,7 +43,7 @@ async def test_nobody_leaves_before_all_are_done() -> None:
 
 
 @virtual
-async def test_who_dies_inside_holds_up_nobody() -> None:
+async def test_a_participant_that_dies_inside_blocks_no_other() -> None:
     async with three_voters() as cluster:
         gone = asyncio.create_task(cluster[1].barrier("work", 2, ttl=2.0, timeout=30.0).acquire())
         async with cluster[0].barrier("work", 2, timeout=30.0):
@@ -52,7 +52,7 @@ async def test_who_dies_inside_holds_up_nobody() -> None:
 
 
 @virtual
-async def test_who_comes_again_is_counted_once() -> None:
+async def test_a_participant_that_arrives_again_is_counted_once() -> None:
     async with Cluster(1) as cluster:
         node = cluster[0]
         first = asyncio.create_task(node.barrier("x", 2, party="a", timeout=30.0).acquire())
@@ -67,7 +67,7 @@ async def test_who_comes_again_is_counted_once() -> None:
 
 
 @virtual
-async def test_who_waits_for_the_others_to_leave_does_so_no_longer_than_he_said() -> None:
+async def test_the_wait_for_other_participants_to_leave_respects_the_timeout() -> None:
     async with Cluster(1) as cluster:
         loop = asyncio.get_running_loop()
         inside = asyncio.create_task(cluster[0].barrier("x", 2).acquire())

@@ -50,6 +50,6 @@ def test_a_request_that_is_numbered_is_carried_out_once(ask: Any):
         ("fdn.line.look", {"timeout_s": -1}, "timeout_s=-1"),
     ],
 )
-def test_what_makes_no_sense(ask: Any, request_: str, payload: dict[str, Any], said: str):
+def test_an_invalid_claim_request_is_refused(ask: Any, request_: str, payload: dict[str, Any], said: str):
     with pytest.raises(BadRequest, match=said):
         ask(request_, **payload)

@@ -1,11 +1,11 @@
 import asyncio
 
-from fdn.consensus.claims import ClaimKind, Enter, Leave, LineOperation, Push
+from fdn.consensus.claims import AddClaim, ClaimKind, ClaimOperation, PushItem, RemoveClaim
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.machine import Command, Do, Machine, MachineLimits, OpenSession, encode_command
+from fdn.consensus.machine import Command, Machine, MachineLimits, OpenSession, SessionCommand, encode_command
 from fdn.consensus.raft import Entry, EntryKind
 from fdn.coordination.locks.claim_waits import ClaimWaits
-from fdn.coordination.requests.messages import LineFor, Until
+from fdn.coordination.requests.messages import WaitCondition, WaitQueueRequest
 from fdn.testing import virtual
 
 LOCK = ClaimKind.LOCK
@@ -15,7 +15,9 @@ class Log:
     """A machine, and who waits for its lines."""
 
     def __init__(self) -> None:
-        self.machine = Machine(MachineLimits(), on_line=lambda line, settled: self.waits.on_line(line, settled))
+        self.machine = Machine(
+            MachineLimits(), on_wait_queue=lambda line, settled: self.waits.on_queue_changed(line, settled)
+        )
         self.waits = ClaimWaits(self.machine, asyncio.get_running_loop())
         self.apply(OpenSession("somebody", 10.0))
         self.sequence = 0
@@ -25,23 +27,23 @@ class Log:
         self.machine.apply(Entry(index, Term(1), EntryKind.COMMAND, encode_command(command)))
         return index
 
-    def do(self, operation: LineOperation) -> int:
+    def do(self, operation: ClaimOperation) -> int:
         self.sequence += 1
-        return self.apply(Do(LogIndex(1), self.sequence, self.sequence - 1, operation))
+        return self.apply(SessionCommand(LogIndex(1), self.sequence, self.sequence - 1, operation))
 
 
 @virtual
 async def test_each_is_woken_for_what_he_waits_for() -> None:
     log = Log()
-    first, second, third = (log.do(Enter(LOCK, "x")) for _ in range(3))
+    first, second, third = (log.do(AddClaim(LOCK, "x")) for _ in range(3))
     tasks = {
-        claim: asyncio.create_task(log.waits.wait(LineFor(LOCK, "x", Until.HELD, claim, 60.0)))
+        claim: asyncio.create_task(log.waits.wait(WaitQueueRequest(LOCK, "x", WaitCondition.HELD, claim, 60.0)))
         for claim in (second, third)
     }
-    gone = asyncio.create_task(log.waits.wait(LineFor(LOCK, "x", Until.GONE, first, 60.0)))
-    left = asyncio.create_task(log.waits.wait(LineFor(LOCK, "x", Until.LEFT, first, 60.0)))
+    gone = asyncio.create_task(log.waits.wait(WaitQueueRequest(LOCK, "x", WaitCondition.GONE, first, 60.0)))
+    left = asyncio.create_task(log.waits.wait(WaitQueueRequest(LOCK, "x", WaitCondition.LEFT, first, 60.0)))
     await asyncio.sleep(1.0)
-    log.do(Leave(LOCK, "x", first))
+    log.do(RemoveClaim(LOCK, "x", first))
     await asyncio.sleep(1.0)
     assert gone.result().met
     assert gone.result().claim is None
@@ -59,25 +61,25 @@ async def test_each_is_woken_for_what_he_waits_for() -> None:
 
 
 @virtual
-async def test_whoever_looks_sees_each_change() -> None:
+async def test_an_observer_sees_each_change() -> None:
     log = Log()
-    empty = await log.waits.wait(LineFor(LOCK, "x", Until.CHANGED, -1, 60.0))
+    empty = await log.waits.wait(WaitQueueRequest(LOCK, "x", WaitCondition.CHANGED, -1, 60.0))
     assert (empty.met, empty.lines) == (True, ())
-    looking = asyncio.create_task(log.waits.wait(LineFor(LOCK, "x", Until.CHANGED, 0, 60.0)))
+    looking = asyncio.create_task(log.waits.wait(WaitQueueRequest(LOCK, "x", WaitCondition.CHANGED, 0, 60.0)))
     await asyncio.sleep(1.0)
-    claim = log.do(Enter(LOCK, "x", value=b"here"))
+    claim = log.do(AddClaim(LOCK, "x", value=b"here"))
     (line,) = (await looking).lines
     assert (line.changed, line.held, line.owners) == (claim, 1, {1: "somebody"})
-    log.do(Leave(LOCK, "x", claim))
-    assert (await log.waits.wait(LineFor(LOCK, "x", Until.CHANGED, claim, 60.0))).lines == ()
+    log.do(RemoveClaim(LOCK, "x", claim))
+    assert (await log.waits.wait(WaitQueueRequest(LOCK, "x", WaitCondition.CHANGED, claim, 60.0))).lines == ()
 
 
 @virtual
 async def test_a_list_leaves_out_what_is_large() -> None:
     log = Log()
-    log.do(Push("jobs", bytes(1000)))
-    log.do(Enter(ClaimKind.QUEUE, "jobs"))
-    log.do(Enter(LOCK, "x"))
-    (line,) = (await log.waits.wait(LineFor(ClaimKind.QUEUE, ""))).lines
+    log.do(PushItem("jobs", bytes(1000)))
+    log.do(AddClaim(ClaimKind.QUEUE, "jobs"))
+    log.do(AddClaim(LOCK, "x"))
+    (line,) = (await log.waits.wait(WaitQueueRequest(ClaimKind.QUEUE, ""))).lines
     assert line.holders[0].item is not None
     assert line.holders[0].item.value == b""

@@ -12,14 +12,14 @@ from tests.unit.fdn.coordination.voters import three_voters
 
 
 @virtual
-async def test_without_a_majority_it_says_who_is_missing_and_nothing_stays() -> None:
+async def test_without_a_majority_a_claim_names_the_missing_members_and_leaves_nothing() -> None:
     async with three_voters() as cluster:
         cluster.partition([0])
         with pytest.raises(NoQuorum, match="n2, n3 of the voters"):
             await cluster[0].lock("x").acquire(timeout=3.0)
         cluster.heal()
         await asyncio.sleep(20.0)
-        assert await cluster[1]._claim_service.look(ClaimKind.LOCK) == ()
+        assert await cluster[1]._claim_service.inspect(ClaimKind.LOCK) == ()
 
 
 @virtual
@@ -36,7 +36,7 @@ async def test_a_wait_goes_on_over_a_change_of_leaders() -> None:
 
 
 @virtual
-async def test_who_was_cut_off_while_he_waited_stands_in_line_anew() -> None:
+async def test_a_waiter_that_was_cut_off_rejoins_the_wait_queue() -> None:
     async with three_voters() as cluster:
         held = await cluster[1].lock("x").acquire()
         waits = asyncio.create_task(cluster[0].lock("x", ttl=2.0).acquire(timeout=60.0))
@@ -63,7 +63,7 @@ async def test_deadlines_are_inherited() -> None:
 
 
 @virtual
-async def test_what_was_lost_before_it_was_heard_of_is_not_handed_out() -> None:
+async def test_a_claim_lost_before_its_grant_arrived_is_not_handed_out() -> None:
     async with three_voters() as cluster:
         held = await cluster[1].lock("x").acquire()
         waits = asyncio.create_task(cluster[0].lock("x", ttl=2.0, delay=60.0).acquire(timeout=300.0))
@@ -95,7 +95,7 @@ async def test_one_who_waits_for_ever_makes_nobody_else_wait() -> None:
 
 
 @virtual
-async def test_who_releases_twice_hears_the_truth_twice() -> None:
+async def test_releasing_twice_gives_a_true_result_both_times() -> None:
     async with three_voters() as cluster:
         hold = await cluster[0].lock("x", ttl=2.0).acquire()
         cluster.partition([0])
@@ -109,7 +109,7 @@ async def test_who_releases_twice_hears_the_truth_twice() -> None:
 
 @pytest.mark.long
 @virtual
-async def test_what_was_released_without_a_majority_is_free_when_there_is_one() -> None:
+async def test_a_claim_released_without_a_majority_is_free_when_the_majority_returns() -> None:
     async with three_voters() as cluster:
         hold, other = [await cluster[0].lock(name, ttl=600.0).acquire() for name in ("x", "other")]
         cluster.partition([0])
@@ -123,7 +123,7 @@ async def test_what_was_released_without_a_majority_is_free_when_there_is_one() 
 
 @pytest.mark.long
 @virtual
-async def test_whoever_gave_up_when_he_was_cut_off_has_left_nothing_at_any_moment() -> None:
+async def test_a_waiter_that_gives_up_while_cut_off_leaves_no_claim_whatever_the_timing() -> None:
     async with three_voters() as cluster:
         cluster.network.delay_s = 0.001
         kept = await cluster[1].lock("kept", ttl=3600.0).acquire()  # so that the lease lives on
@@ -138,5 +138,5 @@ async def test_whoever_gave_up_when_he_was_cut_off_has_left_nothing_at_any_momen
             await cluster[1].kv.put("back", "1")
             if not asked.exception():
                 await asked.result().release()
-        assert [line.name for line in await cluster[0]._claim_service.look(ClaimKind.LOCK)] == ["kept"]
+        assert [line.name for line in await cluster[0]._claim_service.inspect(ClaimKind.LOCK)] == ["kept"]
         assert await kept.release()

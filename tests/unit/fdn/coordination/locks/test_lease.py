@@ -7,7 +7,7 @@ from fdn.coordination.locks.lease import Lease, LeaseState
 SAFE, JEOPARDY, EXPIRED = LeaseState
 
 
-def test_it_is_safe_then_in_jeopardy_then_expired():
+def test_a_lease_is_safe_then_in_jeopardy_then_expired():
     lease = Lease(10.0, 100.0)
     times = [100.0, 105.9, 106.0, 109.8, 109.9, 200.0]
     assert [lease.state(now) for now in times] == [SAFE, SAFE, JEOPARDY, JEOPARDY, EXPIRED, EXPIRED]
@@ -29,12 +29,12 @@ def test_expired_is_for_good():
     assert (lease.left_s(100.0), lease.next_deadline(100.0)) == (0.0, None)
 
 
-def test_the_cluster_may_say_so_too():
+def test_a_lease_ended_by_the_cluster_is_expired():
     lease = Lease(10.0, 100.0).ended()
     assert lease.state(100.0) is EXPIRED
 
 
-def test_its_deadlines_are_those_of_its_changes():
+def test_the_deadlines_of_a_lease_are_its_state_changes():
     lease, now, seen = Lease(10.0, 100.0), 100.0, []
     while (due := lease.next_deadline(now)) is not None:
         now = due
@@ -45,12 +45,12 @@ def test_its_deadlines_are_those_of_its_changes():
 @pytest.mark.parametrize("delay_s", [0.0, 0.5, 3.0])
 def test_the_owner_gives_up_before_the_leader_does(delay_s: float):
     leases = Leases()
-    leases.lead([], 0.0)
+    leases.become_leader([], 0.0)
     lease = Lease(10.0, 0.0)
     leases.open(LogIndex(1), 10.0, delay_s)  # the leader hears later than the owner sends
     for sent_at in (3.0, 6.0):
         assert leases.renew(LogIndex(1), sent_at + delay_s)
         lease = lease.renewed(sent_at, sent_at + 2 * delay_s)
-    left = leases.left_s(LogIndex(1), 9.0)
+    left = leases.remaining_s(LogIndex(1), 9.0)
     assert left is not None
     assert lease.left_s(9.0) < left

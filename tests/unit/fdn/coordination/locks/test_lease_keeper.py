@@ -7,8 +7,8 @@ import pytest
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import CloseSession, Command, Failure, FailureCode, OpenSession, decode_command
 from fdn.coordination.locks.lease_keeper import LeaseKeeper
-from fdn.coordination.requests.messages import Answer, QuestionKind
-from fdn.coordination.requests.requester import Done
+from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind
+from fdn.coordination.requests.requester import OnReply
 from fdn.errors import BadRequest, NoQuorum
 from fdn.testing import virtual
 
@@ -18,14 +18,14 @@ class Cluster:
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.heard: list[Command | QuestionKind] = []
+        self.heard: list[Command | ConsensusRequestKind] = []
         self.answers = True
         self.lives = True
         self.keeper = LeaseKeeper("me", self, self.loop, self.loop.time, lambda: self.is_well)  # type: ignore[arg-type]
         self.is_well = True
 
-    def ask(self, about: QuestionKind, body: bytes, timeout_s: float, done: Done) -> None:
-        command = decode_command(body) if about is QuestionKind.COMMAND else None
+    def send_request(self, about: ConsensusRequestKind, body: bytes, timeout_s: float, done: OnReply) -> None:
+        command = decode_command(body) if about is ConsensusRequestKind.COMMAND else None
         self.heard.append(about if command is None else command)
         if not self.answers:
             self.loop.call_later(timeout_s, done, NoQuorum("nobody"))
@@ -34,12 +34,12 @@ class Cluster:
         if isinstance(command, OpenSession):
             refused = Failure(FailureCode.TOO_MUCH, "too long")
             result = refused if command.ttl_s > 100 else LogIndex(len(self.heard))
-        self.loop.call_later(0.01, done, Answer(1, result))
+        self.loop.call_later(0.01, done, ConsensusReply(1, result))
 
-    def late(self, maybe: bool) -> NoQuorum:
+    def timeout_error(self, maybe: bool) -> NoQuorum:
         return NoQuorum("nobody")
 
-    def count(self, kind: type | QuestionKind) -> int:
+    def count(self, kind: type | ConsensusRequestKind) -> int:
         return len([each for each in self.heard if each is kind or (isinstance(kind, type) and isinstance(each, kind))])
 
 
@@ -83,7 +83,7 @@ async def test_a_replaced_session_expires_before_a_stopping_node_closes_it() -> 
 
 
 @virtual
-async def test_what_is_not_confirmed_expires() -> None:
+async def test_an_unconfirmed_lease_expires() -> None:
     cluster = Cluster()
     held = await cluster.keeper.take(10.0, 0.0, 5.0)
     held.users += 1
@@ -106,7 +106,7 @@ async def test_a_node_whose_users_loop_is_wedged_renews_nothing() -> None:
     held.users += 1
     cluster.is_well = False
     await asyncio.sleep(20.0)
-    assert (held.state, cluster.count(QuestionKind.RENEW)) == ("expired", 0)
+    assert (held.state, cluster.count(ConsensusRequestKind.RENEW)) == ("expired", 0)
 
 
 @virtual
@@ -122,7 +122,7 @@ async def test_the_cluster_has_the_last_word() -> None:
 
 
 @virtual
-async def test_each_waits_for_a_session_for_as_long_as_he_said() -> None:
+async def test_each_caller_waits_for_a_session_up_to_its_own_timeout() -> None:
     cluster = Cluster()
     cluster.answers = False
     began_at = cluster.loop.time()
@@ -141,7 +141,7 @@ async def test_each_waits_for_a_session_for_as_long_as_he_said() -> None:
 
 
 @virtual
-async def test_the_answer_to_a_cancelled_close_raises_nothing_in_the_loop() -> None:
+async def test_the_reply_to_a_cancelled_close_raises_nothing_in_the_loop() -> None:
     cluster, faults = Cluster(), []
     cluster.loop.set_exception_handler(lambda loop, fault: faults.append(fault))
     await cluster.keeper.take(9.0, 0.0, 5.0)

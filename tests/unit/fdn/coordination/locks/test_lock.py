@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from fdn.consensus.claims import Leave
+from fdn.consensus.claims import RemoveClaim
 from fdn.coordination.locks.claims import Hold
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded
 from fdn.testing import Cluster, virtual
@@ -36,7 +36,7 @@ async def test_one_at_a_time_and_in_the_order_of_requests() -> None:
 
 
 @virtual
-async def test_what_a_lost_lock_protects_is_not_written() -> None:
+async def test_a_write_protected_by_a_lost_lock_is_not_applied() -> None:
     async with three_voters() as cluster:
         one, two = cluster[0], cluster[1]
         old = await one.lock("x", ttl=2.0).acquire()
@@ -61,7 +61,7 @@ async def test_what_a_lost_lock_protects_is_not_written() -> None:
 
 
 @virtual
-async def test_the_end_of_a_block_says_that_the_lock_was_lost() -> None:
+async def test_leaving_the_block_reports_that_the_lock_was_lost() -> None:
     async with three_voters() as cluster:
 
         async def too_slow() -> None:
@@ -80,7 +80,7 @@ async def test_the_end_of_a_block_says_that_the_lock_was_lost() -> None:
 
 
 @virtual
-async def test_who_gives_up_waiting_leaves_nothing_behind() -> None:
+async def test_a_waiter_that_gives_up_leaves_nothing_behind() -> None:
     async with three_voters() as cluster:
         held = await cluster[0].lock("x").acquire()
         with pytest.raises(DeadlineExceeded, match="n1 has it, 0 others wait"):
@@ -155,7 +155,7 @@ async def test_an_operator_may_take_a_lock_away() -> None:
         line = await cluster[0].lock("x").look()
         assert line is not None
         assert not lost.done()
-        await cluster[0]._claim_service.do(Leave(line.kind, "x", line.holders[0].number))
+        await cluster[0]._claim_service.execute(RemoveClaim(line.kind, "x", line.holders[0].number))
         await lost
         assert held.state == "expired"
         with pytest.raises(Conflict, match="was lost"):
@@ -163,7 +163,7 @@ async def test_an_operator_may_take_a_lock_away() -> None:
 
 
 @virtual
-async def test_the_end_of_a_block_says_so_without_a_majority_too() -> None:
+async def test_leaving_the_block_reports_a_lost_lock_without_a_majority_too() -> None:
     async with three_voters() as cluster:
 
         async def too_slow() -> None:

@@ -7,7 +7,7 @@ from fdn.testing import Cluster, virtual
 
 
 @virtual
-async def test_so_many_at_a_time() -> None:
+async def test_a_semaphore_limits_concurrent_holders() -> None:
     async with Cluster(2) as cluster:
         inside = most = 0
 
@@ -24,7 +24,7 @@ async def test_so_many_at_a_time() -> None:
 
 
 @virtual
-async def test_it_can_be_resized() -> None:
+async def test_a_semaphore_can_be_resized() -> None:
     async with Cluster(1) as cluster:
         semaphore = cluster[0].semaphore("api", 2)
         both = await cluster[0].semaphore("api", 2, take=2).acquire()

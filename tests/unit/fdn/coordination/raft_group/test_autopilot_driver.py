@@ -18,7 +18,7 @@ def known(*members: Member, foreign: str = "", holders: str = "") -> dict[str, C
     return {str(node): candidate for node, candidate in found.items()}
 
 
-def test_who_can_and_is_here():
+def test_candidates_are_the_eligible_members_that_have_not_left():
     able = Standing(cluster_id="1")
     assert known(member("a", standing=able, tags={"zone": "z"}), member("b", "suspect", able), member("c", "left")) == {
         "a": Candidate(alive=True, zone="z"),
@@ -27,10 +27,10 @@ def test_who_can_and_is_here():
     assert known(member("a", standing=Standing(aside=True)), member("b", standing=able), foreign="b") == {}
 
 
-def test_of_a_dead_member_it_is_forgotten_what_it_said():
+def test_a_dead_member_is_a_candidate_only_if_it_holds_the_log():
     assert known(member("a", "dead"), member("b", "dead"), holders="a") == {"a": Candidate(alive=False)}
 
 
-def test_who_came_back_under_a_new_id_never_comes_back_under_the_old_one():
+def test_a_member_that_returned_under_a_new_id_never_returns_under_the_old_one():
     before, after = member("a", "dead", name="n1"), member("b", name="n1", standing=Standing())
     assert known(before, after, holders="a") == {"b": Candidate(alive=True)}

@@ -12,7 +12,7 @@ THREE_VOTE = ConsensusSettings(voters_target=3, learners_target=0, stable_s=0.1,
 
 
 def next_hop(node, peer):
-    return node._consensus.awake._detours.next_hop(peer.id)
+    return node._consensus.started_member._detours.next_hop(peer.id)
 
 
 @pytest.mark.long(keep_one_in=2)
@@ -51,12 +51,12 @@ async def test_a_waiter_gets_its_lock_across_the_cut_and_survives_its_relay():
 
 @pytest.mark.parametrize("why", [UNDELIVERED, "closed"])
 @virtual
-async def test_a_watch_goes_on_when_only_its_holder_knows_that_the_answer_is_lost(why, monkeypatch):
+async def test_a_watch_continues_when_only_its_holder_knows_that_the_reply_is_lost(why, monkeypatch):
     async with Cluster(4, consensus=THREE_VOTE) as cluster:
         leader, node = await leader_and(cluster, "")
         change = asyncio.ensure_future(anext(node.kv.watch("k")))
         await cluster.advance(1.0)
-        holder, send = leader._consensus.awake, leader._consensus.awake._detours.send
+        holder, send = leader._consensus.started_member, leader._consensus.started_member._detours.send
         with monkeypatch.context() as patch:
             patch.setattr(holder._detours, "send", lambda peer, *message: peer == node.id or send(peer, *message))
             await leader.kv.put("k", "v")

@@ -13,7 +13,6 @@ import pytest
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.machine import (
     CloseSession,
-    Do,
     Failure,
     Get,
     KeyValue,
@@ -21,13 +20,22 @@ from fdn.consensus.machine import (
     MachineLimits,
     OpenSession,
     Put,
+    SessionCommand,
     Txn,
     TxnResult,
 )
-from fdn.consensus.raft import Changed, Configuration, Entry, EntryKind, RaftRole, RaftSettings, Snapshot, encode
+from fdn.consensus.raft import Configuration, Entry, EntryKind, RaftRole, RaftSettings, RoleChanged, Snapshot, encode
 from fdn.consensus.raft.messages import AppendEntries, InstallSnapshot
-from fdn.consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage, StorageError, StorageFailed, Write
-from fdn.coordination.raft_group.group import Group, state_of
+from fdn.consensus.storage import (
+    MemoryStorage,
+    OpenedStorage,
+    SqliteStorage,
+    Storage,
+    StorageError,
+    StorageFailed,
+    Write,
+)
+from fdn.coordination.raft_group.raft_driver import RaftDriver, read_snapshot_state
 from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader
 from fdn.runtime.loops.storage_thread import StorageThread
 from fdn.testing import until, virtual
@@ -43,9 +51,9 @@ class Member:
         self.cluster = cluster
         self.name = NodeId(name)
         self.founding = founding
-        self.changes: list[Changed] = []
-        self.group: Group
-        self.thread: StorageThread[Write, Opened]
+        self.changes: list[RoleChanged] = []
+        self.group: RaftDriver
+        self.thread: StorageThread[Write, OpenedStorage]
         self.is_up = False
 
     async def start(self) -> None:
@@ -54,8 +62,8 @@ class Member:
         self.thread = StorageThread(storage, self.name, loop, lambda error: self.group.storage_failed(error))
         opened = await self.thread.open()
         snapshot = opened.durable.snapshot
-        state = state_of(storage, snapshot, MachineLimits()) if snapshot.size else None
-        self.group = Group(
+        state = read_snapshot_state(storage, snapshot, MachineLimits()) if snapshot.size else None
+        self.group = RaftDriver(
             self.name,
             opened,
             self.thread,
@@ -96,15 +104,15 @@ class Cluster:
 
         asyncio.get_running_loop().call_later(LATENCY_S, arrive)
 
-    async def leader(self) -> Group:
-        def leading() -> list[Group]:
+    async def leader(self) -> RaftDriver:
+        def leading() -> list[RaftDriver]:
             up = [it for it in self.members.values() if it.is_up and it.name not in self.cut]
             return [it.group for it in up if it.group.status().role is RaftRole.LEADER]
 
         await until(leading, "somebody leads")
         return leading()[0]
 
-    def name_of(self, group: Group) -> str:
+    def name_of(self, group: RaftDriver) -> str:
         return next(name for name, member in self.members.items() if member.is_up and member.group is group)
 
 
@@ -123,14 +131,14 @@ async def running(path: Path, names: str = "abc") -> AsyncIterator[Cluster]:
             await member.stop()
 
 
-async def open_session(group: Group, ttl_s: float = 10.0) -> LogIndex:
+async def open_session(group: RaftDriver, ttl_s: float = 10.0) -> LogIndex:
     number = await group.propose(OpenSession("test", ttl_s), 5.0)
     assert isinstance(number, int)
     return LogIndex(number)
 
 
-def put(session: LogIndex, sequence: int, key: str, value: bytes, ephemeral: bool = False) -> Do:
-    return Do(session, sequence, sequence - 1, Txn(then=(Put(key, value, ephemeral),)))
+def put(session: LogIndex, sequence: int, key: str, value: bytes, ephemeral: bool = False) -> SessionCommand:
+    return SessionCommand(session, sequence, sequence - 1, Txn(then=(Put(key, value, ephemeral),)))
 
 
 def values(rows: tuple[KeyValue, ...]) -> list[bytes]:
@@ -153,7 +161,7 @@ async def _writes_and_reads(path: Path) -> None:
         assert again == done, "once, however often it is asked for"
 
 
-def test_what_is_written_can_be_read_everywhere(tmp_path: Path):
+def test_a_write_can_be_read_on_every_member(tmp_path: Path):
     _writes_and_reads(tmp_path)
 
 
@@ -172,7 +180,7 @@ async def _who_does_not_lead(path: Path) -> None:
         assert follower.malformed == 1
 
 
-def test_who_does_not_lead_says_who_does(tmp_path: Path):
+def test_a_follower_names_the_leader(tmp_path: Path):
     _who_does_not_lead(tmp_path)
 
 
@@ -210,7 +218,7 @@ async def _failover(path: Path) -> None:
         await former.stop()
         for member in cluster.members.values():
             if member.is_up:
-                member.group.lost(former.name)
+                member.group.on_peer_lost(former.name)
         leader = await cluster.leader()
         assert cluster.members[cluster.name_of(leader)].changes[-1].role is RaftRole.LEADER
         await leader.propose(put(session, 2, "k", b"2"), 5.0)
@@ -241,7 +249,7 @@ async def _no_quorum(path: Path) -> None:
         assert values(await leader.get(Get("k"), 5.0)) == [b"1"], "once, whether or not it was carried out before"
 
 
-def test_without_a_majority_nothing_is_decided_and_it_says_so(tmp_path: Path):
+def test_without_a_majority_nothing_is_decided_and_the_caller_is_notified(tmp_path: Path):
     _no_quorum(tmp_path)
 
 
@@ -339,7 +347,7 @@ async def _closing(path: Path) -> None:
         leader.close()
 
 
-def test_whoever_waits_when_it_closes_is_told(tmp_path: Path):
+def test_waiters_are_notified_when_the_group_closes(tmp_path: Path):
     _closing(tmp_path)
 
 
@@ -372,7 +380,7 @@ class SlowFiles:
         self.storage.write([write])
         asyncio.get_running_loop().call_soon(done)
 
-    def on_files(self, job: Callable[[Storage], Any], done: Callable[[Any], None]) -> None:
+    def run_snapshot_job(self, job: Callable[[Storage], Any], done: Callable[[Any], None]) -> None:
         def work() -> None:
             try:
                 result = job(self.storage)
@@ -388,10 +396,10 @@ class SlowFiles:
             job()
 
 
-def follower(files: SlowFiles) -> Group:
+def follower(files: SlowFiles) -> RaftDriver:
     loop = asyncio.get_running_loop()
     opened = files.storage.open()
-    group = Group(NodeId("c"), opened, files, lambda *_: None, loop, random.Random(1), boottime=loop.time)
+    group = RaftDriver(NodeId("c"), opened, files, lambda *_: None, loop, random.Random(1), boottime=loop.time)
     group.start()
     return group
 

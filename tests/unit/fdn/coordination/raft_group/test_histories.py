@@ -10,7 +10,7 @@ import pytest
 
 import fdn
 from fdn.consensus.storage import SqliteStorage
-from fdn.coordination.raft_group.recovery import Remains, follow_recovery, recover_from
+from fdn.coordination.raft_group.recovery import SurvivingLogs, follow_recovery, recover_from
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.raft_group.test_rollback import back_up, crash, incidents, restore
@@ -20,7 +20,7 @@ SHORT_LOG = ConsensusSettings(log_entries=100)
 
 
 def member(node):
-    return node._consensus.awake
+    return node._consensus.started_member
 
 
 def losses(node):
@@ -34,7 +34,7 @@ async def put(node, prefix, count):
 
 async def elect(cluster, times):
     for _ in range(times):
-        await member(cluster["n1"]).answer("fdn.raft.transfer", {})
+        await member(cluster["n1"]).handle_request("fdn.raft.transfer", {})
         await cluster.advance(0.2)
 
 
@@ -63,7 +63,7 @@ async def check_that_it_follows(cluster, name, new):
     node = cluster[name]
     await until(lambda: incidents(node), "it has stood aside")
     await until(lambda: member(node).group and member(node).group.electable is None, "it votes again")
-    await member(node).answer("fdn.raft.transfer", {"target": member(node).me})
+    await member(node).handle_request("fdn.raft.transfer", {"target": member(node).me})
     assert (len(await node.kv.list("new/")), len(await node.kv.list("late/"))) == (new, 0)
 
 
@@ -222,14 +222,14 @@ async def test_recovery_judges_as_the_nodes_do_and_reports_what_it_discards(tmp_
         await take_snapshots(cluster, tmp_path, 3)
         await put_back(cluster, tmp_path)
         n1, n2, n3 = (Path(it.settings.data_dir) for it in cluster.nodes)
-        with Remains([n1, n2, n3]) as remains:
+        with SurvivingLogs([n1, n2, n3]) as remains:
             assert "start them" in remains.why_none
-            assert "UTC; start n3 first" in remains.reach()
-        with Remains([n1, n3]) as remains:  # n1 would wait for n2
+            assert "UTC; start n3 first" in remains.describe_newest()
+        with SurvivingLogs([n1, n3]) as remains:  # n1 would wait for n2
             assert remains.best.identity.name == "n3"
-        with Remains([n1]) as remains:
+        with SurvivingLogs([n1]) as remains:
             cluster_id = recover_from(remains.best)
-        with Remains([n3]) as remains:
+        with SurvivingLogs([n3]) as remains:
             follow_recovery(remains.best.identity, cluster_id)
         await cluster.start("n1", join=())
         node = await cluster.start("n3")

@@ -17,7 +17,7 @@ from fdn.testing import Cluster, virtual
 async def test_nothing_begins_before_somebody_wants_it() -> None:
     async with Cluster(2) as cluster:
         await cluster.advance(5)
-        assert all(node._consensus.awake is None for node in cluster.nodes)
+        assert all(node._consensus.started_member is None for node in cluster.nodes)
         standings = {member.name: member.standing for member in cluster[0].members()}
         assert standings["n1"] is not None
         assert standings["n2"] is not None

@@ -33,7 +33,7 @@ async def test_stored_files_are_private_whatever_the_umask_and_their_former_mode
     async with Cluster(1, data_dir=str(tmp_path / "data")) as cluster:
         await cluster[0].kv.put("k", "v")
         await cluster[0].eventual.counter("c").add(1)
-        cluster[0]._consensus.awake.group.take_snapshot()
+        cluster[0]._consensus.started_member.group.take_snapshot()
         await cluster.advance(1.5)
         assert list(tmp_path.rglob("snapshot-*"))
         assert exposed() == []
@@ -48,7 +48,7 @@ async def test_stored_files_are_private_whatever_the_umask_and_their_former_mode
 @virtual
 async def test_a_state_that_is_read_after_a_cancelled_start_is_dropped():
     answers = []
-    thread = types.SimpleNamespace(on_files=lambda read, done: answers.append(done))
+    thread = types.SimpleNamespace(run_snapshot_job=lambda read, done: answers.append(done))
     reading = asyncio.create_task(_read_state(thread, types.SimpleNamespace(size=1)))
     await asyncio.sleep(0)
     reading.cancel()

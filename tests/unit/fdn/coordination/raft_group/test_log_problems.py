@@ -3,7 +3,7 @@ import shutil
 import pytest
 
 from fdn.consensus.storage import SqliteStorage, StorageFailed
-from fdn.coordination.raft_group.recovery import Remains, recover_from
+from fdn.coordination.raft_group.recovery import SurvivingLogs, recover_from
 from fdn.errors import Error, NoQuorum
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
@@ -79,7 +79,7 @@ async def test_a_single_node_with_a_shortened_log_names_the_recovery_that_works(
         with pytest.raises(NoQuorum, match="fdn raft recover"):
             await (await cluster.start(0)).kv.get("k")
         await cluster[0].stop()
-        with Remains([data]) as remains:
+        with SurvivingLogs([data]) as remains:
             recover_from(remains.best)
         assert (await (await cluster.start(0)).kv.get("k")).value == b"kept"
         assert not problems(cluster[0])
@@ -89,7 +89,7 @@ async def test_a_single_node_with_a_shortened_log_names_the_recovery_that_works(
 async def test_a_hanging_disk_counts_as_failed_until_it_finishes_a_write(monkeypatch):
     async with Cluster(1) as cluster:
         await cluster[0].kv.put("k", "v")
-        thread, held = cluster[0]._consensus.awake._thread, []
+        thread, held = cluster[0]._consensus.started_member._thread, []
         monkeypatch.setattr(thread, "write", lambda *write: held.append(write))
         with pytest.raises(NoQuorum, match="n1: the disk has finished no write"):
             await cluster[0].kv.put("k", "v", timeout=15.0)
@@ -119,7 +119,7 @@ async def test_a_voter_whose_disk_was_full_votes_again_without_a_restart(role):
 
 @pytest.mark.parametrize(("harm", "recovers"), [(Cluster.fill_disk, True), (Cluster.fail_disk, False)])
 @virtual
-async def test_a_lone_voter_goes_on_only_after_a_lack_of_room(harm, recovers):
+async def test_a_lone_voter_continues_only_after_a_lack_of_disk_space(harm, recovers):
     async with Cluster(1) as cluster:
         node = cluster[0]
         await node.kv.put("key", "old")

@@ -23,7 +23,7 @@ def roles(node: Node) -> dict[str, str]:
 
 
 @virtual
-async def test_those_who_are_expected_begin_together() -> None:
+async def test_the_expected_voters_start_together() -> None:
     async with Cluster(expect=3) as cluster:
         one = await cluster.start("n1", join=())
         with pytest.raises(NoQuorum, match="3 nodes with expect=3"):
@@ -94,7 +94,7 @@ async def test_the_leader_hands_over_before_it_stops() -> None:
 @pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("other", range(3))
 @virtual
-async def test_with_a_witness_half_of_those_with_data_may_die_at_once(other: int) -> None:
+async def test_with_a_witness_half_of_the_data_voters_may_die_at_once(other: int) -> None:
     """Each pair with the leader in it; and what was answered is there."""
     async with Cluster(4, seed=other, consensus=ConsensusSettings(learners_target=0)) as cluster:
         await cluster[0].kv.put("k", "before")
@@ -175,7 +175,7 @@ async def test_a_cluster_that_has_just_grown_to_three_survives_its_first_node(co
 
 @pytest.mark.parametrize("seed", range(3))
 @virtual
-async def test_the_backers_elect_a_leader_when_the_founder_dies_while_it_founds(seed: int) -> None:
+async def test_the_backers_elect_a_leader_when_the_bootstrapper_dies_during_bootstrap(seed: int) -> None:
     async with Cluster(2, seed=seed, expect=3) as cluster:
         starting = asyncio.create_task(cluster.start())
         while not cluster[1]._identity.cluster_id:  # noqa: ASYNC110

@@ -44,11 +44,11 @@ async def test_a_group_is_looked_after() -> None:
         digests = [await ask(node, "digest") for node in cluster.nodes]
         assert digests == [digests[0]] * 3
         taken = await ask(two, "snapshot")
-        await until(lambda: two._consensus.awake.group.status().snapshot_index == taken["index"], "a snapshot")  # type: ignore[union-attr]
+        await until(lambda: two._consensus.started_member.group.status().snapshot_index == taken["index"], "a snapshot")  # type: ignore[union-attr]
 
 
 @virtual
-async def test_who_was_removed_stays_out_until_it_is_added_again() -> None:
+async def test_a_removed_member_stays_out_until_it_is_added_again() -> None:
     async with Cluster(3) as cluster:
         one, two, _ = cluster.nodes
         await one.kv.put("k", "v")

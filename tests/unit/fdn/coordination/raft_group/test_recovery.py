@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fdn.cli.root import run
-from fdn.coordination.raft_group.recovery import Remains, recover_from
+from fdn.coordination.raft_group.recovery import SurvivingLogs, recover_from
 from fdn.errors import ConfigError, Conflict
 from fdn.testing import Cluster, until, virtual
 
@@ -22,15 +22,15 @@ async def _one_of_three(path: Path) -> None:
             lambda: sum(bool(it.standing and it.standing.role) for it in cluster[0].members()) == 3, "three vote"
         )
         await cluster[0].kv.put("kept", "still")
-        with pytest.raises(Conflict), Remains([path / "n3"]):
+        with pytest.raises(Conflict), SurvivingLogs([path / "n3"]):
             pass
         for which in range(3):
             cluster.kill(which)
         await cluster.advance(1)
-        with Remains([path / "n1", path / "n3"]) as remains:
+        with SurvivingLogs([path / "n1", path / "n3"]) as remains:
             assert remains.best is None
             assert "are a majority" in remains.why_none
-        with Remains([path / "n3"]) as remains:
+        with SurvivingLogs([path / "n3"]) as remains:
             assert remains.best is not None
             former = remains.best.identity.cluster_id
             assert recover_from(remains.best) != former
@@ -47,8 +47,8 @@ def test_one_of_three_is_left(tmp_path: Path) -> None:
     _one_of_three(tmp_path)
 
 
-def test_what_is_no_data_directory(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="not the data directory"), Remains([tmp_path]):
+def test_an_invalid_data_directory_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="not the data directory"), SurvivingLogs([tmp_path]):
         pass
 
 

@@ -132,7 +132,7 @@ async def test_a_log_that_predates_the_other_voters_does_not_elect_itself(tmp_pa
 
 @pytest.mark.parametrize("has_majority", [True, False])
 @virtual
-async def test_a_restored_node_that_has_led_alone_gives_way_when_it_meets_the_voters(tmp_path, has_majority):
+async def test_a_restored_node_that_has_led_alone_yields_when_it_meets_the_voters(tmp_path, has_majority):
     async with Cluster(1) as cluster:
         await outgrow_and_restore(cluster, tmp_path)
         if not has_majority:
@@ -189,7 +189,7 @@ async def test_a_former_voter_that_returns_does_not_stop_the_only_voter(tmp_path
         for name in ("n3", "n2"):
             await cluster[name].retire()
             await cluster.stop(name)
-        await until(lambda: cluster[0]._consensus.awake.group.is_only_voter, "one voter is left")
+        await until(lambda: cluster[0]._consensus.started_member.group.is_only_voter, "one voter is left")
         await crash(cluster, cluster[0])
         await (await cluster.start("n1")).kv.put("k", "kept")
         restore(cluster["n2"], tmp_path)

@@ -5,12 +5,12 @@ from fdn.coordination.raft_group.storage_driver import StorageDriver
 
 
 class FullDisk:
-    def on_files(self, job, done):
+    def run_snapshot_job(self, job, done):
         done(StorageError("no space left"))
 
 
 def test_a_failed_snapshot_is_logged_and_does_not_stop_the_member(caplog):
     given, limits = [], MachineLimits()
-    StorageDriver(FullDisk(), Machine(limits), limits, given.append).carry_out(TakeSnapshot(7, 1, Configuration()))
+    StorageDriver(FullDisk(), Machine(limits), limits, given.append).execute(TakeSnapshot(7, 1, Configuration()))
     assert given == [SnapshotFailed(7)]
     assert "no space left" in caplog.text

@@ -12,26 +12,26 @@ def a_write(number: int) -> Txn:
 
 
 @virtual
-async def test_what_is_asked_in_one_pass_is_answered_one_by_one():
+async def test_requests_of_one_pass_get_their_replies_one_by_one():
     async with Cluster(1) as cluster:
         bridge = cluster[0]._bridge
-        answers = await asyncio.gather(*(bridge.do(a_write(number), 5.0) for number in range(3)))
+        answers = await asyncio.gather(*(bridge.execute(a_write(number), 5.0) for number in range(3)))
         results = [answer.result for answer in answers]
         assert all(isinstance(result, TxnResult) and result.succeeded for result in results)
-        given_up = bridge.do(a_write(4), 5.0)
+        given_up = bridge.execute(a_write(4), 5.0)
         given_up.cancel()  # nobody is there to be told
-        await bridge.do(a_write(5), 5.0)
+        await bridge.execute(a_write(5), 5.0)
 
 
 @virtual
-async def test_everybody_is_told_when_consensus_cannot_begin(monkeypatch: pytest.MonkeyPatch):
+async def test_every_caller_is_notified_when_consensus_cannot_start(monkeypatch: pytest.MonkeyPatch):
     async with Cluster(1) as cluster:
 
         async def fail() -> None:
             raise ConfigError("no disk")
 
         monkeypatch.setattr(cluster[0]._consensus, "member", fail)
-        asked = [cluster[0]._bridge.do(a_write(number), 5.0) for number in range(2)]
+        asked = [cluster[0]._bridge.execute(a_write(number), 5.0) for number in range(2)]
         for each in asked:
             with pytest.raises(ConfigError, match="no disk"):
                 await each

@@ -3,12 +3,12 @@ import pytest
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import KeyChange, KeyValue, TxnResult
 from fdn.coordination.requests.messages import (
-    Answer,
-    Answers,
-    Changes,
-    Question,
-    QuestionKind,
-    Questions,
+    ConsensusReply,
+    ConsensusReplyBatch,
+    ConsensusRequest,
+    ConsensusRequestBatch,
+    ConsensusRequestKind,
+    KeyWatchReply,
     decode,
     encode,
 )
@@ -19,16 +19,21 @@ ROW = KeyValue("k", b"v", 1, 2, 2)
 @pytest.mark.parametrize(
     "message",
     [
-        Questions((Question(1, QuestionKind.COMMAND, b"..."), Question(2, QuestionKind.LOCAL_READ, b"", 0.5))),
-        Answers(
+        ConsensusRequestBatch(
             (
-                Answer(1, TxnResult(True, ((ROW,),), 2)),
-                Answer(2, LogIndex(7)),
-                Answer(3, None),
-                Answer(4, error={"code": "x"}),
+                ConsensusRequest(1, ConsensusRequestKind.COMMAND, b"..."),
+                ConsensusRequest(2, ConsensusRequestKind.LOCAL_READ, b"", 0.5),
             )
         ),
-        Answers((Answer(5, Changes((KeyChange(2, "k", ROW, None),), 3)),)),
+        ConsensusReplyBatch(
+            (
+                ConsensusReply(1, TxnResult(True, ((ROW,),), 2)),
+                ConsensusReply(2, LogIndex(7)),
+                ConsensusReply(3, None),
+                ConsensusReply(4, error={"code": "x"}),
+            )
+        ),
+        ConsensusReplyBatch((ConsensusReply(5, KeyWatchReply((KeyChange(2, "k", ROW, None),), 3)),)),
     ],
 )
 def test_messages_come_back_as_they_were(message):

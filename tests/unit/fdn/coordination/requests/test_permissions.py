@@ -3,25 +3,32 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.consensus.claims import ClaimKind, Enter, Leave, Push, Resize
+from fdn.consensus.claims import AddClaim, ClaimKind, PushItem, RemoveClaim, ResizeSemaphore
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
     Add,
     Compare,
     Delete,
-    Do,
     Get,
     Guard,
     OpenSession,
     Operator,
     Property,
     Put,
+    SessionCommand,
     Txn,
 )
-from fdn.coordination.requests.messages import CopyFor, LineFor, Question, QuestionKind, WatchFor, WatchSet
-from fdn.coordination.requests.permissions import objection
+from fdn.coordination.requests.messages import (
+    CatchUpRequest,
+    ConsensusRequest,
+    ConsensusRequestKind,
+    KeyWatchRequest,
+    WaitQueueRequest,
+    WatchSet,
+)
+from fdn.coordination.requests.permissions import denial_of
 from fdn.errors import Denied, Error
-from fdn.keys.acts import acts_of
+from fdn.keys.request_permissions import acts_of
 
 TXN = Txn(
     (Compare("a", Property.VERSION, Operator.EQUAL, 0),),
@@ -35,38 +42,54 @@ OF_TXN = [("read", "a"), ("write", "b"), ("write", "c/>"), ("read", "e"), ("writ
 @pytest.mark.parametrize(
     ("about", "body", "acts"),
     [
-        (QuestionKind.READ, Get("a/b"), [("read", "a/b")]),
-        (QuestionKind.LOCAL_READ, Get("a/b", True), [("read", "a/>")]),
-        (QuestionKind.WATCH, WatchFor("a/", True, 0, 1.0), [("read", "a/>")]),
+        (ConsensusRequestKind.READ, Get("a/b"), [("read", "a/b")]),
+        (ConsensusRequestKind.LOCAL_READ, Get("a/b", True), [("read", "a/>")]),
+        (ConsensusRequestKind.WATCH, KeyWatchRequest("a/", True, 0, 1.0), [("read", "a/>")]),
         (
-            QuestionKind.WATCH,
-            WatchFor("a", False, 0, 0.0, WatchSet(("b",), ("c/",), 1.0)),
+            ConsensusRequestKind.WATCH,
+            KeyWatchRequest("a", False, 0, 0.0, WatchSet(("b",), ("c/",), 1.0)),
             [("read", "a"), ("read", "b"), ("read", "c/>")],
         ),
-        (QuestionKind.COPY, CopyFor(7), [("read", ">")]),
-        (QuestionKind.LINE, LineFor(ClaimKind.QUEUE, ""), [("hold", "queue/>")]),
-        (QuestionKind.RENEW, 7, []),
-        (QuestionKind.COMMAND, OpenSession("n1", 1.0), []),
-        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, TXN), OF_TXN),
-        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Enter(ClaimKind.ELECTION, "chief")), [("hold", "election/chief")]),
-        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Leave(ClaimKind.BARRIER, "gate", 1)), [("hold", "barrier/gate")]),
-        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Push("jobs", b"")), [("hold", "queue/jobs")]),
-        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Resize("db", 3)), [("hold", "semaphore/db")]),
-        (QuestionKind.COMMAND, "no command", []),
+        (ConsensusRequestKind.COPY, CatchUpRequest(7), [("read", ">")]),
+        (ConsensusRequestKind.LINE, WaitQueueRequest(ClaimKind.QUEUE, ""), [("hold", "queue/>")]),
+        (ConsensusRequestKind.RENEW, 7, []),
+        (ConsensusRequestKind.COMMAND, OpenSession("n1", 1.0), []),
+        (ConsensusRequestKind.COMMAND, SessionCommand(LogIndex(1), 1, 0, TXN), OF_TXN),
+        (
+            ConsensusRequestKind.COMMAND,
+            SessionCommand(LogIndex(1), 1, 0, AddClaim(ClaimKind.ELECTION, "chief")),
+            [("hold", "election/chief")],
+        ),
+        (
+            ConsensusRequestKind.COMMAND,
+            SessionCommand(LogIndex(1), 1, 0, RemoveClaim(ClaimKind.BARRIER, "gate", 1)),
+            [("hold", "barrier/gate")],
+        ),
+        (
+            ConsensusRequestKind.COMMAND,
+            SessionCommand(LogIndex(1), 1, 0, PushItem("jobs", b"")),
+            [("hold", "queue/jobs")],
+        ),
+        (
+            ConsensusRequestKind.COMMAND,
+            SessionCommand(LogIndex(1), 1, 0, ResizeSemaphore("db", 3)),
+            [("hold", "semaphore/db")],
+        ),
+        (ConsensusRequestKind.COMMAND, "no command", []),
     ],
 )
-def test_what_a_question_does(about: QuestionKind, body: Any, acts: list[tuple[str, str]]):
-    question = Question(1, about, msgspec.msgpack.encode(body))
+def test_each_request_is_checked_for_its_actions(about: ConsensusRequestKind, body: Any, acts: list[tuple[str, str]]):
+    question = ConsensusRequest(1, about, msgspec.msgpack.encode(body))
     asked: list[tuple[str, str]] = []
 
     def allow(*act: str) -> Error | None:
         asked.append(act)  # type: ignore[arg-type]
         return None
 
-    assert objection(question, allow) is None
+    assert denial_of(question, allow) is None
     assert asked == acts
     denied = Denied("no")
-    assert objection(question, lambda act, what: denied) is (denied if acts else None)
+    assert denial_of(question, lambda act, what: denied) is (denied if acts else None)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +98,7 @@ def test_what_a_question_does(about: QuestionKind, body: Any, acts: list[tuple[s
 )
 def test_the_right_to_compare_a_key_covers_its_expiry(read: Get, further: list[str]):
     acts: list[tuple[str, ...]] = []
-    command = msgspec.msgpack.encode(Do(1, 1, 0, Txn(TXN.when, (read,))))
-    objection(Question(1, QuestionKind.COMMAND, command), lambda *act: acts.append(act))
+    command = msgspec.msgpack.encode(SessionCommand(1, 1, 0, Txn(TXN.when, (read,))))
+    denial_of(ConsensusRequest(1, ConsensusRequestKind.COMMAND, command), lambda *act: acts.append(act))
     request = {"when": [{"key": "a"}], "then": [{"op": "get", "key": read.key, "prefix": read.prefix}]}
     assert acts == list(acts_of("fdn.kv.txn", request)) == [("read", key) for key in ("a", *further)]

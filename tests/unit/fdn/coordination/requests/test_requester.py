@@ -9,16 +9,16 @@ import pytest
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
     HANDLE_BITS,
-    Do,
     Failure,
     FailureCode,
     OpenSession,
     Put,
+    SessionCommand,
     Txn,
     TxnResult,
     decode_command,
 )
-from fdn.coordination.requests.messages import Answer, Question, QuestionKind
+from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequest, ConsensusRequestKind
 from fdn.coordination.requests.requester import Requester, new_handle
 from fdn.errors import Conflict, Error, NoQuorum, NotLeader, Overloaded, Unreachable, to_wire
 from fdn.testing import until, virtual
@@ -32,9 +32,9 @@ class Played:
 
     def __init__(self, is_starved: bool = False) -> None:
         self.leads = "a"
-        self.asked: list[tuple[str, Question]] = []
+        self.asked: list[tuple[str, ConsensusRequest]] = []
         self.begun = 0
-        self.outcomes: list[Answer | Error] = []
+        self.outcomes: list[ConsensusReply | Error] = []
         self.requester = Requester(
             "me",
             self,
@@ -42,35 +42,35 @@ class Played:
             random.Random(1),
             session_ttl_s=15.0,
             unanswered_max=4,
-            is_well=lambda: True,
+            is_responsive=lambda: True,
             is_starved=lambda: is_starved,
         )
 
     def leader(self) -> str:
         return self.leads
 
-    def holder(self, question: Question) -> str:
+    def replica_for(self, request: ConsensusRequest) -> str:
         return "spare"
 
-    def ask(self, node: str, questions: Sequence[Question]) -> bool:
-        self.asked += [(node, question) for question in questions]
+    def send_requests(self, node: str, requests: Sequence[ConsensusRequest]) -> bool:
+        self.asked += [(node, question) for question in requests]
         return True
 
-    def why_not(self) -> str:
+    def no_quorum_reason(self) -> str:
         return "" if self.leads else "a of a, b, c cannot be reached"
 
-    def begin(self) -> None:
+    def bootstrap(self) -> None:
         self.begun += 1
 
-    async def next(self) -> tuple[str, Question]:
+    async def next(self) -> tuple[str, ConsensusRequest]:
         await until(lambda: self.asked, "a question")
         return self.asked.pop(0)
 
-    def answer(self, question: Question, result: object) -> None:
+    def answer(self, question: ConsensusRequest, result: object) -> None:
         if isinstance(result, Error):
-            self.requester.on_answers([Answer(question.id, error=to_wire(result))])
+            self.requester.on_replies([ConsensusReply(question.id, error=to_wire(result))])
         else:
-            self.requester.on_answers([Answer(question.id, result)])  # type: ignore[arg-type]
+            self.requester.on_replies([ConsensusReply(question.id, result)])  # type: ignore[arg-type]
 
     async def open(self, number: int = 3) -> None:
         _, question = await self.next()
@@ -78,16 +78,16 @@ class Played:
         self.answer(question, LogIndex(number))
 
 
-def do_of(question: Question) -> Do:
+def do_of(question: ConsensusRequest) -> SessionCommand:
     command = decode_command(question.body)
-    assert isinstance(command, Do)
+    assert isinstance(command, SessionCommand)
     return command
 
 
 @virtual
-async def test_what_changes_state_is_asked_again_with_the_same_number() -> None:
+async def test_a_state_changing_request_is_retried_with_the_same_number() -> None:
     played = Played()
-    played.requester.do(SET, 5.0, played.outcomes.append)
+    played.requester.execute(SET, 5.0, played.outcomes.append)
     await played.open()
     node, first = await played.next()
     assert (node, do_of(first).sequence) == ("a", 1)
@@ -97,15 +97,15 @@ async def test_what_changes_state_is_asked_again_with_the_same_number() -> None:
     assert (node, second) == ("b", first)
     played.answer(second, DONE)
     played.answer(first, DONE)  # too late
-    assert [outcome.result for outcome in played.outcomes if isinstance(outcome, Answer)] == [DONE]
+    assert [outcome.result for outcome in played.outcomes if isinstance(outcome, ConsensusReply)] == [DONE]
     played.leads = ""
     await played.requester.close()
 
 
 @virtual
-async def test_one_that_does_not_lead_names_the_one_that_does() -> None:
+async def test_a_follower_redirects_to_the_leader() -> None:
     played = Played()
-    played.requester.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
+    played.requester.send_request(ConsensusRequestKind.READ, b"", 5.0, played.outcomes.append)
     _, question = await played.next()
     played.answer(question, NotLeader("no", leader="c"))
     node, again = await played.next()
@@ -115,10 +115,10 @@ async def test_one_that_does_not_lead_names_the_one_that_does() -> None:
 
 
 @virtual
-async def test_without_a_leader_it_says_who_is_missing() -> None:
+async def test_without_a_leader_the_error_names_the_missing_members() -> None:
     played = Played()
     played.leads = ""
-    played.requester.ask(QuestionKind.READ, b"", 2.0, played.outcomes.append)
+    played.requester.send_request(ConsensusRequestKind.READ, b"", 2.0, played.outcomes.append)
     await until(lambda: played.outcomes, "the end")
     assert played.begun
     assert not played.asked
@@ -131,7 +131,7 @@ async def test_without_a_leader_it_says_who_is_missing() -> None:
 @virtual
 async def test_a_session_that_ended_is_replaced_for_what_it_never_did() -> None:
     played = Played()
-    played.requester.do(SET, 5.0, played.outcomes.append)
+    played.requester.execute(SET, 5.0, played.outcomes.append)
     await played.open(3)
     _, question = await played.next()
     played.answer(question, Failure(FailureCode.NO_SESSION, "ended"))
@@ -151,7 +151,7 @@ async def test_a_session_that_ended_is_replaced_for_what_it_never_did() -> None:
 async def test_more_than_it_may_hold_is_refused() -> None:
     played = Played()
     for _ in range(5):
-        played.requester.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
+        played.requester.send_request(ConsensusRequestKind.READ, b"", 5.0, played.outcomes.append)
     await until(lambda: played.outcomes, "a refusal")
     assert isinstance(played.outcomes[0], Overloaded)
     await played.requester.close()
@@ -159,17 +159,17 @@ async def test_more_than_it_may_hold_is_refused() -> None:
 
 
 @virtual
-async def test_anybody_who_holds_the_log_is_asked_for_what_he_holds() -> None:
+async def test_a_local_read_goes_to_any_member_that_holds_the_log() -> None:
     played = Played()
-    played.requester.ask(QuestionKind.LOCAL_READ, b"", 5.0, played.outcomes.append)
+    played.requester.send_request(ConsensusRequestKind.LOCAL_READ, b"", 5.0, played.outcomes.append)
     assert (await played.next())[0] == "spare"
 
 
 @pytest.mark.parametrize(("is_starved", "pause_s"), [(False, 1.0), (True, 8.0)])
 @virtual
-async def test_a_starved_machine_repeats_a_question_later(is_starved, pause_s):
+async def test_a_starved_machine_retries_a_request_later(is_starved, pause_s):
     played, loop = Played(is_starved), asyncio.get_running_loop()
-    played.requester.ask(QuestionKind.READ, b"", 30.0, played.outcomes.append)
+    played.requester.send_request(ConsensusRequestKind.READ, b"", 30.0, played.outcomes.append)
     await played.next()
     asked_at = loop.time()
     await played.next()
@@ -184,13 +184,13 @@ def test_a_handle_is_long_and_new_each_time() -> None:
 
 
 @virtual
-async def test_who_refuses_is_asked_again_after_a_pause() -> None:
+async def test_a_refused_request_is_retried_after_a_backoff() -> None:
     played = Played()
 
     async def refuse(errors: dict[str, Error]) -> int:
         """How often a question is asked within a second; each who is asked answers after a moment."""
         asked, ends_at = 0, asyncio.get_running_loop().time() + 1.0
-        played.requester.ask(QuestionKind.READ, b"", 1.0, played.outcomes.append)
+        played.requester.send_request(ConsensusRequestKind.READ, b"", 1.0, played.outcomes.append)
         while asyncio.get_running_loop().time() < ends_at:
             await asyncio.sleep(0.0001)
             while played.asked and asked < 1000:
@@ -207,7 +207,7 @@ async def test_who_refuses_is_asked_again_after_a_pause() -> None:
 @virtual
 async def test_a_waiting_watch_needs_no_timer_and_is_repeated_soon_after_a_lost_connection() -> None:
     played, loop = Played(), asyncio.get_running_loop()
-    played.requester.ask(QuestionKind.WATCH, b"", 60.0, played.outcomes.append)
+    played.requester.send_request(ConsensusRequestKind.WATCH, b"", 60.0, played.outcomes.append)
     node, _ = await played.next()
     await asyncio.sleep(1)
     assert played.requester._timer is not None
@@ -223,7 +223,7 @@ async def test_a_waiting_watch_needs_no_timer_and_is_repeated_soon_after_a_lost_
 @virtual
 async def test_a_passing_refusal_does_not_hide_the_result_of_an_earlier_send(refusal) -> None:
     played = Played()
-    played.requester.do(SET, 5.0, played.outcomes.append)
+    played.requester.execute(SET, 5.0, played.outcomes.append)
     await played.open()
     _, question = await played.next()
     played.answer(question, Error("leadership ended", maybe_carried_out=True))

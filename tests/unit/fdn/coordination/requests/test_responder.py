@@ -5,8 +5,8 @@ import math
 
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import ExpireSessions, KeyChange, encode_command
-from fdn.coordination.requests.messages import Answer, QuestionKind, WatchFor, encode
-from fdn.coordination.requests.responder import cut
+from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind, KeyWatchRequest, encode
+from fdn.coordination.requests.responder import first_changes
 from fdn.errors import BadRequest
 from fdn.testing import Cluster, virtual
 
@@ -15,21 +15,21 @@ def changes(*revisions: int) -> list[KeyChange]:
     return [KeyChange(revision, "k", None, None) for revision in revisions]
 
 
-def test_a_long_answer_ends_between_two_revisions():
-    assert cut(changes(1, 2), 5, most=2).next == 6
-    short = cut(changes(1, 2, 2, 3), 5, most=2)
+def test_a_long_reply_ends_between_two_revisions():
+    assert first_changes(changes(1, 2), 5, limit=2).next == 6
+    short = first_changes(changes(1, 2, 2, 3), 5, limit=2)
     assert ([change.revision for change in short.changes], short.next) == ([1], 2)
-    whole = cut(changes(2, 2, 2, 3), 5, most=2)
+    whole = first_changes(changes(2, 2, 2, 3), 5, limit=2)
     assert ([change.revision for change in whole.changes], whole.next) == ([2, 2, 2], 3)
 
 
 @virtual
-async def test_no_member_says_whose_session_has_ended():
+async def test_a_member_cannot_submit_a_session_expiry():
     async with Cluster(1) as cluster:
         seat = await cluster[0]._consensus.member()
         for body in (encode_command(ExpireSessions((LogIndex(1),))), b"\xdc\x00\x02\xd9\x10ExpireSessions/1\x91\x01"):
             answered = asyncio.get_running_loop().create_future()
-            seat.requester.ask(QuestionKind.COMMAND, body, 5.0, answered.set_result)
+            seat.requester.send_request(ConsensusRequestKind.COMMAND, body, 5.0, answered.set_result)
             assert isinstance(await answered, BadRequest)
 
 
@@ -39,6 +39,8 @@ async def test_a_watch_for_a_time_that_is_no_number_ends_as_the_longest_does():
         seat = await cluster[0]._consensus.member()
         loop = asyncio.get_running_loop()
         answered, began_at = loop.create_future(), loop.time()
-        seat.requester.ask(QuestionKind.WATCH, encode(WatchFor("a", True, 0, math.nan)), 100.0, answered.set_result)
-        assert isinstance(await answered, Answer)
+        seat.requester.send_request(
+            ConsensusRequestKind.WATCH, encode(KeyWatchRequest("a", True, 0, math.nan)), 100.0, answered.set_result
+        )
+        assert isinstance(await answered, ConsensusReply)
         assert 59.0 < loop.time() - began_at < 62.0

@@ -2,7 +2,7 @@ from fdn.consensus.identity import LogIndex
 from fdn.coordination.requests.session import WINDOW, SessionRequests
 
 
-def test_what_is_answered_out_of_order_is_acknowledged_in_order():
+def test_out_of_order_replies_are_acknowledged_in_order():
     requests = SessionRequests(LogIndex(7))
     assert [requests.begin() for _ in range(3)] == [1, 2, 3]
     assert requests.acknowledged == 0
@@ -15,7 +15,7 @@ def test_what_is_answered_out_of_order_is_acknowledged_in_order():
     assert requests.acknowledged == 3
 
 
-def test_the_oldest_without_an_answer_holds_up_the_window():
+def test_the_oldest_unanswered_request_holds_up_the_window():
     requests = SessionRequests(LogIndex(7))
     for _ in range(WINDOW):
         assert not requests.full

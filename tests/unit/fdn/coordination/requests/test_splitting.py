@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
-from fdn.coordination.requests.splitting import send_fitting
+from fdn.coordination.requests.batch_splitting import send_fitting
 from fdn.transports.errors import OversizedEnvelope
 
 
-def test_what_does_not_fit_together_goes_in_several_messages():
+def test_an_oversized_batch_is_split_into_several_messages():
     sent: list[list[int]] = []
     refused: list[int] = []
 

@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.events.delivery.courier import CourierStats
+from fdn.events.delivery.acked_delivery import AckedDeliveryStats
 from fdn.transports.memory import MemoryConnection
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
 
 
-async def stats(node: fdn.Node) -> CourierStats:
+async def stats(node: fdn.Node) -> AckedDeliveryStats:
     return (await node.stats()).delivery
 
 

@@ -6,12 +6,12 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fdn.events.delivery.backoff import RetransmitPauses
+from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.causal import CausalPast
-from fdn.events.delivery.frames import Dependency, MessageId
-from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
-from fdn.events.delivery.sender import Consignment, Effect, GaveUp, Message, Reroute, Sender, Transmission
-from fdn.events.delivery.window import DedupWindow
+from fdn.events.delivery.dedup_windows import DedupWindow
+from fdn.events.delivery.receiver import Arrival, DispatchOutcome, Receiver
+from fdn.events.delivery.sender import Effect, GaveUp, Message, MessageCopy, Reroute, Sender, Transmission
+from fdn.events.delivery.wire_format import Dependency, MessageId
 
 __all__ = ("TRANSIT_S_MAX", "Network", "Party")
 
@@ -110,7 +110,7 @@ class Party:
         network: Network,
         name: str,
         *,
-        takes: Callable[[Message], Outcome] | None = None,
+        takes: Callable[[Message], DispatchOutcome] | None = None,
         retransmits: bool = True,
         remembers: bool = True,
         reroutes: bool = True,
@@ -122,7 +122,7 @@ class Party:
         self.handled: list[tuple[str, Any]] = []
         self.handled_at: list[float] = []
         self.attempts: list[int] = []
-        self.gave_up: list[Consignment] = []
+        self.gave_up: list[MessageCopy] = []
         self.on_handled: Callable[[str, Any], None] = lambda to, payload: None
         self.members: Sequence[str] = ()  # of the only queue group
         self._takes = takes or self._usually
@@ -136,7 +136,7 @@ class Party:
             copies_max=10_000,
             bytes_max=10**9,
             window_max=bounds["window_max"],
-            backoff=RetransmitPauses(least, max(least, 1.0), rng),
+            backoff=RetransmitBackoff(least, max(least, 1.0), rng),
             rng=rng,
         )
         dedup = DedupWindow(1000, 16) if remembers else _Forgetful(1, 1)
@@ -160,9 +160,9 @@ class Party:
         message.waiter = payload
         copies = [((node, "events"), "") for node in nodes]
         if group:
-            way = self.sender.holder(group, key) if key else None
+            way = self.sender.pinned_destination(group, key) if key else None
             copies.append((way or (self.network.rng.choice(self.members), "events"), group))
-        before = [] if not label else self.past.before(label, self._is_open)
+        before = [] if not label else self.past.predecessors(label, self._is_open)
         consignments = self.sender.submit(message, copies)
         if label:
             own = [
@@ -188,8 +188,8 @@ class Party:
             return
         now = self.network.now
         self.apply(self.sender.on_time(now))
-        for way in self.sender.ways():
-            self.sender.remind(way, now)
+        for way in self.sender.open_destinations():
+            self.sender.mark_retransmits(way, now)
             while self.network.is_open(self.name, way[0]):
                 transmission = self.sender.take(way, now)
                 if transmission is None:
@@ -197,7 +197,7 @@ class Party:
                 self._send(transmission)
         for peer, ack in self.receiver.take_acks():
             self.network.send(self.name, peer, lambda peer=peer, ack=ack: self._acked(peer, ack))  # type: ignore[misc]
-        open_ways = [way for way in self.sender.ways() if self.network.is_open(self.name, way[0])]
+        open_ways = [way for way in self.sender.open_destinations() if self.network.is_open(self.name, way[0])]
         deadlines = [self.sender.next_deadline(way) for way in open_ways]
         deadlines += [self.sender.next_expiry(), self.receiver.next_deadline()]
         wake_at = min((at for at in deadlines if at is not None), default=float("inf"))
@@ -209,16 +209,16 @@ class Party:
     def apply(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Reroute):
-                for consignment in effect.consignments:
+                for consignment in effect.copies:
                     others = [node for node in self.members if self.network.parties[node].alive]
                     key = consignment.message.key
-                    held = self.sender.holder(consignment.group, key) if key else None
+                    held = self.sender.pinned_destination(consignment.group, key) if key else None
                     if others and self._reroutes:
                         self.sender.redirect(consignment, held or (self.network.rng.choice(others), "events"))
                     else:
                         self.apply(self.sender.give_up(consignment, effect.reason))
             elif isinstance(effect, GaveUp):
-                self.gave_up.append(effect.consignment)
+                self.gave_up.append(effect.copy)
 
     def on_open(self, peer: str) -> None:
         if self.alive and self._retransmits:
@@ -234,7 +234,7 @@ class Party:
     def on_message(self, peer: str, transmission: Transmission, sends: int, number: int, left_s: float) -> None:
         if not self.alive:
             return
-        message = transmission.consignment.message
+        message = transmission.copy.message
         item = (message, sends - 1, self.network.now + left_s)
         meta: Any = message.meta
         ready = self.receiver.on_message(
@@ -244,8 +244,8 @@ class Party:
         self.pump()
 
     def _send(self, transmission: Transmission) -> None:
-        consignment = transmission.consignment
-        target = self.network.parties[consignment.way[0]]
+        consignment = transmission.copy
+        target = self.network.parties[consignment.destination[0]]
         sends, number = consignment.sends, consignment.number
         deadline_at = consignment.message.deadline_at
         left_s = deadline_at - self.network.now if deadline_at else float("inf")  # clocks are not compared
@@ -265,10 +265,10 @@ class Party:
             arrival = queue.pop(0)
             message, attempt, deadline_at = arrival.item
             if self.network.now >= deadline_at:
-                outcome = Outcome.ACCEPTED  # the driver drops what has expired, and counts it
+                outcome = DispatchOutcome.ACCEPTED  # the driver drops what has expired, and counts it
             else:
                 outcome = self._takes(message)
-                if outcome is Outcome.ACCEPTED:
+                if outcome is DispatchOutcome.ACCEPTED:
                     self.handled.append((message.to, message.waiter))
                     self.handled_at.append(self.network.now)
                     self.attempts.append(attempt)
@@ -282,8 +282,8 @@ class Party:
             self._hand_over(self.receiver.on_time(self.network.now))
             self.pump()
 
-    def _usually(self, message: Message) -> Outcome:
-        return Outcome.FULL if self.network.rng.random() < 0.05 else Outcome.ACCEPTED
+    def _usually(self, message: Message) -> DispatchOutcome:
+        return DispatchOutcome.FULL if self.network.rng.random() < 0.05 else DispatchOutcome.ACCEPTED
 
     def _is_open(self, dependency: Dependency) -> bool:
         return self.sender.is_open((dependency.dest, "events"), dependency.stream, dependency.sequence)

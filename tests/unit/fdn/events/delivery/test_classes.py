@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.events.delivery.classes import Promise, promise
+from fdn.events.delivery.guarantees import DeliveryGuarantees, delivery_guarantees
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions
 
 
@@ -13,15 +13,23 @@ from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions
     ("delivery", "causal", "confirm", "options", "expected"),
     [
         ("at_most_once", None, False, NO_OPTIONS, None),
-        ("at_least_once", None, False, NO_OPTIONS, Promise()),
-        ("effectively_once", None, False, SendOptions(b"k"), Promise(identified=True, key=b"k")),
-        (None, "cart", False, NO_OPTIONS, Promise(label="cart")),
-        (None, None, True, NO_OPTIONS, Promise(confirm=True)),
-        (None, None, True, SendOptions(priority=2, refuse=True), Promise(confirm=True, refuse=True, priority=2)),
+        ("at_least_once", None, False, NO_OPTIONS, DeliveryGuarantees()),
+        ("effectively_once", None, False, SendOptions(b"k"), DeliveryGuarantees(identified=True, key=b"k")),
+        (None, "cart", False, NO_OPTIONS, DeliveryGuarantees(label="cart")),
+        (None, None, True, NO_OPTIONS, DeliveryGuarantees(confirm=True)),
+        (
+            None,
+            None,
+            True,
+            SendOptions(priority=2, refuse=True),
+            DeliveryGuarantees(confirm=True, refuse=True, priority=2),
+        ),
     ],
 )
-def test_what_is_asked_for(delivery: Any, causal: Any, confirm: bool, options: SendOptions, expected: Promise | None):
-    assert promise(delivery, causal, confirm, options) == expected
+def test_delivery_options_select_the_guarantee(
+    delivery: Any, causal: Any, confirm: bool, options: SendOptions, expected: DeliveryGuarantees | None
+):
+    assert delivery_guarantees(delivery, causal, confirm, options) == expected
 
 
 @pytest.mark.parametrize(
@@ -34,6 +42,6 @@ def test_what_is_asked_for(delivery: Any, causal: Any, confirm: bool, options: S
         (None, "x" * 257, False, "causal='xxx"),
     ],
 )
-def test_what_does_not_fit(delivery: Any, causal: Any, confirm: bool, says: str):
+def test_invalid_delivery_options_are_a_bad_request(delivery: Any, causal: Any, confirm: bool, says: str):
     with pytest.raises(fdn.BadRequest, match=says):
-        promise(delivery, causal, confirm, NO_OPTIONS)
+        delivery_guarantees(delivery, causal, confirm, NO_OPTIONS)

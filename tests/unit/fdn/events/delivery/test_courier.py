@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.events.delivery.classes import Promise
+from fdn.events.delivery.guarantees import DeliveryGuarantees
 from fdn.runtime.data.send_options import node_of_key
 from fdn.runtime.diagnostics.facts import DeliveryGivenUp
 from fdn.settings import DeliverySettings
@@ -57,7 +57,7 @@ async def test_to_all_that_want_it_here_there_and_in_groups():
 
 
 @virtual
-async def test_confirm_tells_who_did_not():
+async def test_confirm_names_the_members_that_did_not_acknowledge():
     async with World() as world:
         first, second, third = await world.cluster(3)
         for node in (second, third):
@@ -126,7 +126,7 @@ async def test_a_full_buffer_refuses_or_waits():
 
 
 @virtual
-async def test_what_cannot_be_accepted_in_time_is_dropped_here_too():
+async def test_an_event_that_cannot_be_accepted_in_time_is_dropped_locally_too():
     async with World() as world:
         first, second = await world.cluster(2)
         subscription = await second.subscribe("a")
@@ -142,14 +142,14 @@ async def test_what_cannot_be_accepted_in_time_is_dropped_here_too():
 
 
 @virtual
-async def test_a_member_that_is_back_before_anybody_noticed_gets_what_its_former_life_had_not_acknowledged():
+async def test_a_member_that_restarts_unnoticed_gets_its_unacknowledged_events():
     app, taken = jobs(group="")
     async with World() as world:
         first = await world.start("n1")
         second = await world.start("n2", app)
         await world.settle()
         await first.publish("jobs.a", 0, delivery="at_least_once", confirm=True, key="k")
-        stream = first._courier._sender.stream_of((second.id, "events"))
+        stream = first._acked_delivery._sender.stream_of((second.id, "events"))
         world.kill(second)
         for number in range(1, 6):
             assert await first.publish("jobs.a", number, delivery="at_least_once", key="k") == 1
@@ -157,7 +157,7 @@ async def test_a_member_that_is_back_before_anybody_noticed_gets_what_its_former
         await world.settle()
         await first.publish("jobs.a", 6, delivery="at_least_once", confirm=True, key="k")
         assert await first.flush(30) == 0
-        assert (again.id, first._courier._sender.stream_of((second.id, "events"))) == (second.id, stream)
+        assert (again.id, first._acked_delivery._sender.stream_of((second.id, "events"))) == (second.id, stream)
         assert taken["n2"] == [(0, False), *((number, True) for number in range(1, 6)), (6, False)]
 
 
@@ -186,7 +186,7 @@ async def test_another_member_takes_over_when_one_dies():
 
 
 @virtual
-async def test_nobody_is_left_to_take_over():
+async def test_no_group_member_is_left_to_take_over_an_event():
     app, taken = jobs()
     async with World() as world:
         first = await world.start("n1")
@@ -238,7 +238,7 @@ async def test_a_member_that_does_not_want_it_any_more_passes_it_on():
         first, second, third = await world.cluster(3)
         leaving = await second.subscribe("a", queue="g")
         staying = await third.subscribe("a", queue="g")
-        second._events._here.discard(leaving)  # and nobody has been told
+        second._events._local.discard(leaving)  # and nobody has been told
         for number in range(6):
             assert await first.publish("a", number, delivery="at_least_once", confirm=True) == 1
         events = [await anext(staying) for _ in range(6)]
@@ -266,7 +266,7 @@ async def test_casts_go_to_another_node_when_theirs_dies():
         with pytest.raises(fdn.NotFound):
             await first.cast("nobody", 1, delivery="at_least_once")
         with pytest.raises(fdn.BadRequest, match="for a cast"):
-            await first._courier.cast("job", 1, Promise(label="x"))
+            await first._acked_delivery.cast("job", 1, DeliveryGuarantees(label="x"))
 
 
 @virtual
@@ -303,7 +303,7 @@ async def test_a_full_mailbox_is_tried_again():
 
 
 @virtual
-async def test_what_finds_no_room_after_its_node_has_died_is_given_up_at_its_deadline():
+async def test_an_event_that_finds_no_capacity_after_its_node_died_is_given_up_at_its_deadline():
     app = fdn.App()
     go = asyncio.Event()
 
@@ -324,9 +324,9 @@ async def test_what_finds_no_room_after_its_node_has_died_is_given_up_at_its_dea
             await asyncio.sleep(0.1)  # one is handled, one waits
         world.kill(second)
         await asyncio.sleep(50)
-        assert first._courier.unacked == 2  # the dead node has not finished cast 0, which has no deadline
+        assert first._acked_delivery.unacked == 2  # the dead node has not finished cast 0, which has no deadline
         await asyncio.sleep(20)
-        assert first._courier.unacked == 1
+        assert first._acked_delivery.unacked == 1
         go.set()
         assert await first.flush() == 1
 
@@ -395,7 +395,7 @@ async def test_a_client_that_publishes_again_at_another_node_is_heard_once(line:
 
 
 @virtual
-async def test_a_client_is_told_why_not():
+async def test_a_client_gets_the_reason_for_a_failure():
     async with World() as world:
         (first,) = await world.cluster(1)
         dialled = await Mallory(world, "client", "client-1").dial(first, Channel.EVENTS, role="client")
@@ -472,7 +472,7 @@ async def test_a_node_that_stops_sees_its_messages_acknowledged_first(line: Line
 
 
 @virtual
-async def test_what_is_not_acknowledged_when_it_stops_is_given_up():
+async def test_unacknowledged_events_are_given_up_at_the_stop():
     async with World(drain_timeout_s=1.0) as world:
         first, second = await world.cluster(2)
         await second.subscribe("a")
@@ -488,7 +488,7 @@ async def test_what_is_not_acknowledged_when_it_stops_is_given_up():
 
 
 @virtual
-async def test_who_waits_for_room_when_it_stops_is_told():
+async def test_a_publisher_waiting_for_capacity_is_notified_at_the_stop():
     async with World(delivery=DeliverySettings(buffer_max=1)) as world:
         first, second = await world.cluster(2)
         await second.subscribe("a")
@@ -496,7 +496,7 @@ async def test_who_waits_for_room_when_it_stops_is_told():
         await first.publish("a", 1, delivery="at_least_once")
         waiting = asyncio.ensure_future(first.publish("a", 2, delivery="at_least_once"))
         await asyncio.sleep(0.1)
-        await first._courier.close()
+        await first._acked_delivery.close()
         with pytest.raises(fdn.Unreachable, match="has stopped"):
             await waiting
 

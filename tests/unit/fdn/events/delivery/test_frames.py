@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.events.delivery.frames import (
+from fdn.events.delivery.wire_format import (
     ACK_RANGES_MAX,
     DEPENDENCIES_MAX,
     DeliveryAck,

@@ -15,14 +15,14 @@ from tests.unit.fdn.harness import Mallory, World, body, until, virtual
 
 
 @virtual
-async def test_a_lost_ack_costs_a_repetition_and_no_second_event(line: Line):
+async def test_a_lost_ack_costs_a_retransmission_and_no_second_event(line: Line):
     async with World() as world:
         first, second = await world.cluster(2)
         subscription = await second.subscribe("a")
         line.lose_acks = True
-        first._data._governor.close()  # which would take the count of the link away
+        first._data._congestion.close()  # which would take the count of the link away
         await first.publish("a", 1, delivery="at_least_once")
-        await until(lambda: first._courier.stats().sender.retransmitted >= 2)
+        await until(lambda: first._acked_delivery.stats().sender.retransmitted >= 2)
         assert first._data.links.link(second.id, Channel.EVENTS).retransmitted >= 2
         line.lose_acks = False
         await first.flush(60)
@@ -54,7 +54,7 @@ async def test_a_full_subscription_keeps_everything_and_holds_its_publisher():
 
 
 @virtual
-async def test_an_answer_is_not_heard_before_what_it_answers():
+async def test_a_reply_is_not_delivered_before_its_cause():
     """n1 asks n2 and n3; n2 answers; the way from n1 to n3 is cut meanwhile."""
     async with World() as world:
         first, second, third = await world.cluster(3)
@@ -108,7 +108,7 @@ async def test_hostile_frames_are_counted_and_dropped():
 
 
 @virtual
-async def test_an_event_that_asks_for_no_ack_is_as_ever():
+async def test_an_event_that_needs_no_ack_is_delivered_normally():
     async with World() as world:
         first, second = await world.cluster(2)
         subscription = await second.subscribe("a")
@@ -122,9 +122,9 @@ async def test_an_event_that_asks_for_no_ack_is_as_ever():
 @pytest.mark.parametrize(("deadline_at", "outcome", "expired"), [(5.0, "ACCEPTED", 1), (6.0, "REFUSED", 0)])
 def test_expired_and_denied_messages_reach_no_handler(has_receipt, deadline_at, outcome, expired):
     receipt = mock.Mock()
-    intake = mock.Mock(expired=0, _loop=mock.Mock(time=lambda: 5.0), object_to=lambda *args: "denied")
-    intake._receipt.return_value = receipt if has_receipt else None
-    assert DeliveryIntake._take(intake, mock.Mock(deadline_at=deadline_at)).name == outcome
+    intake = mock.Mock(expired=0, _loop=mock.Mock(time=lambda: 5.0), check_permission=lambda *args: "denied")
+    intake._issue_receipt.return_value = receipt if has_receipt else None
+    assert DeliveryIntake._dispatch(intake, mock.Mock(deadline_at=deadline_at)).name == outcome
     assert intake.expired == expired
     assert receipt.handled.call_count == expired * has_receipt
     assert intake._events.recorder.drops.report.call_count == expired

@@ -3,16 +3,16 @@ import types
 
 import pytest
 
-from fdn.events.delivery.frames import read_handled
-from fdn.events.delivery.ledger import HandlingLedger
+from fdn.events.delivery.receipt_tracker import ReceiptTracker
+from fdn.events.delivery.wire_format import read_handled
 from fdn.transports.wire.envelope import Envelope, Kind
 
 
 @pytest.mark.parametrize("ranges_max", [3, 5000])
-def test_a_query_tells_the_truth_or_asks_for_redelivery(ranges_max):
+def test_a_query_gives_the_true_status_or_requests_redelivery(ranges_max):
     sent = []
-    session = types.SimpleNamespace(peer="n", answer=sent.append)
-    ledger = HandlingLedger(1, ranges_max, lambda: None, lambda receipt: None)
+    session = types.SimpleNamespace(peer="n", reply=sent.append)
+    ledger = ReceiptTracker(1, ranges_max, lambda: None, lambda receipt: None)
     numbers = random.Random(0).sample(range(1, 5001), 5000)
     receipts = [ledger.issue(session, 7, Envelope(Kind.EVENT, "a", number), "g", 0.0) for number in numbers]
     for receipt in receipts[:3000]:

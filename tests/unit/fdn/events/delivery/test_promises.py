@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from fdn.events.delivery.frames import MessageId, Tag
 from fdn.events.delivery.sender import Message, Sender, Transmission
+from fdn.events.delivery.wire_format import MessageId, Tag
 from tests.unit.fdn.events.delivery.simulation import TRANSIT_S_MAX, Network, Party
 
 SEEDS = range(25)
@@ -153,12 +153,12 @@ def test_ordered_by_key():
     assert broken(ordered_by_key) == 0
 
 
-def test_there_is_no_order_without_it(monkeypatch: pytest.MonkeyPatch):
+def test_order_breaks_without_the_predecessor_tag(monkeypatch: pytest.MonkeyPatch):
     take = Sender.take
 
     def blind(self: Sender, way: tuple[str, str], now: float) -> Transmission | None:
         taken = take(self, way, now)
-        return taken and Transmission(taken.consignment, Tag(taken.tag.stream, taken.tag.floor, 0))
+        return taken and Transmission(taken.copy, Tag(taken.tag.stream, taken.tag.floor, 0))
 
     monkeypatch.setattr(Sender, "take", blind)
     assert broken(ordered_by_key) > 0.9 * len(SEEDS)
@@ -209,7 +209,7 @@ def test_causal():
     assert broken(causal) == 0
 
 
-def test_there_is_no_causal_order_without_its_clocks():
+def test_causal_order_breaks_without_its_clocks():
     assert broken(lambda seed: causal(seed, label="")) > 0.8 * len(SEEDS)
 
 
@@ -243,7 +243,7 @@ def test_deadline():
     assert broken(deadline) == 0
 
 
-def test_what_has_no_deadline_comes_late():
+def test_an_event_without_a_deadline_arrives_late():
     assert broken(lambda seed: deadline(seed, drops=False)) > 0.9 * len(SEEDS)
 
 

@@ -5,14 +5,14 @@ from unittest import mock
 
 import pytest
 
-from fdn.events.delivery.pump import DeliveryPump
+from fdn.events.delivery.transmitter import DeliveryTransmitter
 from fdn.transports.channel import Channel
 from tests.unit.fdn.events.delivery.lossy import Line, payloads, stats
 from tests.unit.fdn.harness import World, virtual
 
 
 @virtual
-async def test_what_is_lost_is_sent_again(line: Line):
+async def test_a_lost_event_is_sent_again(line: Line):
     async with World() as world:
         first, second = await world.cluster(2)
         subscription = await second.subscribe("a")
@@ -60,6 +60,6 @@ async def test_a_cut_and_a_new_connection():
 def test_a_late_timer_postpones_the_retransmission(now, sends, timers):
     way, timer = ("n2", 0), mock.Mock(when=lambda: 10.0)
     pump = mock.Mock(_timers={way: timer}, _loop=mock.Mock(time=lambda: now), _blocked_s=2.0)
-    DeliveryPump._on_timer(pump, way)
+    DeliveryTransmitter._on_timer(pump, way)
     assert pump.send.call_count == sends
     assert [call.args[1] for call in pump._set_timer.call_args_list] == timers

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from fdn.events.delivery.frames import DeliveryAck, Dependency, MessageId, Tag
-from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
-from fdn.events.delivery.window import DedupWindow, SettledNumbers
+from fdn.events.delivery.dedup_windows import DedupWindow, SettledNumbers
+from fdn.events.delivery.receiver import Arrival, DispatchOutcome, Receiver
+from fdn.events.delivery.wire_format import DeliveryAck, Dependency, MessageId, Tag
 
 
 class Here:
@@ -17,7 +17,7 @@ class Here:
         usual: dict[str, Any] = {"window_max": 8, "held_max": 4, "hold_max_s": 5.0, "streams_max": 4}
         self.receiver = Receiver("me", lambda node: node in self.members, dedup=DedupWindow(10, 10), **(usual | bounds))
         self.got: list[Any] = []
-        self.outcome = Outcome.ACCEPTED
+        self.outcome = DispatchOutcome.ACCEPTED
 
     def send(
         self,
@@ -40,7 +40,7 @@ class Here:
         queue = list(ready)
         while queue:
             arrival = queue.pop(0)
-            if self.outcome is Outcome.ACCEPTED:
+            if self.outcome is DispatchOutcome.ACCEPTED:
                 self.got.append(arrival.item)
             queue += self.receiver.on_outcome(arrival, self.outcome, 0.0)
         return self.got[before:]
@@ -76,15 +76,15 @@ def test_a_stream_met_in_its_middle_begins_at_its_floor():
     assert here.send(6, floor=7) == []
 
 
-def test_what_is_not_taken_comes_again_and_what_is_refused_does_not():
+def test_an_untaken_event_is_redelivered_and_a_refused_event_is_not():
     here = Here()
-    here.outcome = Outcome.FULL
+    here.outcome = DispatchOutcome.FULL
     assert here.send(1) == []
     assert here.acks() == [("p", DeliveryAck(1, 0, [], ()))]
-    here.outcome = Outcome.REFUSED
+    here.outcome = DispatchOutcome.REFUSED
     assert here.send(1) == []
     assert here.acks() == [("p", DeliveryAck(1, 1, [], (1,)))]
-    here.outcome = Outcome.ACCEPTED
+    here.outcome = DispatchOutcome.ACCEPTED
     assert here.send(1) == []
     stats = here.receiver.stats()
     assert (stats.overflowed, stats.refused, stats.duplicates, stats.accepted) == (1, 1, 1, 0)
@@ -113,9 +113,9 @@ def test_the_one_before_that_was_given_up_is_not_waited_for():
 
 def test_the_one_before_that_was_not_taken_is_waited_for():
     here = Here()
-    here.outcome = Outcome.FULL
+    here.outcome = DispatchOutcome.FULL
     here.send(1)
-    here.outcome = Outcome.ACCEPTED
+    here.outcome = DispatchOutcome.ACCEPTED
     assert here.send(2, previous=1) == []
     assert here.send(1) == [("p", 1), ("p", 2)]
 
@@ -141,7 +141,7 @@ def test_the_stream_that_was_silent_for_longest_is_forgotten():
     assert here.receiver.stats().held == 0
 
 
-def test_by_origin_and_sequence_over_several_ways():
+def test_duplicates_over_several_paths_are_detected_by_origin_and_sequence():
     here = Here()
     identity = MessageId("client", 7)
     assert here.send(1, identity=identity) == [("p", 1)]
@@ -151,7 +151,7 @@ def test_by_origin_and_sequence_over_several_ways():
     assert here.receiver.stats().remembered == 2
 
 
-def test_two_copies_on_two_ways_at_once():
+def test_two_duplicates_on_two_paths_at_once():
     here = Here()
     here.members.add("r")
     for peer in ("p", "q"):
@@ -162,7 +162,7 @@ def test_two_copies_on_two_ways_at_once():
     assert here.acks() == [("q", DeliveryAck(1, 1, [], ()))]
 
 
-def test_what_is_held_and_went_elsewhere_is_dropped():
+def test_a_held_event_that_was_rerouted_is_dropped():
     here = Here()
     assert here.send(2, previous=1) == []
     assert here.send(4, previous=3) == []
@@ -171,14 +171,14 @@ def test_what_is_held_and_went_elsewhere_is_dropped():
     assert here.send(3, floor=3) == [("p", 3), ("p", 4)]
 
 
-def test_what_comes_before_is_waited_for():
+def test_an_event_waits_for_its_predecessors():
     here = Here()
     past = (Dependency("q", "me", 5, 1), Dependency("p", "me", 1, 1), Dependency("q", "other", 6, 1))
     assert here.send(1, past=past) == []  # its own copy is named, too
     assert here.send(1, peer="q", stream=5) == [("q", 1), ("p", 1)]
 
 
-def test_nobody_waits_for_what_was_handed_over_or_cannot_come():
+def test_no_event_waits_for_a_delivered_or_unobtainable_predecessor():
     here = Here()
     here.send(1, peer="q", stream=5)
     assert here.send(1, past=(Dependency("q", "me", 5, 1),)) == [("p", 1)]
@@ -186,7 +186,7 @@ def test_nobody_waits_for_what_was_handed_over_or_cannot_come():
     assert here.send(3, past=(Dependency("me", "p", 5, 1),)) == [("p", 3)]
 
 
-def test_the_past_is_waited_for_no_longer_than_said():
+def test_the_wait_for_causal_predecessors_is_bounded():
     here = Here()
     assert here.send(1, past=(Dependency("q", "me", 5, 1),)) == []
     assert here.receiver.next_deadline() == 5.0
@@ -224,11 +224,11 @@ def test_old_deadlines_do_not_pile_up():
 
 
 @pytest.mark.parametrize("previous", [1, 2, 7])
-def test_who_waits_for_itself_or_what_comes_later_does_not_wait(previous: int):
+def test_an_event_that_depends_on_itself_or_a_later_event_does_not_wait(previous: int):
     assert Here().send(1, previous=previous) == [("p", 1)]
 
 
-def test_what_is_held_makes_others_no_slower(monkeypatch: pytest.MonkeyPatch):
+def test_held_events_do_not_slow_other_events(monkeypatch: pytest.MonkeyPatch):
     here = Here(window_max=10_000, held_max=2000)
     for number in range(3, 2003):
         here.send(2 * number + 1, previous=2 * number)  # each waits for another one, which does not come

@@ -206,7 +206,7 @@ async def test_an_iterator_event_is_handled_when_its_task_requests_the_next():
 
 
 @virtual
-async def test_failures_misfits_and_policy_drops_count_as_handled():
+async def test_failures_validation_errors_and_policy_drops_count_as_handled():
     def inline(number: int) -> None:
         assert number
 

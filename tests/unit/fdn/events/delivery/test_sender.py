@@ -3,9 +3,9 @@
 import random
 from typing import Any
 
-from fdn.events.delivery.backoff import RetransmitPauses
-from fdn.events.delivery.frames import DeliveryAck, Tag
-from fdn.events.delivery.sender import Consignment, GaveUp, Message, MessageSettled, Reroute, Sender
+from fdn.events.delivery.backoff import RetransmitBackoff
+from fdn.events.delivery.sender import GaveUp, Message, MessageCopy, MessageSettled, Reroute, Sender
+from fdn.events.delivery.wire_format import DeliveryAck, Tag
 
 A, B, C = ("a", "events"), ("b", "events"), ("c", "events")
 
@@ -14,9 +14,9 @@ class There:
     def __init__(self, **bounds: Any) -> None:
         usual: dict[str, Any] = {"copies_max": 8, "bytes_max": 10_000, "window_max": 4}
         rng = random.Random(1)
-        self.sender = Sender(backoff=RetransmitPauses(1.0, 8.0, rng), rng=rng, **(usual | bounds))
+        self.sender = Sender(backoff=RetransmitBackoff(1.0, 8.0, rng), rng=rng, **(usual | bounds))
 
-    def put(self, *copies: Any, key: str = "", deadline_at: float = 0.0, body: bytes = b"") -> list[Consignment]:
+    def put(self, *copies: Any, key: str = "", deadline_at: float = 0.0, body: bytes = b"") -> list[MessageCopy]:
         """Submit one message to ways, or to (way, group)."""
         message = Message(14, "s", {}, body, key=key, deadline_at=deadline_at)
         return self.sender.submit(message, [copy if isinstance(copy[0], tuple) else (copy, "") for copy in copies])
@@ -24,9 +24,9 @@ class There:
     def sent(self, way: Any, now: float = 0.0) -> list[tuple[int, int, int]]:
         """(number, floor, previous) of all that goes out now."""
         found = []
-        self.sender.remind(way, now)
+        self.sender.mark_retransmits(way, now)
         while (each := self.sender.take(way, now)) is not None:
-            found.append((each.consignment.number, each.tag.floor, each.tag.previous))
+            found.append((each.copy.number, each.tag.floor, each.tag.previous))
         return found
 
     def ack(self, way: Any, upto: int, ranges: Any = (), refused: Any = (), now: float = 0.0) -> list[Any]:
@@ -47,7 +47,7 @@ def test_sent_once_and_again_until_it_is_acknowledged():
     assert there.sent(A, 20.0) == [(2, 2, 0)]
     assert [type(effect) for effect in there.ack(A, 2)] == [MessageSettled]
     assert there.sender.next_deadline(A) is None
-    assert there.sender.ways() == []
+    assert there.sender.open_destinations() == []
     stats = there.sender.stats()
     assert (stats.messages, stats.transmitted, stats.retransmitted, stats.acked) == (2, 2, 3, 3)
 
@@ -94,7 +94,7 @@ def test_a_new_connection_gets_all_that_is_open_in_order():
     there.sender.on_open(B)
 
 
-def test_no_more_than_the_window_is_under_way():
+def test_at_most_one_window_is_in_flight():
     there = There()
     for _ in range(6):
         there.put(A)
@@ -105,14 +105,14 @@ def test_no_more_than_the_window_is_under_way():
     assert there.sent(A) == [(5, 5, 0), (6, 5, 0)]
 
 
-def test_what_is_sent_again_does_not_wait_for_the_window_that_waits_for_it():
+def test_a_retransmission_does_not_wait_for_the_window_that_it_blocks():
     there = There()
     for _ in range(6):
         there.put(A)
     there.sent(A)
     there.ack(A, 0, [(2, 4)])
     assert there.sent(A, 2.0) == [(1, 1, 0)]
-    there.sender.remind(A, 10.0)
+    there.sender.mark_retransmits(A, 10.0)
     assert there.sender.has_due(A, 10.0)
     assert there.sender.take(A, 10.0, only_new=True) is None
     there.ack(A, 4)
@@ -130,7 +130,7 @@ def test_full():
     wide = There(bytes_max=100)
     wide.put(A, body=b"x" * 50)
     assert wide.sender.full
-    wide.sender.met_full()
+    wide.sender.count_full()
     assert wide.sender.stats().full == 1
 
 
@@ -145,7 +145,7 @@ def test_messages_of_a_key_name_the_one_before():
     assert there.sent(A) == [(4, 4, 0)]  # nothing open is before it
 
 
-def test_what_has_expired_is_given_up_and_nobody_waits_for_it():
+def test_an_expired_event_is_given_up_and_blocks_no_other():
     there = There()
     there.put(A)
     first, second = there.put(A, key="x"), there.put(A, key="x", deadline_at=5.0)
@@ -175,7 +175,7 @@ def test_when_the_last_of_a_key_has_expired_the_next_waits_for_the_one_before_it
     assert there.sent(A) == [(4, 4, 0)]
 
 
-def test_one_that_was_without_a_node_for_a_while_expires_all_the_same():
+def test_an_event_that_was_without_a_node_for_a_while_still_expires():
     there = There()
     (grouped,) = there.put((A, "g"), deadline_at=5.0)
     there.sender.on_gone("a", "it is dead")
@@ -223,25 +223,25 @@ def test_a_node_that_comes_back_has_a_new_stream():
     assert there.sender.on_ack(A, DeliveryAck(former, 9), 0.0) == []
 
 
-def test_what_is_refused_takes_along_those_behind_it_with_its_key():
+def test_a_refused_event_takes_along_later_events_with_its_key():
     there = There()
     first, second, third = (there.put((A, "g"), key="x")[0] for _ in range(3))
     (other,) = there.put((A, "g"), key="y")
     there.sent(A)
-    assert there.sender.holder("g", "x") == A
+    assert there.sender.pinned_destination("g", "x") == A
     (reroute,) = there.ack(A, 1, refused=[1])
     assert reroute == Reroute((first, second, third), "the node has no recipient for it")
-    for consignment in reroute.consignments:
-        there.sender.redirect(consignment, there.sender.holder("g", "x") or B)
+    for consignment in reroute.copies:
+        there.sender.redirect(consignment, there.sender.pinned_destination("g", "x") or B)
     assert there.sent(B) == [(1, 1, 0), (2, 1, 1), (3, 1, 2)]
-    assert there.sender.holder("g", "x") == B
-    assert there.sender.holder("g", "y") == A
+    assert there.sender.pinned_destination("g", "x") == B
+    assert there.sender.pinned_destination("g", "y") == A
     there.ack(B, 3)
-    assert there.sender.holder("g", "x") is None
-    assert other.way == A
+    assert there.sender.pinned_destination("g", "x") is None
+    assert other.destination == A
 
 
-def test_nobody_is_left():
+def test_an_event_is_given_up_when_no_group_member_is_left():
     there = There()
     (grouped,) = there.put((A, "g"))
     (reroute,) = there.sender.on_gone("a", "it is dead")
@@ -256,7 +256,7 @@ def test_accepted_here():
     there = There()
     (grouped,) = there.put((A, "g"))
     there.sender.on_gone("a", "it is dead")
-    assert there.sender.accepted_here(grouped) == [MessageSettled(grouped.message)]
+    assert there.sender.accepted_locally(grouped) == [MessageSettled(grouped.message)]
 
 
 def test_the_end():
@@ -269,7 +269,7 @@ def test_the_end():
     assert there.sender.unacked_by() == {}
 
 
-def test_who_has_not_acknowledged():
+def test_unacknowledged_events_are_counted_by_node():
     there = There()
     there.put(A, B)
     there.put(A, ("a", "data"))

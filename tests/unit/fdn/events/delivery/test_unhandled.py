@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.events.delivery.consignment import Consignment, Message
+from fdn.events.delivery.message_copies import Message, MessageCopy
 from fdn.events.delivery.unhandled import UnhandledCopies
 
 FAST, SLOW = ("fast", "events"), ("slow", "events")
@@ -9,7 +9,7 @@ FAST, SLOW = ("fast", "events"), ("slow", "events")
 def filled(copies_max=100, bytes_max=10_000):
     copies = UnhandledCopies(copies_max, bytes_max)
     for number, way in enumerate((FAST, SLOW, SLOW, SLOW)):
-        copy = Consignment(Message(14, "a", {}, b"x" * 36, key="k"), way, "g")
+        copy = MessageCopy(Message(14, "a", {}, b"x" * 36, key="k"), way, "g")
         copy.number = number
         copies.keep(way, 1, copy)
     return copies
@@ -17,12 +17,12 @@ def filled(copies_max=100, bytes_max=10_000):
 
 @pytest.mark.parametrize("limit", [{"copies_max": 3}, {"bytes_max": 300}])
 def test_the_slowest_receiver_loses_its_oldest_copy(limit):
-    assert [(copy.way, copy.number) for copy in filled(**limit).trim()] == [(SLOW, 1)]
+    assert [(copy.destination, copy.number) for copy in filled(**limit).trim()] == [(SLOW, 1)]
 
 
 def test_a_key_stays_with_a_receiver_until_its_copies_are_gone():
     copies = filled()
-    assert (copies.take_older(SLOW, 1), copies.holder("g", "k")) == ([], SLOW)
-    assert (len(copies.take_older(SLOW, 2)), copies.holder("g", "k")) == (3, FAST)
+    assert (copies.take_older(SLOW, 1), copies.pinned_destination("g", "k")) == ([], SLOW)
+    assert (len(copies.take_older(SLOW, 2)), copies.pinned_destination("g", "k")) == (3, FAST)
     assert len(copies.take(FAST, [0, 0, 99])) == 1
-    assert (copies.holder("g", "k"), copies.count, copies.size, copies.numbers()) == (None, 0, 0, {})
+    assert (copies.pinned_destination("g", "k"), copies.count, copies.size, copies.numbers()) == (None, 0, 0, {})

@@ -2,8 +2,8 @@
 
 import random
 
-from fdn.events.delivery.frames import ACK_RANGES_MAX, MessageId
-from fdn.events.delivery.window import DedupWindow, SettledNumbers
+from fdn.events.delivery.dedup_windows import DedupWindow, SettledNumbers
+from fdn.events.delivery.wire_format import ACK_RANGES_MAX, MessageId
 
 
 def test_progress_closes_up():

@@ -22,7 +22,7 @@ async def test_one_publishers_events_count_once_and_in_order(text):
 @pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("cut_s", [2.5, 80])
 @virtual
-async def test_missing_is_not_said_while_the_node_is_cut_off(cut_s):
+async def test_missing_is_not_reported_while_the_node_is_cut_off(cut_s):
     async with Cluster(3) as cluster:
         async with fdn.Pattern("a without b within 1s by k").watch(cluster[0]) as watch:
             await cluster[1].publish("a", {"k": "hidden"})

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from fdn.errors import ConfigError, Conflict, Error
-from fdn.hosting.processes.cluster import ClusterPlan, describe_end, start_error
+from fdn.hosting.processes.child_cluster import ClusterPlan, describe_end, start_error
 
 LOG = Path("/tmp/n1.log")
 PLAN = ClusterPlan(LOG.parent)
@@ -19,7 +19,7 @@ def test_ports_go_up_in_groups_of_four_and_are_searched_for():
     assert [PLAN.name(number) for number in range(2)] == ["n1", "n2"]
 
 
-def test_ports_that_were_asked_for_are_taken_or_refused():
+def test_requested_ports_are_taken_or_refused():
     assert ClusterPlan(LOG.parent, base_port=9000, search=False).bind(1) == "tcp://127.0.0.1:9004"
 
 
@@ -46,14 +46,14 @@ def test_a_nodes_own_error_is_passed_on():
     assert error.__notes__ == [f"its log is {LOG}"]
 
 
-def test_a_taken_port_says_which_option_of_this_command_helps():
+def test_a_taken_port_error_names_the_option_that_helps():
     text = written(code="conflict", message="tcp://127.0.0.1:9000 is taken by another process", hint="bind")
     error = start_error("n1", 8, text, LOG, ClusterPlan(LOG.parent, base_port=9000, search=False))
     assert isinstance(error, Conflict)
     assert error.hint == "name another first port with --base-port (now 9000), or 0 for any"
 
 
-def test_a_node_that_says_nothing_orderly_is_quoted():
+def test_unstructured_output_of_a_node_is_quoted():
     error = start_error("n2", -11, "Traceback\nSegmentation fault\n\n", LOG, PLAN)
     assert type(error) is Error
     assert error.message == "node n2 was ended by SIGSEGV before it was ready: Segmentation fault"
@@ -61,5 +61,5 @@ def test_a_node_that_says_nothing_orderly_is_quoted():
 
 
 @pytest.mark.parametrize("text", ["", "\n", '{"error": \n', '{"error": {}}\n'])
-def test_whatever_a_node_wrote_an_error_comes_of_it(text: str):
+def test_any_output_of_a_node_yields_an_error(text: str):
     assert start_error("n1", 1, text, LOG, PLAN).message.startswith("node n1 ended with status 1 before")

@@ -3,7 +3,7 @@ import subprocess
 from fdn.hosting.processes import leash
 
 
-def test_it_becomes_the_program():
+def test_the_process_is_replaced_by_the_program():
     done = subprocess.run(
         leash.command("fdn.hosting.processes.execute", "echo", "hello"), capture_output=True, text=True, check=True
     )

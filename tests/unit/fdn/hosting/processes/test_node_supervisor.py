@@ -20,7 +20,7 @@ from fdn.hosting.processes.node_supervisor import (
     WorkerReporter,
     supervise,
 )
-from fdn.hosting.processes.watching import SourceWatch
+from fdn.hosting.processes.source_watch import SourceWatch
 from fdn.values.backoff import Backoff
 
 STAND_IN = """
@@ -110,14 +110,14 @@ def with_workers(wanted: WorkerOptions, test: Callable[[WorkerProcesses, Heard],
     return asyncio.run(run())
 
 
-def test_they_join_one_another(capfd: pytest.CaptureFixture[str]):
+def test_supervised_nodes_join_one_another(capfd: pytest.CaptureFixture[str]):
     async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
-        joins = {row["name"]: row["joins"] for row in some.rows()}
+        joins = {row["name"]: row["joins"] for row in some.start_reports()}
         assert joins["a"] == ["--join", "tcp://seed"], "the first is there before the others"
         assert joins["b"][:4] == ["--join", "tcp://seed", "--join", "tcp://a"]
         assert await some.stop(asyncio.Event())
-        assert some.rows() == []
+        assert some.start_reports() == []
 
     with_workers(order("a", "b", "c", seeds=["tcp://seed"]), test)
     out, err = capfd.readouterr()
@@ -128,7 +128,7 @@ def test_they_join_one_another(capfd: pytest.CaptureFixture[str]):
 def test_one_alone_has_no_label(capfd: pytest.CaptureFixture[str]):
     async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
-        assert some.rows()[0]["joins"] == ["--alone"]
+        assert some.start_reports()[0]["joins"] == ["--alone"]
 
     with_workers(order("a"), test)
     assert capfd.readouterr().err == "a line of the log\n"
@@ -150,8 +150,8 @@ def test_why_one_cannot_start():
     with_workers(order("a", "c"), crash)
 
 
-def test_one_that_is_never_ready(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(node_supervisor, "_START_S", 0.01)
+def test_a_node_that_is_never_ready_is_reported(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(node_supervisor, "_START_TIMEOUT_S", 0.01)
     monkeypatch.setattr(leash, "command", lambda *_: [sys.executable, "-S", "-c", "import sys; sys.stdin.read()"])
 
     async def test(some: WorkerProcesses, heard: Heard) -> None:
@@ -162,11 +162,11 @@ def test_one_that_is_never_ready(monkeypatch: pytest.MonkeyPatch):
     with_workers(order("a"), test)
 
 
-def test_one_that_dies_is_started_again():
+def test_a_node_that_dies_is_restarted():
     async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
         before = some.workers[1].ready["pid"]
-        keep = asyncio.create_task(some.keep())
+        keep = asyncio.create_task(some.keep_alive())
         some.workers[1].send(signal.SIGKILL)
         await heard.noted("worker b runs again")
         assert some.workers[1].ready["pid"] != before
@@ -177,15 +177,15 @@ def test_one_that_dies_is_started_again():
     assert notes[0] == "worker b was ended by SIGKILL; it is started again in 0.01 s"
 
 
-def test_one_that_leaves_is_let_go_and_one_that_dies_too_often_given_up(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(node_supervisor, "_DEATHS_MAX", 2)
+def test_a_node_that_leaves_is_let_go_and_one_that_dies_too_often_is_given_up(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(node_supervisor, "_FAILURES_MAX", 2)
 
     async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
         behave("b", "fail")
         some.workers[0].send(signal.SIGTERM)
         some.workers[1].send(signal.SIGKILL)
-        assert await some.keep() == 1
+        assert await some.keep_alive() == 1
 
     notes = with_workers(order("a", "b"), test).notes
     assert "worker a has left" in notes
@@ -196,7 +196,7 @@ def test_one_that_leaves_is_let_go_and_one_that_dies_too_often_given_up(monkeypa
     ]
 
 
-def test_one_that_does_not_end_is_killed():
+def test_a_node_that_does_not_exit_is_killed():
     behave("a", "stubborn")
 
     async def test(some: WorkerProcesses, heard: Heard) -> None:
@@ -204,7 +204,7 @@ def test_one_that_does_not_end_is_killed():
         assert not await some.stop(asyncio.Event())
         assert await some.workers[0].ended() == -signal.SIGKILL
 
-    with_workers(order("a", end_s=0.2), test)
+    with_workers(order("a", stop_timeout_s=0.2), test)
 
 
 def test_a_change_replaces_them(tmp_path: Path):

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from fdn.hosting.processes import watching
-from fdn.hosting.processes.watching import SourceWatch, syntax_errors
+from fdn.hosting.processes import source_watch
+from fdn.hosting.processes.source_watch import SourceWatch, syntax_errors
 
 
 def write(path: Path, text: str = "x = 1\n") -> Path:
@@ -14,18 +14,18 @@ def write(path: Path, text: str = "x = 1\n") -> Path:
     return path
 
 
-def test_what_changed(tmp_path: Path):
+def test_changed_source_files_are_detected(tmp_path: Path):
     kept = write(tmp_path / "kept.py")
     watch = SourceWatch([tmp_path])
-    assert watch.look() == []
+    assert watch.scan() == []
     made = write(tmp_path / "inner" / "made.py")
-    assert watch.look() == [made]
+    assert watch.scan() == [made]
     write(kept, "x = 22\n")
     made.unlink()
-    assert watch.look() == [made, kept]
+    assert watch.scan() == [made, kept]
     os.utime(kept, ns=(1, 1))
-    assert watch.look() == [kept], "written again, with the same text"
-    assert watch.look() == []
+    assert watch.scan() == [kept], "written again, with the same text"
+    assert watch.scan() == []
     assert watch.count == 1
 
 
@@ -49,14 +49,14 @@ def test_only_source_is_watched(tmp_path: Path):
 def test_somebody_s_home_is_not_walked_through(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     for number in range(20):
         write(tmp_path / f"folder{number:02}" / "x.py")
-    monkeypatch.setattr(watching, "FILES_MAX", 5)
+    monkeypatch.setattr(source_watch, "FILES_MAX", 5)
     assert SourceWatch([tmp_path]).count == 5
-    monkeypatch.setattr(watching, "FILES_MAX", 100)
-    monkeypatch.setattr(watching, "_FOLDERS_MAX", 3)
+    monkeypatch.setattr(source_watch, "FILES_MAX", 100)
+    monkeypatch.setattr(source_watch, "_FOLDERS_MAX", 3)
     assert SourceWatch([tmp_path]).count == 2
 
 
-def test_changes_are_told_when_they_have_settled(tmp_path: Path):
+def test_changes_are_reported_when_they_have_settled(tmp_path: Path):
     async def check() -> None:
         watch = SourceWatch([tmp_path], poll_s=0.001)
         changed = asyncio.create_task(watch.changed())

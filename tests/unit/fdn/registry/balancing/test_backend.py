@@ -10,7 +10,7 @@ def test_a_newcomer_gets_its_share_little_by_little() -> None:
     )
 
 
-def test_even_are_those_that_weigh_the_same_and_will_go_on_to() -> None:
+def test_backends_are_even_with_equal_weights_and_no_slow_start() -> None:
     assert Backends([Backend("a", 2.0), Backend("b", 2.0)], 0.0).even
     assert not Backends([Backend("a", 2.0), Backend("b", 1.0)], 0.0).even
     assert not Backends([Backend("a", slow_start_s=5.0), Backend("b", slow_start_s=5.0)], 0.0).even

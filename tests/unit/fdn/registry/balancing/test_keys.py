@@ -1,7 +1,7 @@
 import collections
 
 from fdn.registry.balancing.backend import Backend, Backends
-from fdn.registry.balancing.keys import LOAD_MAX, backend_of_key
+from fdn.registry.balancing.consistent_hashing import LOAD_MAX, backend_of_key
 from fdn.runtime.data.send_options import node_of_key
 
 
@@ -21,7 +21,7 @@ def test_many_keys_are_spread() -> None:
     assert max(counts.values()) <= 1.1 * 2000
 
 
-def test_nobody_gets_far_more_than_its_share_and_the_rest_always_goes_to_the_same() -> None:
+def test_no_backend_gets_far_more_than_its_share_and_overflow_is_routed_consistently() -> None:
     busy = backends()
     for _ in range(1000):  # all of one key, none of which ends
         backend_of_key("hot", busy, 0.0).calls += 1

@@ -14,7 +14,7 @@ def backends(*failures: int) -> list[Backend]:
     return made
 
 
-def test_one_that_fails_while_others_answer_is_left_out() -> None:
+def test_a_backend_that_fails_while_others_reply_is_ejected() -> None:
     made = backends(3, 0, 0, 0)
     assert ejected_s(made[0], made, POLICY) == 5.0
 
@@ -30,12 +30,12 @@ def test_none_is_when_all_fail() -> None:
 
 
 @pytest.mark.parametrize(("count", "most"), [(1, 0), (2, 1), (3, 1), (4, 2), (9, 4)])
-def test_there_is_a_bound_on_how_many(count: int, most: int) -> None:
+def test_the_number_of_ejected_backends_is_bounded(count: int, most: int) -> None:
     made = backends(*[9] * (count - 1), 0)
     for backend in made[:-1]:
         if ejected_s(backend, made, POLICY):
-            backend.back_at = 1.0
-    assert sum(1 for backend in made if backend.back_at) == most
+            backend.ejected_until = 1.0
+    assert sum(1 for backend in made if backend.ejected_until) == most
 
 
 def test_on_trial_one_failure_is_enough_and_it_is_out_for_longer() -> None:
@@ -46,6 +46,6 @@ def test_on_trial_one_failure_is_enough_and_it_is_out_for_longer() -> None:
     assert ejected_s(made[0], made, POLICY) == 50.0
 
 
-def test_it_can_be_switched_off() -> None:
+def test_ejection_can_be_switched_off() -> None:
     made = backends(1000, 0, 0, 0)
     assert ejected_s(made[0], made, Policy(eject_after=0)) == 0.0

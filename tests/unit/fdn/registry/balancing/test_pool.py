@@ -3,7 +3,7 @@ import random
 
 import pytest
 
-from fdn.registry.balancing.pool import SHOWN_MAX, Choice, Pool, Traits
+from fdn.registry.balancing.pool import SHOWN_MAX, BackendPool, BackendTraits, InstancePicker
 from fdn.settings.policy import BALANCES, Policy
 
 
@@ -13,19 +13,19 @@ class Cluster:
     def __init__(self, policy: Policy, *nodes: str, home: str = "") -> None:
         self.now = 100.0
         self.told: list[tuple[str, float]] = []
-        self.pool = Pool(policy, self.now, lambda backend, seconds: self.told.append((backend.node, seconds)))
+        self.pool = BackendPool(policy, self.now, lambda backend, seconds: self.told.append((backend.node, seconds)))
         self.policy = policy
         self.home = {"zone": home} if home else {}
         self.rng = random.Random(7)
         self.choice = self.of(*nodes)
 
-    def of(self, *nodes: str, weight: float = 1.0) -> Choice:
+    def of(self, *nodes: str, weight: float = 1.0) -> InstancePicker:
         """Nodes may be written with their zone, as n1/eu."""
         backends = []
         for node in nodes:
             name, _, zone = node.partition("/")
-            backends.append(self.pool.backend(name, Traits(weight, {"zone": zone} if zone else {}), self.now))
-        self.choice = Choice(self.pool, backends, self.policy, self.home, lambda: self.now, self.rng)
+            backends.append(self.pool.backend(name, BackendTraits(weight, {"zone": zone} if zone else {}), self.now))
+        self.choice = InstancePicker(self.pool, backends, self.policy, self.home, lambda: self.now, self.rng)
         return self.choice
 
     def picked(self, count: int) -> collections.Counter[str]:
@@ -49,14 +49,14 @@ def test_shares_stay_even_while_instances_join_and_leave(balance: str) -> None:
     for change in range(1000):
         guests = [f"guest-{change}-{n}" for n in range(cluster.rng.randrange(4))]
         nodes = sorted([*here, *guests])
-        cluster.pool.keep(nodes)
+        cluster.pool.retain(nodes)
         cluster.of(*nodes)
         got += cluster.picked(100)
         due += 100 / len(nodes)
     assert max(got[node] for node in here) <= 1.1 * due
 
 
-def test_one_that_fails_is_out_then_on_trial_then_back() -> None:
+def test_a_failing_backend_is_ejected_then_on_trial_then_back() -> None:
     cluster = Cluster(Policy(eject_after=2, eject_s=5.0), "a", "b", "c")
     cluster.call("a", failed=True)
     assert set(cluster.picked(9)) == {"a", "b", "c"}
@@ -76,7 +76,7 @@ def test_one_that_fails_is_out_then_on_trial_then_back() -> None:
     assert cluster.picked(9) == {"a": 3, "b": 3, "c": 3}
 
 
-def test_one_that_fails_its_trial_is_out_for_longer() -> None:
+def test_a_backend_that_fails_its_trial_is_ejected_for_longer() -> None:
     cluster = Cluster(Policy(eject_after=2, eject_s=5.0), "a", "b", "c")
     for _ in range(2):
         cluster.call("a", failed=True)
@@ -86,7 +86,7 @@ def test_one_that_fails_its_trial_is_out_for_longer() -> None:
     assert cluster.told == [("a", 5.0), ("a", 10.0)]
 
 
-def test_what_fails_fast_does_not_look_fast() -> None:
+def test_a_backend_that_fails_fast_does_not_count_as_fast() -> None:
     cluster = Cluster(Policy(balance="peak-ewma", eject_after=0), "a", "b")
     for _ in range(3):
         cluster.call("b", took_s=0.010)
@@ -96,7 +96,7 @@ def test_what_fails_fast_does_not_look_fast() -> None:
     assert cluster.picked(100) == {"b": 100}
 
 
-def test_a_caller_that_gives_up_says_only_how_long_it_has_waited() -> None:
+def test_a_caller_that_gives_up_reports_only_how_long_it_has_waited() -> None:
     cluster = Cluster(Policy(eject_after=1), "a", "b")
     cluster.call("a", took_s=1.0, failed=None)
     stats = {one.node: one for one in cluster.pool.stats(cluster.now)}
@@ -120,7 +120,7 @@ def test_without_the_tag_all_are_alike() -> None:
     assert set(cluster.picked(9)) == {"a", "b", "c"}
 
 
-def test_a_newcomer_starts_slowly_and_those_of_the_beginning_do_not() -> None:
+def test_a_new_backend_starts_slowly_and_the_initial_backends_do_not() -> None:
     cluster = Cluster(Policy(slow_start_s=10.0), "a", "b")
     cluster.now += 60.0
     cluster.of("a", "b", "new")
@@ -139,9 +139,9 @@ def test_further_tries_go_elsewhere_and_to_one_that_was_left_out_rather_than_bac
     assert cluster.choice.next_but(["a", "b"]) == "a"
 
 
-def test_what_is_not_there_any_more_is_forgotten() -> None:
+def test_a_removed_backend_is_forgotten() -> None:
     cluster = Cluster(Policy(), "a", "b")
-    cluster.pool.keep({"b", "c"})
+    cluster.pool.retain({"b", "c"})
     assert [one.node for one in cluster.pool.stats(cluster.now)] == ["b"]
     assert cluster.pool.begin("a") is None
 
@@ -151,7 +151,7 @@ def test_keys_are_kept_only_by_the_balance_that_is_for_them() -> None:
     assert Cluster(Policy(balance="hash"), "a", "b").choice.of_key("k") in ("a", "b")
 
 
-def test_of_very_many_those_with_troubles_are_shown() -> None:
+def test_a_large_pool_shows_its_troubled_backends() -> None:
     cluster = Cluster(Policy(), *(f"n{n}" for n in range(200)))
     cluster.call("n150", failed=True)
     shown = cluster.pool.stats(cluster.now)

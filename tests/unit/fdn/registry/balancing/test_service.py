@@ -92,7 +92,7 @@ async def test_near_instances_come_first() -> None:
 
 
 @virtual
-async def test_one_that_fails_is_left_out_and_comes_back() -> None:
+async def test_a_failing_instance_is_ejected_and_comes_back() -> None:
     async with World() as world:
         caller = await started(world, {"who": fdn.Policy(eject_after=3, eject_s=1.0)})
         facts = caller.facts()
@@ -119,7 +119,7 @@ async def test_without_a_policy_nothing_is_watched() -> None:
 
 
 @virtual
-async def test_casts_and_streams_go_the_same_ways() -> None:
+async def test_casts_and_streams_use_the_same_balancing() -> None:
     async with World() as world:
         caller = await started(world, {"*": fdn.Policy(prefer="zone")}, tags=("zone=us",))
         for _ in range(5):
@@ -137,7 +137,7 @@ async def test_instances_that_leave_are_forgotten() -> None:
 
 
 @virtual
-async def test_only_instances_that_match_are_asked() -> None:
+async def test_only_matching_instances_are_called() -> None:
     async with World() as world:
         for name, capabilities in (("cpu", ()), ("gpu-1", ("gpu",)), ("gpu-2", ("gpu",))):
             app = fdn.App()
@@ -175,7 +175,7 @@ async def test_queue_groups_go_by_the_policy_of_their_name() -> None:
 
 
 @virtual
-async def test_a_policy_of_calls_says_who_is_left_out_where_the_settings_do_not() -> None:
+async def test_a_call_policy_decides_ejection_where_the_settings_do_not() -> None:
     async with World() as world:
         caller = await started(world, {})
         BROKEN.add("s2")
@@ -185,7 +185,7 @@ async def test_a_policy_of_calls_says_who_is_left_out_where_the_settings_do_not(
 
 
 @virtual
-async def test_streams_count_by_their_first_answer() -> None:
+async def test_streams_count_by_their_first_reply() -> None:
     async with World() as world:
         caller = await started(world, {"who": fdn.Policy(balance="peak-ewma", eject_after=2)})
         DELAYS["s1"] = 0.2
@@ -229,7 +229,7 @@ async def test_nothing_is_kept_of_a_service_that_is_gone() -> None:
 
 
 @virtual
-async def test_a_node_that_does_not_offer_it_says_so_whatever_the_policy() -> None:
+async def test_a_node_without_the_service_reports_it_whatever_the_policy() -> None:
     async with World() as world:
         caller = await started(world, {"who": fdn.Policy(balance="hash")}, count=1)
         with pytest.raises(fdn.NotFound):

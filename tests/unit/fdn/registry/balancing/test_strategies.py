@@ -18,7 +18,7 @@ def picked(balance: str, backends: Backends, picks: int = PICKS, seed: int = 1) 
     return collections.Counter(strategy(backends, 0.0, rng).node for _ in range(picks))
 
 
-def test_there_is_one_for_each_name() -> None:
+def test_each_balance_name_has_a_strategy() -> None:
     assert set(STRATEGIES) == set(BALANCES)
 
 
@@ -58,7 +58,7 @@ def busy(balance: str, slow: int) -> Iterator[str]:
         now = step * 0.001
         for ends_at, backend, began_at in [one for one in under_way if one[0] <= now]:
             backend.calls -= 1
-            backend.latency.hear(ends_at - began_at, now)
+            backend.latency.observe(ends_at - began_at, now)
             under_way.remove((ends_at, backend, began_at))
         backend = strategy(backends, now, rng)
         backend.calls += 1

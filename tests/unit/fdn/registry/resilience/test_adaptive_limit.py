@@ -18,16 +18,16 @@ def test_one_round_of_drops_lowers_the_limit_once_and_never_below_its_bound() ->
         limit.on_drop(0.5, 40, now)
     assert [limit.allowed(priority) for priority in (-4, -1, 0, 1, 4)] == [1, 3, 4, 5, 8]
     for _ in range(200):
-        limit.on_answer(0.01, 1.0, 1, now=11.0)
+        limit.on_reply(0.01, 1.0, 1, now=11.0)
     assert [limit.allowed(priority) for priority in (-4, 0, 4)] == [50, 100, 100]
 
 
 def test_a_service_that_stays_slow_without_a_queue_gets_its_calls_back() -> None:
     limit = AdaptiveLimit(4, 100)
-    limit.on_answer(0.01, 1.0, 1, now=0.0)
+    limit.on_reply(0.01, 1.0, 1, now=0.0)
     for now in range(1, 60):
         for _ in range(in_flight := limit.allowed(0)):
-            limit.on_answer(0.7, 1.0, in_flight, now)
+            limit.on_reply(0.7, 1.0, in_flight, now)
     assert limit.limit > 30
 
 

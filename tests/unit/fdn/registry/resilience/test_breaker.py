@@ -1,4 +1,4 @@
-from fdn.registry.resilience.breaker import Breaker, BreakerState
+from fdn.registry.resilience.circuit_breaker import BreakerState, CircuitBreaker
 
 
 class Service:
@@ -6,7 +6,7 @@ class Service:
 
     def __init__(self, share: float = 0.5) -> None:
         self.told: list[str] = []
-        self.breaker = Breaker(
+        self.breaker = CircuitBreaker(
             share, 10, 2.0, lambda state, failed, tries: self.told.append(f"{state} {failed}/{tries}")
         )
         self.now = 1000.0
@@ -25,7 +25,7 @@ class Service:
         return self
 
 
-def test_it_opens_at_the_share_of_failures() -> None:
+def test_the_breaker_opens_at_the_failure_ratio() -> None:
     service = Service()
     for number in range(20):
         assert service.call(failed=number % 3 == 0)
@@ -34,7 +34,7 @@ def test_it_opens_at_the_share_of_failures() -> None:
         assert service.call(failed=True)
     assert service.told == ["open 13/26"]
     assert not service.call(failed=False)
-    assert service.breaker.refused_s(service.now) == 2.0
+    assert service.breaker.until_trial_s(service.now) == 2.0
 
 
 def test_a_few_calls_prove_nothing() -> None:
@@ -76,7 +76,7 @@ def test_a_caller_that_gave_up_leaves_the_trial_to_the_next() -> None:
     assert service.call(failed=False)
 
 
-def test_calls_from_before_say_nothing_about_now() -> None:
+def test_outcomes_of_earlier_calls_do_not_affect_the_current_state() -> None:
     service = Service()
     late = service.breaker.admit(service.now)
     assert late is not None

@@ -2,22 +2,24 @@ import random
 
 import pytest
 
-from fdn.registry.resilience.rates import Rate, SlidingWindow, TokenBucket
+from fdn.registry.resilience.rate_limiters import RateLimiter, SlidingWindow, TokenBucket
 
 
-def let_through(rate: Rate, most: float, per_second: int, seconds: float, began_at: float = 1000.0) -> list[float]:
+def let_through(
+    rate: RateLimiter, most: float, per_second: int, seconds: float, began_at: float = 1000.0
+) -> list[float]:
     times = [began_at + number / per_second for number in range(int(seconds * per_second))]
-    return [now for now in times if rate.take(most, now)]
+    return [now for now in times if rate.update(most, now)]
 
 
 @pytest.mark.parametrize("rate", [TokenBucket(1.0), SlidingWindow(1.0)], ids=["bucket", "window"])
-def test_the_rate_is_kept(rate: Rate) -> None:
+def test_the_rate_is_kept(rate: RateLimiter) -> None:
     assert len(let_through(rate, most=50, per_second=1000, seconds=20)) == pytest.approx(50 * 20, rel=0.06)
 
 
 def test_a_bucket_lets_a_burst_go_and_then_refills_steadily() -> None:
     bucket = TokenBucket(1.0)
-    assert sum(bucket.take(50, 1000.0) for _ in range(100)) == 50
+    assert sum(bucket.update(50, 1000.0) for _ in range(100)) == 50
     assert len(let_through(bucket, 50, 1000, 0.5, began_at=1000.0)) == pytest.approx(25, abs=1)
 
 
@@ -33,5 +35,5 @@ def test_a_share_below_one_still_lets_a_call_through_now_and_then(kind: type) ->
     passed = 0
     for _ in range(2000):
         now += rng.random() * 0.1
-        passed += rate.take(0.25, now)
+        passed += rate.update(0.25, now)
     assert 0.2 < passed / (now - 1000.0) <= 1.0

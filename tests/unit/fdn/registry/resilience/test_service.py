@@ -78,7 +78,7 @@ async def test_only_what_may_run_twice_is_tried_again() -> None:
 
 
 @virtual
-async def test_a_handler_that_raises_is_not_asked_again() -> None:
+async def test_a_handler_that_raises_is_not_retried() -> None:
     async with World() as world:
         caller = await started(world, fdn.Policy(retries=2, eject_after=0), s0="crash", s1="crash")
         assert await outcome(caller.call("stock.level")) == "RemoteError"
@@ -108,7 +108,7 @@ async def test_the_deadline_holds_for_all_tries_together() -> None:
 
 
 @virtual
-async def test_the_second_instance_answers_and_the_first_is_told_to_stop() -> None:
+async def test_the_second_instance_replies_and_the_first_is_cancelled() -> None:
     async with World() as world:
         caller = await started(world, fdn.Policy(hedge_after_s=0.05, eject_after=0), s0="hang")
         began_at = asyncio.get_running_loop().time()
@@ -120,7 +120,7 @@ async def test_the_second_instance_answers_and_the_first_is_told_to_stop() -> No
 
 
 @virtual
-async def test_what_may_not_run_twice_is_not_hedged() -> None:
+async def test_a_call_that_may_not_run_twice_is_not_hedged() -> None:
     async with World() as world:
         caller = await started(world, fdn.Policy(hedge_after_s=0.05), s0="slow", s1="slow")
         await caller.call("stock.take")
@@ -138,7 +138,7 @@ async def test_leaving_a_hedged_call_cancels_both() -> None:
 
 
 @virtual
-async def test_the_breaker_opens_tells_it_and_closes() -> None:
+async def test_the_breaker_opens_reports_it_and_closes() -> None:
     async with World() as world:
         policy = fdn.Policy(breaker_share=0.5, breaker_calls_min=10, breaker_open_s=1.0, eject_after=0)
         caller = await started(world, policy, s0="crash", s1="crash")
@@ -168,7 +168,7 @@ async def test_calls_that_never_left_do_not_close_the_breaker() -> None:
 
 
 @virtual
-async def test_so_many_at_once_and_so_many_a_second() -> None:
+async def test_concurrency_and_rate_are_limited() -> None:
     async with World() as world:
         caller = await started(world, fdn.Policy(calls_max=3, rate_max=5, rate_window_s=60.0), s0="slow", s1="slow")
         got = await asyncio.gather(*(outcome(caller.call("stock.take")) for _ in range(5)))
@@ -203,14 +203,14 @@ async def test_one_node_by_name_is_tried_again_itself() -> None:
 
 
 @virtual
-async def test_who_gives_a_retry_vouches_for_the_call() -> None:
+async def test_a_caller_that_passes_a_retry_declares_the_call_safe_to_repeat() -> None:
     async with World() as world:
         caller = await started(world, fdn.Policy(try_timeout_s=0.1, eject_after=0), s0="hang")
         assert [await outcome(caller.call("stock.take", retry=1)) for _ in range(4)] == ["s1"] * 4
 
 
 @virtual
-async def test_what_nobody_offers_is_not_found_by_a_policy_either() -> None:
+async def test_a_service_that_no_node_offers_is_not_found_under_a_policy_either() -> None:
     async with World() as world:
         caller = await started(world, fdn.Policy(retries=2))
         for _ in range(2):

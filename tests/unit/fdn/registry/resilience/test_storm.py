@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.bench.open_loop import offer, poisson
-from fdn.bench.storm import POLICIES, StormPlan, recovery_s
+from fdn.bench.open_loop import poisson, run_open_loop
+from fdn.bench.retry_storm import POLICIES, StormPlan, recovery_s
 from tests.unit.fdn.harness import World, virtual
 
 PLAN = StormPlan()
@@ -56,7 +56,7 @@ async def storm(**policy: Any) -> dict[str, float]:
 
         changing = asyncio.create_task(weather())
         seconds = PLAN.calm_s + PLAN.storm_s + AFTER_S
-        await offer(request, poisson(PLAN.rate, seconds, random.Random(5)))
+        await run_open_loop(request, poisson(PLAN.rate, seconds, random.Random(5)))
         slices = [answered[number] for number in range(int(seconds / SLICE_S))]
         over_at_s = PLAN.calm_s + PLAN.storm_s
         calm, over = int(PLAN.calm_s / SLICE_S), int(over_at_s / SLICE_S)
@@ -76,8 +76,10 @@ async def test_a_service_that_refuses_late_calls_keeps_its_goodput_and_ends_the_
 
 @pytest.mark.long
 @virtual
-async def test_what_ends_a_storm_at_a_service_that_refuses_nothing(monkeypatch) -> None:
-    monkeypatch.setattr("fdn.runner.admission.CallAdmission.refuses", lambda *_: False)  # as in version 0.2.0
+async def test_a_retry_budget_ends_a_retry_storm_at_a_service_that_refuses_nothing(monkeypatch) -> None:
+    monkeypatch.setattr(
+        "fdn.runner.call_admission.CallAdmission.should_refuse", lambda *_: False
+    )  # as in version 0.2.0
     seen = {name: await storm(**policy) for name, policy in POLICIES.items() if name != "no retries"}
     free, budget, breaker = seen["no budget"], seen["budget"], seen["budget, breaker"]
     assert free["recovery_s"] == AFTER_S, "it goes on when its cause is gone, for all that was measured"

@@ -11,7 +11,7 @@ from fdn.errors import (
     from_wire,
     to_wire,
 )
-from fdn.registry.resilience.verdict import is_failure, may_repeat
+from fdn.registry.resilience.error_classification import is_failure, may_retry
 
 
 def remote(error: Error) -> Error:
@@ -42,11 +42,11 @@ def behind(error: Error) -> Error:
     ],
     ids=lambda value: value.message if isinstance(value, Error) else "",
 )
-def test_what_may_be_repeated(error: Error, any_method: bool, idempotent: bool) -> None:
-    assert may_repeat(error, "n2", idempotent=False) is any_method
-    assert may_repeat(error, "n2", idempotent=True) is idempotent
+def test_which_errors_are_retryable(error: Error, any_method: bool, idempotent: bool) -> None:
+    assert may_retry(error, "n2", idempotent=False) is any_method
+    assert may_retry(error, "n2", idempotent=True) is idempotent
 
 
-def test_what_speaks_against_the_service() -> None:
+def test_which_errors_count_against_the_service() -> None:
     assert all(is_failure(error) for error in (RemoteError(""), Unreachable(""), DeadlineExceeded(""), Overloaded("")))
     assert not any(is_failure(error) for error in (NotFound(""), BadRequest(""), ValueError()))

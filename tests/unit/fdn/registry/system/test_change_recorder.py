@@ -29,6 +29,6 @@ async def test_each_change_is_one_entry_and_outlives_its_node():
 @virtual
 async def test_a_topology_switch_names_its_caller():
     async with Cluster(2) as cluster:
-        await cluster[1]._control.ask(cluster[0].id, "fdn.topology.set", "hyparview", 30)
+        await cluster[1]._control.send_request(cluster[0].id, "fdn.topology.set", "hyparview", 30)
         (entry,) = (await ask(cluster[0], "journal.read", kinds=["topology"]))["entries"]
         assert (entry["text"], entry["actor"]) == ("topology changed from full-mesh to hyparview", "n2")

@@ -2,7 +2,7 @@ import dataclasses
 from typing import Any
 
 from fdn.registry.system.channel_report import channel_report
-from fdn.runtime.data.governor import FlowStats
+from fdn.runtime.data.congestion_controller import FlowStats
 from fdn.runtime.membership.view import Member
 from fdn.transports.transport import ConnectionStats, ListenerStats
 
@@ -47,7 +47,7 @@ def test_links_are_summed_by_channel():
     assert len(rows["gossip"]["links"]) == len(rows["events"]["links"]) == 1
 
 
-def test_a_plane_that_did_not_answer_has_no_counters():
+def test_a_plane_that_did_not_reply_has_no_counters():
     rows = channel_report(CONTROL, None, {}, MEMBERS)
     assert [(row["channel"], row["answered"], "links" in row) for row in rows] == [
         ("coordination", True, True),

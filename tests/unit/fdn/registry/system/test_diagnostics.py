@@ -10,7 +10,7 @@ from tests.unit.fdn.registry.system.test_introspection import ask
 
 
 @virtual
-async def test_channels_tell_what_went_over_them():
+async def test_channels_report_their_traffic():
     app = fdn.App()
 
     @app.service("echo")

@@ -14,7 +14,7 @@ async def ask(world: World, node: fdn.Node, request: str, payload: Any = None) -
 
 
 @virtual
-async def test_what_a_node_tells_of_itself():
+async def test_a_node_describes_itself():
     app = fdn.App()
 
     @app.service("math", version="2", capabilities={"cpu"})
@@ -59,7 +59,7 @@ async def test_why_a_member_is_held_dead():
 
 
 @virtual
-async def test_a_node_joins_when_it_is_told_to():
+async def test_a_node_joins_on_request():
     async with World() as world:
         first = await world.start("n1")
         second = await world.start("n2", join=())
@@ -80,7 +80,7 @@ async def test_joins_that_make_no_sense():
 
 
 @virtual
-async def test_a_node_leaves_when_it_is_told_to():
+async def test_a_node_leaves_on_request():
     async with World() as world:
         first, second = await world.cluster(2)
         await ask(world, first, "leave")

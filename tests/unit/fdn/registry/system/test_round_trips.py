@@ -42,7 +42,7 @@ def trips(side: Side) -> RoundTrips:
 @virtual
 async def test_all_living_members_on_all_channels():
     side = Side()
-    rows = await trips(side).answer(None)
+    rows = await trips(side).handle_request(None)
     assert [(row["name"], row["channel"]) for row in rows] == [
         (name, channel) for name in ("b", "c") for channel in ("coordination", "gossip", "data", "events")
     ]
@@ -53,14 +53,14 @@ async def test_all_living_members_on_all_channels():
 @virtual
 async def test_one_member_one_channel():
     side = Side()
-    (row,) = await trips(side).answer({"nodes": ["d"], "channels": ["gossip"], "count": 2})
+    (row,) = await trips(side).handle_request({"nodes": ["d"], "channels": ["gossip"], "count": 2})
     assert (row["node"], row["channel"], len(row["samples_us"])) == ("d-id", "gossip", 2)
 
 
 @virtual
-async def test_a_series_ends_with_the_first_that_is_not_answered():
+async def test_a_series_ends_with_the_first_unanswered_ping():
     side = Side(seconds=5.0)
-    rows = await trips(side).answer({"nodes": ["b"], "count": 50, "timeout_ms": 100})
+    rows = await trips(side).handle_request({"nodes": ["b"], "count": 50, "timeout_ms": 100})
     assert [(row["samples_us"], row["error"]) for row in rows] == [([], "b-id is silent")] * 4
     assert len(side.pinged) == 4
 
@@ -72,7 +72,7 @@ async def test_a_loop_of_our_own_that_does_not_turn():
     async def never(node: str, channel: Channel, timeout_s: float) -> None:
         await asyncio.get_running_loop().create_future()
 
-    rows = await RoundTrips(side, asyncio.get_running_loop(), never).answer({"nodes": ["b"], "count": 1})
+    rows = await RoundTrips(side, asyncio.get_running_loop(), never).handle_request({"nodes": ["b"], "count": 1})
     assert [row["error"] for row in rows] == ["", ""] + ["this node's event loop is blocked"] * 2
 
 
@@ -82,10 +82,10 @@ async def test_a_loop_of_our_own_that_does_not_turn():
 @virtual
 async def test_requests_that_make_no_sense(payload: Any):
     with pytest.raises(BadRequest, match=r"fdn\.node\.rtt"):
-        await trips(Side()).answer(payload)
+        await trips(Side()).handle_request(payload)
 
 
 @virtual
 async def test_a_member_that_is_not_there():
     with pytest.raises(NotFound, match="'z'"):
-        await trips(Side()).answer({"nodes": ["z"]})
+        await trips(Side()).handle_request({"nodes": ["z"]})

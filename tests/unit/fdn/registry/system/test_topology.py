@@ -9,7 +9,7 @@ from tests.unit.fdn.harness import World, virtual
 
 
 @virtual
-async def test_a_node_tells_of_its_links_and_what_others_would_cost():
+async def test_a_node_reports_its_links_and_the_cost_of_other_topologies():
     async with World() as world:
         first, second = await world.cluster(2)
         shown = await first.topology.show()
@@ -24,7 +24,7 @@ async def test_a_node_tells_of_its_links_and_what_others_would_cost():
 
 
 @virtual
-async def test_whoever_is_asked_hands_a_change_to_the_one_that_leads():
+async def test_any_node_forwards_a_change_to_the_leader():
     async with World() as world:
         nodes = await world.cluster(3)
         client = await FrameClient(world).connect(nodes[2], Channel.COORDINATION)

@@ -1,21 +1,30 @@
 import msgspec
 import pytest
 
-from fdn.runtime.bulk.messages import DIGEST_BYTES, PIECE_BYTES_MAX, Ack, Piece, Refuse, RefuseCode, decode, encode
+from fdn.runtime.bulk.messages import (
+    BULK_CHUNK_BYTES_MAX,
+    DIGEST_BYTES,
+    Ack,
+    BulkChunk,
+    Refuse,
+    RefuseCode,
+    decode,
+    encode,
+)
 from fdn.topologies.errors import RemoteProtocolError
 
-PIECE = Piece(7, "fdn.records", 3, 0, b"abc", b"d" * DIGEST_BYTES)
+PIECE = BulkChunk(7, "fdn.records", 3, 0, b"abc", b"d" * DIGEST_BYTES)
 
 
 @pytest.mark.parametrize("message", [PIECE, Ack(7, 3), Refuse(7, RefuseCode.BUSY)])
-def test_what_is_said_is_read(message):
+def test_messages_round_trip(message):
     assert decode(encode(message)) == message
     assert decode(msgspec.Raw(encode(message))) == message
 
 
-def test_a_piece_in_bytes():
+def test_the_wire_bytes_of_a_chunk():
     """The example of docs/spec/0002-members.md, section 4.9."""
-    assert encode(Piece(1, "fdn.swim", 9, 0, b"ab")).hex(" ") == (
+    assert encode(BulkChunk(1, "fdn.swim", 9, 0, b"ab")).hex(" ") == (
         "97 a5 50 69 65 63 65 01 a8 66 64 6e 2e 73 77 69 6d 09 00 c4 02 61 62 c4 00"
     )
 
@@ -39,12 +48,12 @@ def test_a_later_version_may_append_and_name_further_codes():
         ["Piece", 1, "fdn.swim", 9, 0, b""],
         ["Piece", 1, "", 9, 0, b"a"],
         ["Piece", 1, "p" * 65, 9, 0, b"a"],
-        ["Piece", 1, "fdn.swim", 10**6, 0, bytes(PIECE_BYTES_MAX + 1)],
+        ["Piece", 1, "fdn.swim", 10**6, 0, bytes(BULK_CHUNK_BYTES_MAX + 1)],
         ["Piece", 1, "fdn.swim", 9, 0, b"a", bytes(DIGEST_BYTES + 1)],
         ["Refuse", 1, "x" * 65],
     ],
 )
-def test_what_is_past_the_limits_is_no_message(said):
+def test_a_message_past_the_limits_is_refused(said):
     with pytest.raises(RemoteProtocolError, match="no bulk message"):
         decode(msgspec.msgpack.encode(said))
 

@@ -3,15 +3,15 @@ import random
 import pytest
 from blake3 import blake3
 
-from fdn.runtime.bulk.messages import Ack, Piece, Refuse, RefuseCode
+from fdn.runtime.bulk.messages import Ack, BulkChunk, Refuse, RefuseCode
 from fdn.runtime.bulk.receiver import BulkReceiver
 from fdn.runtime.bulk.sender import (
     BulkEffect,
     BulkInput,
+    BulkReplyReceived,
     BulkSend,
     BulkSender,
     Ended,
-    Heard,
     Idle,
     PeerGone,
     PeerUp,
@@ -51,21 +51,21 @@ def sender() -> BulkSender:
     return sender
 
 
-def sent(effects: list[BulkEffect]) -> Piece:
+def sent(effects: list[BulkEffect]) -> BulkChunk:
     (effect,) = effects
     assert isinstance(effect, BulkSend)
-    return effect.piece
+    return effect.chunk
 
 
-def test_one_piece_at_a_time_and_each_only_when_nothing_else_waits(sender):
+def test_one_chunk_is_sent_at_a_time_and_only_when_nothing_else_waits(sender):
     assert sender.handle(submit(), 0.0) == [WAIT]
-    assert sent(sender.handle(Idle("b"), 0.0)) == Piece(1, "p", 10, 0, b"0123")
+    assert sent(sender.handle(Idle("b"), 0.0)) == BulkChunk(1, "p", 10, 0, b"0123")
     assert sender.handle(Idle("b"), 0.0) == []  # it was not asked for, and one piece is under way
-    assert sender.handle(Heard("b", Ack(1, 4)), 0.0) == [WAIT]  # not the next piece itself
-    assert sent(sender.handle(Idle("b"), 0.0)) == Piece(1, "p", 10, 4, b"4567")
-    assert sender.handle(Heard("b", Ack(1, 8)), 0.0) == [WAIT]
-    assert sent(sender.handle(Idle("b"), 0.0)) == Piece(1, "p", 10, 8, b"89", blake3(BODY).digest())
-    assert sender.handle(Heard("b", Ack(1, 10)), 0.0) == [ended("")]
+    assert sender.handle(BulkReplyReceived("b", Ack(1, 4)), 0.0) == [WAIT]  # not the next piece itself
+    assert sent(sender.handle(Idle("b"), 0.0)) == BulkChunk(1, "p", 10, 4, b"4567")
+    assert sender.handle(BulkReplyReceived("b", Ack(1, 8)), 0.0) == [WAIT]
+    assert sent(sender.handle(Idle("b"), 0.0)) == BulkChunk(1, "p", 10, 8, b"89", blake3(BODY).digest())
+    assert sender.handle(BulkReplyReceived("b", Ack(1, 10)), 0.0) == [ended("")]
     assert sender.next_deadline() is None
     stats = sender.stats()
     assert (stats.delivered, stats.failed, stats.pieces, stats.resent, stats.queued) == (1, 0, 3, 0, 0)
@@ -80,7 +80,7 @@ def test_transfers_to_one_peer_take_turns(sender):
         piece = sent(sender.handle(Idle("b"), 0.0))
         turns.append(piece.transfer)
         received[piece.transfer] += len(piece.data)
-        sender.handle(Heard("b", Ack(piece.transfer, received[piece.transfer])), 0.0)
+        sender.handle(BulkReplyReceived("b", Ack(piece.transfer, received[piece.transfer])), 0.0)
     assert turns == [1, 2, 1, 2, 1, 2, 3, 3, 3]  # active_max=2; the third waits for an end
     assert sender.stats().delivered == 3
 
@@ -103,10 +103,10 @@ def test_without_a_connection_it_waits_for_one():
 def test_after_a_reconnect_it_goes_on_where_it_was(sender):
     sender.handle(submit(), 0.0)
     sender.handle(Idle("b"), 0.0)
-    sender.handle(Heard("b", Ack(1, 4)), 0.0)
+    sender.handle(BulkReplyReceived("b", Ack(1, 4)), 0.0)
     sender.handle(Idle("b"), 0.0)  # this one, or its Ack, is lost with the connection
     assert sender.handle(PeerUp("b"), 1.0) == [WAIT]
-    assert sent(sender.handle(Idle("b"), 1.0)) == Piece(1, "p", 10, 4, b"4567")
+    assert sent(sender.handle(Idle("b"), 1.0)) == BulkChunk(1, "p", 10, 4, b"4567")
     assert sender.stats().resent == 1
 
 
@@ -118,13 +118,13 @@ def test_a_connection_that_ends_before_it_is_idle_is_replaced(sender):
 def test_a_receiver_that_has_forgotten_all_gets_all_and_the_right_digest(sender):
     sender.handle(submit(), 0.0)
     sender.handle(Idle("b"), 0.0)
-    sender.handle(Heard("b", Ack(1, 4)), 0.0)
+    sender.handle(BulkReplyReceived("b", Ack(1, 4)), 0.0)
     sender.handle(Idle("b"), 0.0)
-    sender.handle(Heard("b", Ack(1, 0)), 0.0)  # it was started again
+    sender.handle(BulkReplyReceived("b", Ack(1, 0)), 0.0)  # it was started again
     pieces = []
     for received in (4, 8, 10):
         pieces.append(sent(sender.handle(Idle("b"), 0.0)))
-        last = sender.handle(Heard("b", Ack(1, received)), 0.0)
+        last = sender.handle(BulkReplyReceived("b", Ack(1, received)), 0.0)
     assert b"".join(piece.data for piece in pieces) == BODY
     assert pieces[-1].digest == blake3(BODY).digest()
     assert last == [ended("")]
@@ -134,12 +134,14 @@ def test_a_receiver_that_always_begins_anew_is_given_up(sender):
     sender.handle(submit(), 0.0)
     for _ in range(2):
         sender.handle(Idle("b"), 0.0)
-        assert sender.handle(Heard("b", Ack(1, 0)), 0.0) == [WAIT]
+        assert sender.handle(BulkReplyReceived("b", Ack(1, 0)), 0.0) == [WAIT]
     sender.handle(Idle("b"), 0.0)
-    assert sender.handle(Heard("b", Ack(1, 0)), 0.0) == [ended("the peer keeps restarting the transfer, 3 times")]
+    assert sender.handle(BulkReplyReceived("b", Ack(1, 0)), 0.0) == [
+        ended("the peer keeps restarting the transfer, 3 times")
+    ]
 
 
-def test_what_is_not_acknowledged_is_sent_again_and_then_given_up(sender):
+def test_an_unacknowledged_chunk_is_sent_again_and_then_given_up(sender):
     sender.handle(submit(), 0.0)
     sender.handle(Idle("b"), 0.0)
     assert sender.next_deadline() == 2.0
@@ -152,28 +154,28 @@ def test_what_is_not_acknowledged_is_sent_again_and_then_given_up(sender):
     assert (sender.stats().failed, sender.stats().resent, sender.stats().queued) == (1, 2, 0)
 
 
-def test_an_ack_after_the_timeout_is_no_news(sender):
+def test_an_ack_after_the_timeout_is_ignored(sender):
     sender.handle(submit(), 0.0)
     sender.handle(Idle("b"), 0.0)
     sender.handle(Tick(), 2.0)
-    assert sender.handle(Heard("b", Ack(1, 4)), 2.1) == []
+    assert sender.handle(BulkReplyReceived("b", Ack(1, 4)), 2.1) == []
     assert sent(sender.handle(Idle("b"), 2.2)).offset == 0  # the receiver will say that it has it already
 
 
-def test_a_busy_receiver_is_asked_again_after_a_pause(sender):
+def test_a_busy_receiver_is_retried_after_a_backoff(sender):
     sender.handle(submit(), 0.0)
     sender.handle(Idle("b"), 0.0)
-    assert sender.handle(Heard("b", Refuse(1, RefuseCode.BUSY)), 0.5) == []
+    assert sender.handle(BulkReplyReceived("b", Refuse(1, RefuseCode.BUSY)), 0.5) == []
     assert sender.next_deadline() == 1.5
     assert sender.handle(Tick(), 1.5) == [WAIT]
     assert sent(sender.handle(Idle("b"), 1.5)).offset == 0
 
 
-def test_one_that_pauses_does_not_hold_up_the_others(sender):
+def test_a_transfer_in_backoff_does_not_hold_up_the_others(sender):
     sender.handle(submit(1), 0.0)
     sender.handle(submit(2), 0.0)
     sender.handle(Idle("b"), 0.0)
-    assert sender.handle(Heard("b", Refuse(1, RefuseCode.BUSY)), 0.0) == [WAIT]
+    assert sender.handle(BulkReplyReceived("b", Refuse(1, RefuseCode.BUSY)), 0.0) == [WAIT]
     assert sent(sender.handle(Idle("b"), 0.0)).transfer == 2
 
 
@@ -181,23 +183,23 @@ def test_one_that_pauses_does_not_hold_up_the_others(sender):
 def test_any_other_refusal_is_the_end(sender, code):
     sender.handle(submit(), 0.0)
     sender.handle(Idle("b"), 0.0)
-    assert sender.handle(Heard("b", Refuse(1, code)), 0.0) == [ended(f"refused: {code}")]
+    assert sender.handle(BulkReplyReceived("b", Refuse(1, code)), 0.0) == [ended(f"refused: {code}")]
 
 
-def test_who_is_gone_is_sent_nothing_more(sender):
+def test_a_gone_peer_is_sent_nothing_more(sender):
     sender.handle(submit(1), 0.0)
     sender.handle(submit(2), 0.0)
     sender.handle(Idle("b"), 0.0)
     assert set(sender.handle(PeerGone("b"), 0.0)) == {ended("the peer is gone", n) for n in (1, 2)}
     assert sender.handle(PeerGone("b"), 0.0) == []
-    assert sender.handle(Heard("b", Ack(1, 4)), 0.0) == []
+    assert sender.handle(BulkReplyReceived("b", Ack(1, 4)), 0.0) == []
     assert sender.next_deadline() is None
 
 
 @pytest.mark.parametrize(
     ("body", "reason"), [(b"", "0 bytes, transfer_bytes_max=20"), (bytes(21), "21 bytes, transfer_bytes_max=20")]
 )
-def test_what_cannot_be_sent_ends_at_once(sender, body, reason):
+def test_an_unsendable_transfer_ends_at_once(sender, body, reason):
     assert sender.handle(submit(body=body), 0.0) == [ended(reason)]
 
 
@@ -215,13 +217,13 @@ def test_an_ack_of_what_was_never_sent_is_hostile(sender):
     sender.handle(submit(), 0.0)
     sender.handle(Idle("b"), 0.0)
     with pytest.raises(RemoteProtocolError, match="b acknowledges 5 bytes of bulk transfer 1; 4 were sent"):
-        sender.handle(Heard("b", Ack(1, 5)), 0.0)
-    assert sender.handle(Heard("b", Ack(9, 4)), 0.0) == []  # nor is one of another transfer believed
-    assert sender.handle(Heard("b", Ack(1, 4)), 0.0) == [WAIT]
+        sender.handle(BulkReplyReceived("b", Ack(1, 5)), 0.0)
+    assert sender.handle(BulkReplyReceived("b", Ack(9, 4)), 0.0) == []  # nor is one of another transfer believed
+    assert sender.handle(BulkReplyReceived("b", Ack(1, 4)), 0.0) == [WAIT]
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_whatever_is_lost_or_repeated_each_message_arrives_once_or_is_reported(seed):
+def test_despite_loss_and_duplicates_each_message_arrives_once_or_is_reported(seed):
     """Both halves, on a virtual clock, over a way that loses and doubles 20 %, and breaks now and then."""
     rng = random.Random(seed)
     sender, receiver = BulkSender(SETTINGS), BulkReceiver(BulkSettings(taken_max=2, stale_s=60))
@@ -236,7 +238,7 @@ def test_whatever_is_lost_or_repeated_each_message_arrives_once_or_is_reported(s
             now = max(now, sender.next_deadline() or now)
             inputs.append(Tick())
         input = inputs.pop(0)
-        in_flight = in_flight and not isinstance(input, Heard | Tick | PeerUp)
+        in_flight = in_flight and not isinstance(input, BulkReplyReceived | Tick | PeerUp)
         for effect in sender.handle(input, now):
             match effect:
                 case WaitIdle():
@@ -245,11 +247,11 @@ def test_whatever_is_lost_or_repeated_each_message_arrives_once_or_is_reported(s
                     assert not in_flight, "a second piece, and neither an answer nor a timeout for the first"
                     in_flight = True
                     for _ in range(rng.choices((0, 1, 2), (2, 7, 1))[0]):
-                        answer, delivered = receiver.on_piece("a", piece, now)
+                        answer, delivered = receiver.on_chunk("a", piece, now)
                         if delivered is not None:
                             arrived.append(bytes(delivered.body))
                         if rng.random() > 0.2:
-                            inputs.append(Heard("b", answer))
+                            inputs.append(BulkReplyReceived("b", answer))
                     if rng.random() < 0.1:
                         inputs.append(PeerUp("b"))
                 case Ended(_, transfer, _, reason):

@@ -20,6 +20,6 @@ def test_the_defaults_fit_together():
         ({"piece_bytes": 65537}, "receivers take 65536"),
     ],
 )
-def test_what_is_no_bound_is_refused(fields, complaint):
+def test_an_invalid_limit_is_refused(fields, complaint):
     with pytest.raises(ValueError, match=complaint):
         BulkSettings(**fields)

@@ -43,7 +43,7 @@ def test_a_step_with_other_intervals_than_it_seems_gets_one_warning(expression, 
     assert caplog.text.count("starts again each") == warnings
 
 
-def test_what_fell_due_meanwhile_is_counted():
+def test_missed_occurrences_are_counted():
     cron = Cron("*/5 * * * *")
     assert cron.after(at("2026-01-01T12:05:00"), at("2026-01-01T12:17:00")) == (at("2026-01-01T12:20:00"), 2)
 
@@ -59,7 +59,7 @@ def test_a_long_sleep_is_not_walked_through():
     assert (due, missed) == (now + 1.0, 1000)
 
 
-def test_hours_are_those_of_the_time_zone():
+def test_hours_follow_the_time_zone():
     assert Cron("30 9 * * *", "Europe/Berlin").first(at("2026-07-01T00:00:00")) == at("2026-07-01T07:30:00")
     assert Cron("30 9 * * *", "Europe/Berlin").first(at("2026-01-01T00:00:00")) == at("2026-01-01T08:30:00")
 
@@ -77,13 +77,13 @@ def test_an_hour_that_comes_twice_is_one_run():
 
 
 @pytest.mark.parametrize("expression", ["", "x", "* * * *", "61 * * * *", "0 0 30 2 *", "@reboot", "0 0 * * sat-x"])
-def test_what_is_no_expression(expression: str):
+def test_an_invalid_expression_is_refused(expression: str):
     with pytest.raises(ConfigError, match="cron="):
         Cron(expression)
 
 
 @pytest.mark.parametrize("zone", ["Mars/Olympus", "../etc/passwd", "/etc/passwd", ""])
-def test_what_is_no_time_zone(zone: str):
+def test_an_invalid_time_zone_is_refused(zone: str):
     with pytest.raises(ConfigError, match="time zone"):
         Cron("* * * * *", zone)
 

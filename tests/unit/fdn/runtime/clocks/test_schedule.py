@@ -12,7 +12,7 @@ def test_an_interval_keeps_its_grid():
 
 
 @pytest.mark.parametrize(("now", "then"), [(120.0, (130.0, 1)), (125.0, (130.0, 1)), (145.5, (150.0, 3))])
-def test_what_fell_due_meanwhile_is_counted(now: float, then: tuple[float, int]):
+def test_missed_occurrences_are_counted(now: float, then: tuple[float, int]):
     assert Interval(10.0).after(110.0, now) == then
 
 

@@ -25,7 +25,7 @@ def plant(cluster, *outcomes):
                 raise outcome
             return outcome
 
-        node._control.requests.answers["fdn.test"] = answer
+        node._control.requests.handlers["fdn.test"] = answer
 
 
 @pytest.mark.long(keep_one_in=2)
@@ -60,7 +60,7 @@ async def test_a_death_ends_the_wait_and_a_successor_replaces_the_dead_member():
 
 
 @virtual
-async def test_answers_are_merged_as_they_arrive_within_one_budget_of_bytes():
+async def test_replies_are_merged_as_they_arrive_within_one_budget_of_bytes():
     async with Cluster(3) as cluster:
         plant(cluster, (3, "a" * 40), (1, "b" * 40), (2, "c" * 40))
         began = now()
@@ -108,7 +108,7 @@ async def test_members_are_selected_and_arguments_are_checked():
 @pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["hyparview", "client-server"])
 @virtual
-async def test_members_without_a_link_to_the_asking_node_answer(topology):
+async def test_members_without_a_link_to_the_requesting_node_reply(topology):
     async with Cluster(topology=topology) as cluster:
         for number in range(1, 13):
             await cluster.start(f"n{number}", tags=["server"] if number < 3 else [])

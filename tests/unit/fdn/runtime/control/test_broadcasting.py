@@ -3,7 +3,7 @@ import asyncio
 import msgspec
 import pytest
 
-from fdn.runtime.control.broadcasting import BROADCAST, Broadcasting
+from fdn.runtime.control.broadcaster import BROADCAST, Broadcaster
 from fdn.runtime.loops.pump import CorePump
 from fdn.topologies import plumtree
 from fdn.topologies.errors import RemoteProtocolError
@@ -22,11 +22,11 @@ class Three:
         self.repaired: list[NodeId] = []
         self.lost: set[NodeId] = set()  # to whom messages are lost
         self.nodes = {node: self._make(node) for node in (A, B, C)}
-        self.nodes[A].neighbours(frozenset((B,)))
-        self.nodes[B].neighbours(frozenset((A, C)))
-        self.nodes[C].neighbours(frozenset((B,)))
+        self.nodes[A].set_neighbours(frozenset((B,)))
+        self.nodes[B].set_neighbours(frozenset((A, C)))
+        self.nodes[C].set_neighbours(frozenset((B,)))
 
-    def _make(self, node: NodeId) -> Broadcasting:
+    def _make(self, node: NodeId) -> Broadcaster:
         loop = asyncio.get_running_loop()
 
         def send(peer: NodeId, protocol: str, body: bytes) -> None:
@@ -34,7 +34,7 @@ class Three:
             if peer not in self.lost:
                 loop.call_soon(self.nodes[peer].on_message, node, msgspec.Raw(body))
 
-        return Broadcasting(
+        return Broadcaster(
             node,
             1,
             CorePump(loop, lambda: None),
@@ -54,15 +54,15 @@ async def test_everybody_else_hears_of_it_once():
 
 
 @virtual
-async def test_whoever_has_somebody_to_tell_at_last_is_told_so():
+async def test_gaining_a_neighbour_after_having_none_is_reported():
     three = Three()
-    assert not three.nodes[C].neighbours(frozenset((A, B)))
-    assert not three.nodes[C].neighbours(frozenset())
-    assert three.nodes[C].neighbours(frozenset((B,)))
+    assert not three.nodes[C].set_neighbours(frozenset((A, B)))
+    assert not three.nodes[C].set_neighbours(frozenset())
+    assert three.nodes[C].set_neighbours(frozenset((B,)))
 
 
 @virtual
-async def test_what_does_not_come_is_repaired_by_one_who_has_it():
+async def test_a_missing_broadcast_is_repaired_by_a_node_that_has_it():
     three = Three()
     said = IHave((HeldBroadcast(plumtree.BroadcastId(A, 1, 9), 2, SHARED),))
     three.nodes[C].on_message(B, msgspec.Raw(plumtree.encode(said)))
@@ -70,7 +70,7 @@ async def test_what_does_not_come_is_repaired_by_one_who_has_it():
 
 
 @virtual
-async def test_what_is_none_is_refused_and_a_payload_that_cannot_be_read_dropped():
+async def test_a_malformed_message_is_refused_and_an_unreadable_payload_is_dropped():
     three = Three()
     with pytest.raises(RemoteProtocolError):
         three.nodes[A].on_message(B, msgspec.Raw(b"\xc0"))

@@ -5,11 +5,11 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from fdn.runtime.bulk import BulkSettings, Piece, decode
+from fdn.runtime.bulk import BulkChunk, BulkSettings, decode
 from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control.control_links import CONTROL_CHANNELS, ControlLinks
 from fdn.runtime.diagnostics.facts import Fact
-from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.sessions import Session
 from fdn.settings import LinkSettings
 from fdn.topologies.errors import RemoteProtocolError
@@ -32,15 +32,15 @@ class Side:
     Attributes:
         heard: What came in, in order: the offsets of pieces, the `to` of anything else.
         messages: What came whole.
-        on_answer: Called with each Ack or Refuse, after it was taken in.
+        on_reply: Called with each Ack or Refuse, after it was taken in.
     """
 
     def __init__(self, transport: Transport, name: str, fresh: str, settings: BulkSettings | None = None) -> None:
         loop = asyncio.get_running_loop()
         self.heard: list[int | str] = []
         self.messages: list[tuple[str, str, bytes]] = []
-        self.on_answer: Callable[[], None] = lambda: None
-        self.on_piece: Callable[[Piece], bool] = lambda piece: True
+        self.on_reply: Callable[[], None] = lambda: None
+        self.on_chunk: Callable[[BulkChunk], bool] = lambda piece: True
         self.transport = transport
         greeter = Greeter("fdn", Identity(f"{name}-id", name, (1, 0)), "0123", features=(BULK_FEATURE,))
         self.links = ControlLinks(
@@ -55,7 +55,7 @@ class Side:
         self.bulk = ControlBulk(self.links, loop, 7, self.on_message, settings)
         endpoints = {channel.value: self.links.listen(channel, fresh) for channel in CONTROL_CHANNELS}
         self.identity = Identity(f"{name}-id", name, (1, 0), endpoints)
-        greeter.now_known_as(self.identity)
+        greeter.set_identity(self.identity)
 
     @property
     def node(self) -> str:
@@ -75,13 +75,13 @@ class Side:
             self.heard.append(envelope.to)
             return
         message = decode(envelope.body)
-        if isinstance(message, Piece):
+        if isinstance(message, BulkChunk):
             self.heard.append(message.offset)
-            if self.on_piece(message):
+            if self.on_chunk(message):
                 self.bulk.on_message(session.peer, envelope.body)
         else:
             self.bulk.on_message(session.peer, envelope.body)
-            self.on_answer()
+            self.on_reply()
 
     def on_link_down(self, node: str, channel: Channel, why: str) -> None:
         pass
@@ -92,7 +92,7 @@ class Side:
 
     def on_link_lost(self, node: str, why: str) -> None: ...
 
-    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None: ...
+    def on_handshake(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None: ...
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None: ...
 
@@ -134,7 +134,7 @@ async def test_a_message_of_megabytes_arrives_whole(rig: Rig):
 
 
 @scenario
-async def test_between_two_pieces_everything_goes_that_waits(rig: Rig):
+async def test_all_waiting_messages_leave_between_two_chunks(rig: Rig):
     """Several messages are sent in each turn in which the next piece becomes due: all go before it."""
     one, two = await sides(rig)
     count = 0
@@ -145,7 +145,7 @@ async def test_between_two_pieces_everything_goes_that_waits(rig: Rig):
             count += 1
             one.tell(two, f"m{count}")
 
-    one.on_answer = chat
+    one.on_reply = chat
     one.bulk.send(two.node, "fdn.test", bytes(640 * KIB))
     await until(lambda: bool(two.messages) and "m30" in two.heard)
     wanted: list[int | str] = []
@@ -179,12 +179,12 @@ async def pair(network: MemoryNetwork, settings: BulkSettings | None = None) -> 
 
 
 @virtual
-async def test_a_transfer_goes_on_at_the_piece_after_a_reconnect():
+async def test_a_transfer_resumes_at_its_chunk_after_a_reconnect():
     network = MemoryNetwork()
     one, two = await pair(network)
     body = random.Random(2).randbytes(640 * KIB)
 
-    def cut_in_the_middle(piece: Piece) -> bool:
+    def cut_in_the_middle(piece: BulkChunk) -> bool:
         if piece.offset == 5 * 64 * KIB and not cuts:
             cuts.append(piece.offset)
             asyncio.get_running_loop().call_soon(network.cut, *gossip)
@@ -193,7 +193,7 @@ async def test_a_transfer_goes_on_at_the_piece_after_a_reconnect():
 
     cuts: list[int] = []
     gossip = one.identity.endpoints["gossip"], two.identity.endpoints["gossip"]
-    two.on_piece = cut_in_the_middle
+    two.on_chunk = cut_in_the_middle
     one.bulk.send(two.node, "fdn.test", body)
     await until(lambda: not one.links.is_open(two.node, GOSSIP))  # silent for too long
     network.heal(*gossip)
@@ -205,9 +205,9 @@ async def test_a_transfer_goes_on_at_the_piece_after_a_reconnect():
 
 
 @virtual
-async def test_what_a_peer_never_acknowledges_is_given_up_and_told(caplog: pytest.LogCaptureFixture):
+async def test_an_unacknowledged_transfer_is_given_up_and_reported(caplog: pytest.LogCaptureFixture):
     one, two = await pair(MemoryNetwork(), BulkSettings(attempts_max=3))
-    two.on_piece = lambda piece: False
+    two.on_chunk = lambda piece: False
     ended: list[str] = []
     one.bulk.send(two.node, "fdn.test", bytes(100 * KIB), ended.append)
     await until(lambda: bool(ended))
@@ -220,7 +220,7 @@ async def test_what_a_peer_never_acknowledges_is_given_up_and_told(caplog: pytes
 async def test_a_peer_that_is_gone_ends_both_directions():
     one, two = await pair(MemoryNetwork())
     ended: list[str] = []
-    two.on_piece = lambda piece: piece.offset < 128 * KIB
+    two.on_chunk = lambda piece: piece.offset < 128 * KIB
     one.bulk.send(two.node, "fdn.test", bytes(640 * KIB), ended.append)
     await spin(100)
     assert two.bulk.stats().received.held_bytes == 128 * KIB
@@ -243,9 +243,9 @@ async def test_without_a_link_it_waits_for_one():
 
 
 @virtual
-async def test_what_stops_coming_is_forgotten():
+async def test_a_stalled_incoming_transfer_is_forgotten():
     one, two = await pair(MemoryNetwork())
-    two.on_piece = lambda piece: piece.offset < 128 * KIB
+    two.on_chunk = lambda piece: piece.offset < 128 * KIB
     one.bulk.send(two.node, "fdn.test", bytes(640 * KIB))
     await spin(100)
     assert two.bulk.stats().received.held_bytes == 128 * KIB
@@ -257,20 +257,20 @@ async def test_what_stops_coming_is_forgotten():
 
 
 @virtual
-async def test_garbage_is_told_to_whoever_counts():
+async def test_garbage_is_reported_for_counting():
     one, _ = await pair(MemoryNetwork())
     with pytest.raises(RemoteProtocolError, match="no bulk message"):
         one.bulk.on_message("two-id", msgspec.Raw(b"\xc1"))
 
 
 @virtual
-async def test_what_a_peer_speaks_is_known_once_the_link_is_open():
+async def test_the_features_of_a_peer_are_known_once_the_link_is_open():
     network = MemoryNetwork()
     one, two = memory(network, "one"), memory(network, "two")
-    assert not one.links.speaks(two.node, BULK_FEATURE)
+    assert not one.links.supports(two.node, BULK_FEATURE)
     one.connect(two)
     await until(lambda: one.links.is_open(two.node, GOSSIP))
-    assert one.links.speaks(two.node, BULK_FEATURE)
-    assert not one.links.speaks(two.node, "telepathy")
+    assert one.links.supports(two.node, BULK_FEATURE)
+    assert not one.links.supports(two.node, "telepathy")
     one.links.disconnect(two.node)
-    assert not one.links.speaks(two.node, BULK_FEATURE)
+    assert not one.links.supports(two.node, BULK_FEATURE)

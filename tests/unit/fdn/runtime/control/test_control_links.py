@@ -62,7 +62,7 @@ class Rig:
         await dialled.inbox.count(1)
         return dialled
 
-    def on_met(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
+    def on_handshake(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         self.met.append((identity.node, inbound))
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
@@ -134,7 +134,7 @@ async def test_connecting_again_changes_nothing():
 
 
 @virtual
-async def test_a_member_that_tells_no_endpoint_of_a_channel():
+async def test_a_channel_without_an_advertised_endpoint_is_not_dialled():
     network = MemoryNetwork()
     rig, peer = Rig(network), Both(network)
     rig.links.connect(peer.node, {"coordination": peer.endpoints["coordination"]})
@@ -174,7 +174,7 @@ async def test_wanting_a_member_anew_ends_the_pause():
 
 
 @virtual
-async def test_who_is_no_longer_wanted_may_answer_a_dial_and_is_not_kept():
+async def test_a_peer_that_is_no_longer_wanted_may_accept_a_dial_and_is_not_kept():
     network = MemoryNetwork()
     rig, peer = Rig(network), Both(network)
     await connected(rig, peer)
@@ -236,7 +236,7 @@ async def test_disconnecting_is_final_and_ends_the_sessions():
 
 
 @virtual
-async def test_a_seed_that_answers_is_taken_over():
+async def test_a_seed_that_replies_is_adopted():
     network = MemoryNetwork()
     rig, seed = Rig(network), Both(network)
     endpoint = seed.coordination.endpoint
@@ -269,10 +269,10 @@ async def test_a_seed_that_nobody_wants_is_let_go_when_it_is_lost():
 
 @pytest.mark.parametrize("is_member", [True, False])
 @virtual
-async def test_in_a_crowd_only_a_waiting_joiner_probes_a_lost_seed(is_member):
+async def test_in_a_join_storm_only_a_waiting_joiner_probes_a_lost_seed(is_member):
     network = MemoryNetwork()
     rig, seed = Rig(network), Both(network, "seed")
-    rig.links._is_patient = lambda: True
+    rig.links._is_cluster_slow = lambda: True
     rig.links._greeter.set_feature("newcomer", not is_member)
     rig.links.dial(seed.coordination.endpoint)
     await until(lambda: rig.links.is_open(seed.node))
@@ -282,7 +282,7 @@ async def test_in_a_crowd_only_a_waiting_joiner_probes_a_lost_seed(is_member):
 
 
 @virtual
-async def test_nobody_is_behind_a_seed():
+async def test_a_dial_to_a_seed_without_a_listener_is_refused_and_not_retried():
     rig = Rig(MemoryNetwork())
     for count in (1, 2):  # a single attempt, that may be repeated
         rig.links.dial("memory://nowhere")
@@ -357,7 +357,7 @@ async def test_a_dial_that_succeeds_replaces_a_link_that_does_not():
 
 
 @virtual
-async def test_what_waited_for_a_link_goes_over_the_one_that_replaces_it():
+async def test_messages_that_waited_for_a_link_use_its_replacement():
     network = MemoryNetwork()
     rig, peer = Rig(network), Peer(network, COORDINATION, name="peer", at="alias")
     slow = Peer(network, COORDINATION, name="peer", at="slow", answer=lambda hello: None)
@@ -371,7 +371,7 @@ async def test_what_waited_for_a_link_goes_over_the_one_that_replaces_it():
 
 
 @virtual
-async def test_without_a_way_nothing_is_sent():
+async def test_without_a_route_nothing_is_sent():
     rig = Rig(MemoryNetwork())
     assert not rig.links.send("nobody", GOSSIP, CORE)
     assert rig.links.unsent == 1
@@ -379,7 +379,7 @@ async def test_without_a_way_nothing_is_sent():
 
 
 @virtual
-async def test_a_way_is_made_where_one_is_known():
+async def test_a_link_is_made_where_a_route_is_known():
     network = MemoryNetwork()
     rig, peer = Rig(network), Both(network)
     assert rig.links.send(peer.node, GOSSIP, CORE, peer.gossip.endpoint)
@@ -393,7 +393,7 @@ async def test_a_way_is_made_where_one_is_known():
 
 
 @virtual
-async def test_what_a_full_link_does_not_take_is_lost_and_counted():
+async def test_messages_that_a_full_link_rejects_are_lost_and_counted():
     network = MemoryNetwork()
     rig, peer = Rig(network), Both(network)
     await connected(rig, peer)
@@ -408,7 +408,7 @@ async def test_what_a_full_link_does_not_take_is_lost_and_counted():
 
 
 @virtual
-async def test_what_waits_for_a_link_is_bounded_and_counted():
+async def test_messages_that_wait_for_a_link_are_bounded_and_counted():
     network = MemoryNetwork()
     rig, peer = Rig(network, pending_messages_max=2), Both(network, answer=lambda hello: None)
     rig.links.connect(peer.node, peer.endpoints)
@@ -431,17 +431,17 @@ async def test_a_stranger_that_refuses_us_is_forgotten():
 
 
 @virtual
-async def test_a_node_is_told_aside_where_it_says_that_it_is():
+async def test_a_side_message_goes_to_the_endpoint_that_the_node_advertised():
     network = MemoryNetwork()
     rig, there = Rig(network), Both(network, at="there")
-    assert rig.links.said_endpoint(there.node, GOSSIP) == ""
+    assert rig.links.claimed_endpoint(there.node, GOSSIP) == ""
     await rig.enter(there.gossip.who)
-    said = rig.links.said_endpoint(there.node, GOSSIP)
+    said = rig.links.claimed_endpoint(there.node, GOSSIP)
     assert said == there.gossip.endpoint
     rig.links.connect(there.node, identity("peer", at="elsewhere").endpoints)
-    assert rig.links.send_aside(there.node, GOSSIP, CORE, said)
+    assert rig.links.send_to_claimed(there.node, GOSSIP, CORE, said)
     await until(lambda: there.gossip.heard)
-    assert rig.links.send_aside(there.node, GOSSIP, CORE, said)
+    assert rig.links.send_to_claimed(there.node, GOSSIP, CORE, said)
     await until(lambda: len(there.gossip.heard) == 2)
     assert len(there.gossip.hellos) == 1
     # It is no link of the member: nothing came up, and its end is no evidence.
@@ -450,31 +450,31 @@ async def test_a_node_is_told_aside_where_it_says_that_it_is():
     assert (there.node, False) in rig.met
     evidence = [entry for entry in rig.evidence if entry[1] is EventKind.CLOSED]
     there.crash()
-    await until(lambda: rig.links._asides == {})
+    await until(lambda: rig.links._claimed_links == {})
     assert [entry for entry in rig.evidence if entry[1] is EventKind.CLOSED] == evidence
     assert rig.of(LinkDown) == []
 
 
 @virtual
-async def test_what_is_aside_follows_the_node_and_ends_with_its_links():
+async def test_a_side_link_follows_the_node_and_ends_with_its_links():
     network = MemoryNetwork()
     rig, one, two = Rig(network), Both(network, at="one"), Both(network, at="two")
-    rig.links.send_aside(one.node, GOSSIP, CORE, one.gossip.endpoint)
+    rig.links.send_to_claimed(one.node, GOSSIP, CORE, one.gossip.endpoint)
     await until(lambda: one.gossip.heard)
-    rig.links.send_aside(one.node, GOSSIP, CORE, two.gossip.endpoint)
+    rig.links.send_to_claimed(one.node, GOSSIP, CORE, two.gossip.endpoint)
     await until(lambda: two.gossip.heard)
-    assert len(rig.links._asides) == 1
+    assert len(rig.links._claimed_links) == 1
     rig.links.disconnect(one.node)
-    assert rig.links._asides == {}
-    rig.links.send_aside(one.node, GOSSIP, CORE, one.gossip.endpoint)
+    assert rig.links._claimed_links == {}
+    rig.links.send_to_claimed(one.node, GOSSIP, CORE, one.gossip.endpoint)
     rig.links.connect(one.node, one.endpoints)
-    assert rig.links._asides == {}
-    rig.links.send_aside("x-id", GOSSIP, CORE, two.gossip.endpoint)  # another node answers there
-    await until(lambda: rig.links._asides == {})
+    assert rig.links._claimed_links == {}
+    rig.links.send_to_claimed("x-id", GOSSIP, CORE, two.gossip.endpoint)  # another node answers there
+    await until(lambda: rig.links._claimed_links == {})
     refusing = Both(network, "strict", answer=lambda hello: refused())
-    rig.links.send_aside(refusing.node, GOSSIP, CORE, refusing.gossip.endpoint)
+    rig.links.send_to_claimed(refusing.node, GOSSIP, CORE, refusing.gossip.endpoint)
     await until(lambda: rig.of(HandshakeRefused))
-    assert rig.links._asides == {}
+    assert rig.links._claimed_links == {}
 
 
 @virtual
@@ -482,19 +482,21 @@ async def test_asides_are_bounded():
     network = MemoryNetwork()
     rig = Rig(network, pending_messages_max=1)
     peers = [Peer(network, GOSSIP, name=f"n{number}", answer=lambda hello: None) for number in range(65)]
-    assert [rig.links.send_aside(peer.node, GOSSIP, CORE, peer.endpoint) for peer in peers] == [True] * 64 + [False]
+    assert [rig.links.send_to_claimed(peer.node, GOSSIP, CORE, peer.endpoint) for peer in peers] == [True] * 64 + [
+        False
+    ]
     assert rig.links.unsent == 1
-    assert not rig.links.send_aside(peers[0].node, GOSSIP, CORE, peers[0].endpoint)  # it waits, and holds one
+    assert not rig.links.send_to_claimed(peers[0].node, GOSSIP, CORE, peers[0].endpoint)  # it waits, and holds one
     assert rig.links.unsent == 2
     rig.links.close("leaving")
-    assert rig.links._asides == {}
+    assert rig.links._claimed_links == {}
 
 
 # -- sessions
 
 
 @virtual
-async def test_who_says_hello_is_met_and_heard():
+async def test_a_peer_that_sends_hello_is_met_and_its_messages_are_received():
     rig = Rig(MemoryNetwork())
     caller = await rig.enter(identity("n1"))
     assert rig.met == [("n1-id", True)]
@@ -508,7 +510,7 @@ async def test_who_says_hello_is_met_and_heard():
 
 
 @virtual
-async def test_nobody_is_heard_without_a_hello():
+async def test_no_message_is_accepted_without_a_hello():
     network = MemoryNetwork()
     rig = Rig(network)
     transport = MemoryTransport(network, asyncio.get_running_loop())
@@ -521,7 +523,7 @@ async def test_nobody_is_heard_without_a_hello():
 
 
 @virtual
-async def test_nodes_are_answered_on_our_own_link_and_clients_on_theirs():
+async def test_nodes_get_replies_on_our_own_link_and_clients_on_theirs():
     network = MemoryNetwork()
     rig, peer = Rig(network), Both(network)
     node = await rig.enter(peer.coordination.who)
@@ -531,7 +533,7 @@ async def test_nodes_are_answered_on_our_own_link_and_clients_on_theirs():
     await until(lambda: len(rig.heard) == 2)
     assert rig.met == [(peer.node, True)]  # a client is no member
     for session, _ in rig.heard:
-        session.answer(Envelope(Kind.REPLY, id=3))
+        session.reply(Envelope(Kind.REPLY, id=3))
     await until(lambda: peer.coordination.heard)
     assert [(envelope.kind, envelope.id) for envelope in peer.coordination.heard] == [(Kind.REPLY, 3)]
     await client.inbox.count(2)
@@ -540,17 +542,17 @@ async def test_nodes_are_answered_on_our_own_link_and_clients_on_theirs():
 
 
 @virtual
-async def test_a_node_without_a_listener_cannot_be_answered():
+async def test_a_node_without_a_listener_cannot_get_replies():
     rig = Rig(MemoryNetwork())
     node = await rig.enter(Identity("n1-id", "n1"))
     node.connection.send_exempt(Envelope(Kind.CALL, "fdn.ping", 3))
     await until(lambda: rig.heard)
-    rig.heard[0][0].answer(Envelope(Kind.REPLY, id=3))
+    rig.heard[0][0].reply(Envelope(Kind.REPLY, id=3))
     assert rig.links.unsent == 1
 
 
 @virtual
-async def test_who_shows_that_it_lives_is_dialled_at_once():
+async def test_a_peer_that_proves_alive_is_dialled_at_once():
     network = MemoryNetwork()
     rig, peer = Rig(network, redial_min_s=50.0, redial_max_s=60.0), Both(network)
     peer.crash()
@@ -587,7 +589,7 @@ async def test_a_hello_that_we_refuse_is_a_fact():
 
 
 @virtual
-async def test_what_comes_back_on_our_own_links_is_dropped():
+async def test_messages_that_come_back_on_our_own_links_are_dropped():
     network = MemoryNetwork()
     rig, peer = Rig(network), Both(network)
     await connected(rig, peer)
@@ -613,7 +615,7 @@ async def test_ports_can_be_given_free_again():
 
 
 @virtual
-async def test_closing_says_goodbye_everywhere():
+async def test_closing_sends_goodbye_on_every_link():
     network = MemoryNetwork()
     rig, peer = Rig(network), Both(network)
     await connected(rig, peer)

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from fdn.errors import Unreachable
-from fdn.runtime.bulk import Piece, encode
+from fdn.runtime.bulk import BulkChunk, encode
 from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.diagnostics import facts
-from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, NodeState, View
 from fdn.settings import DataSettings, Settings
 from fdn.topologies import anti_entropy, records, swim
@@ -53,7 +53,11 @@ class Plane:
         self.transport = LoggedTransport(network)
         bare = msgspec.structs.replace(self.identity, endpoints={})
         self.greeter = Greeter(
-            self.settings.cluster, bare, "0123", object_to=lambda hello: self.control.object_to(hello), features=speaks
+            self.settings.cluster,
+            bare,
+            "0123",
+            check_hello=lambda hello: self.control.check_hello(hello),
+            features=speaks,
         )
         self.control = ControlPlane(
             transport=self.transport,
@@ -113,10 +117,10 @@ class Plane:
         if self.turning:
             asyncio.get_running_loop().call_soon(self.control.on_beat)
 
-    def where(self) -> str:
+    def blocking_code(self) -> str:
         return "spin (user.py:7)"
 
-    def holder(self) -> tuple[str, bool]:
+    def blocking_work(self) -> tuple[str, bool]:
         return "", False
 
 
@@ -138,7 +142,7 @@ def core(protocol: str, content: bytes) -> Envelope:
 
 
 @virtual
-async def test_nobody_is_welcome_before_the_start():
+async def test_no_peer_is_admitted_before_the_start():
     plane = Plane(MemoryNetwork())
     dialled = await plane.heard_from(identity("early"))
     told = said(dialled.inbox.envelopes[0], Refused)
@@ -161,7 +165,7 @@ async def test_a_node_alone_sees_itself():
 
 
 @virtual
-async def test_offers_and_draining_are_told():
+async def test_offers_and_draining_are_announced():
     network = MemoryNetwork()
     one, two = await pair(network)
     two.control.offer(msgspec.msgpack.encode("new"), draining=True)
@@ -179,7 +183,7 @@ async def test_waiting_for_the_records_of_all_is_bounded():
     one, _ = await pair(network)
     await one.control.wait_settled(0.001)
     silent = Peer(network, GOSSIP)
-    one.control.on_met(silent.who, True)
+    one.control.on_handshake(silent.who, True)
     began = asyncio.get_running_loop().time()
     await one.control.wait_settled(0.2)
     assert asyncio.get_running_loop().time() - began == pytest.approx(0.2)
@@ -193,16 +197,16 @@ def greeting(who: Identity, channel: Channel = COORDINATION, role: Role = Role.N
 
 
 @virtual
-async def test_whoever_leaves_admits_nobody():
+async def test_a_leaving_node_admits_no_peer():
     network = MemoryNetwork()
     one, two = await pair(network)
     two.control.leave("stopped")
-    objection = two.control.object_to(greeting(identity("three")))
+    objection = two.control.check_hello(greeting(identity("three")))
     assert objection is not None
     assert (objection.code, objection.retry) == (RefusedCode.LEAVING, True)
     await until(lambda: one.status(two) == "left")
     await two.control.close("leaving")
-    assert two.control.object_to(greeting(identity("three"))) is not None
+    assert two.control.check_hello(greeting(identity("three"))) is not None
     assert one.last.members[two.node].reason == "stopped"
     assert [fact.reason for fact in one.of(facts.MemberLeft)] == ["stopped"]
     assert two.node not in one.last.offers
@@ -214,7 +218,7 @@ async def test_whoever_leaves_admits_nobody():
 async def test_two_living_nodes_of_one_name_are_reported():
     plane = Plane(MemoryNetwork()).start()
     other = msgspec.structs.replace(identity("me", at="elsewhere"), node="other-id")
-    plane.control.on_met(other, True)
+    plane.control.on_handshake(other, True)
     await spin()
     (clash,) = plane.of(facts.NameClash)
     assert (clash.name, set(clash.nodes)) == ("me", {"me-id", "other-id"})
@@ -281,7 +285,7 @@ async def test_evidence_of_an_address_that_is_no_more_is_none():
 
 
 @virtual
-async def test_whoever_refutes_greets_with_its_new_incarnation():
+async def test_a_node_that_refutes_greets_with_its_new_incarnation():
     network = MemoryNetwork()
     plane, liar = Plane(network).start(), Peer(network, GOSSIP, name="liar")
     dialled = await plane.heard_from(liar.who)
@@ -296,11 +300,11 @@ async def test_whoever_refutes_greets_with_its_new_incarnation():
 
 
 @virtual
-async def test_who_stood_still_knows_it_and_accuses_nobody():
+async def test_a_paused_node_detects_its_pause_and_accuses_no_member():
     one, two = await pair(MemoryNetwork())
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
-    loop.stand_still(30.0)
+    loop.advance_clock(30.0)
     await until(lambda: one.control.stats().swim.health_score > 0)
     await until(lambda: one.control.stats().swim.health_score == 0)
     assert one.of(facts.MemberSuspect) == two.of(facts.MemberSuspect) == []
@@ -345,7 +349,7 @@ async def surrounded(*planes: Plane) -> list[Peer]:
 
 
 @virtual
-async def test_who_was_held_dead_offers_what_it_did_though_nobody_says_so():
+async def test_a_member_wrongly_declared_dead_regains_its_offers_without_an_announcement():
     one, two = await pair(MemoryNetwork())
     silent = await surrounded(one, two)
     del one.control._driven["fdn.records"]  # it is too busy to say it again
@@ -358,7 +362,7 @@ async def test_who_was_held_dead_offers_what_it_did_though_nobody_says_so():
 
 
 @virtual
-async def test_who_was_declared_dead_twice_over_an_open_link_is_told_everything_again():
+async def test_a_member_declared_dead_twice_over_an_open_link_gets_the_full_state_again():
     one, two = await pair(MemoryNetwork())
     liar = Peer(one.transport.network, GOSSIP, name="liar")
     membership = one.control._driven.pop("fdn.swim")  # it does not hear that it has to refute
@@ -402,7 +406,7 @@ async def test_a_loop_that_turns_is_not_talked_about():
 
 
 @virtual
-async def test_a_stall_is_told_to_all_and_ends():
+async def test_a_stall_is_announced_to_all_and_ends():
     network = MemoryNetwork()
     one, two = await pair(network, data={"beat_interval_s": 0.1, "stall_warn_s": 0.5, "stall_max_s": 2.0})
     one.turning = False
@@ -433,7 +437,7 @@ async def test_a_stall_is_told_to_all_and_ends():
 
 
 @virtual
-async def test_an_answer_that_nobody_asked_for():
+async def test_an_unrequested_heartbeat_reply_is_ignored():
     plane = Plane(MemoryNetwork()).start()
     plane.turning = False
     plane.control.on_beat()
@@ -475,10 +479,10 @@ async def test_garbage_costs_the_sender_its_message(caplog: pytest.LogCaptureFix
 
 
 @virtual
-async def test_clients_have_no_say_in_the_cores():
+async def test_clients_cannot_influence_the_protocol_cores():
     plane = Plane(MemoryNetwork()).start()
     client = await plane.heard_from(Identity("client-1"), Role.CLIENT)
-    plane.control.requests.answers = {"fdn.ping": lambda payload: "pong"}
+    plane.control.requests.handlers = {"fdn.ping": lambda payload: "pong"}
     gossip = swim.messages.Gossip((swim.MemberClaim(NodeId("x-id"), (1, 0), swim.Status.ALIVE),))
     client.connection.send_exempt(core("fdn.swim", swim.encode(gossip)))
     client.connection.send_exempt(Envelope(Kind.CALL, "fdn.ping", 3, body=body(None)))
@@ -489,37 +493,39 @@ async def test_clients_have_no_say_in_the_cores():
 
 
 @virtual
-async def test_a_record_that_cannot_be_read_says_nothing():
+async def test_an_unreadable_record_counts_as_empty():
     network = MemoryNetwork()
     one, two = await pair(network)
     assert two.control._records is not None
-    two.control._feed("fdn.records", records.Publish(b"\xc1"))
+    two.control._feed("fdn.records", records.PublishRecord(b"\xc1"))
     await until(lambda: one.last.offers[two.node] != OFFERS)
     assert one.last.offers[two.node] == b"\xc0"
     assert one.last.members[two.node].state is NodeState.SERVING
-    two.control._feed("fdn.records", records.Publish(msgspec.msgpack.encode({"state": "of a later version"})))
-    two.control._feed("fdn.records", records.Publish(msgspec.msgpack.encode(NodeRecord(offers=msgspec.Raw(OFFERS)))))
+    two.control._feed("fdn.records", records.PublishRecord(msgspec.msgpack.encode({"state": "of a later version"})))
+    two.control._feed(
+        "fdn.records", records.PublishRecord(msgspec.msgpack.encode(NodeRecord(offers=msgspec.Raw(OFFERS))))
+    )
     await until(lambda: one.last.offers[two.node] == OFFERS)
 
 
 @virtual
-async def test_asking_ourselves_another_and_nobody():
+async def test_requests_to_the_own_node_another_node_and_an_unknown_node():
     network = MemoryNetwork()
     one, two = await pair(network)
     for plane in (one, two):
-        plane.control.requests.answers = {
+        plane.control.requests.handlers = {
             "fdn.who": functools.partial(lambda node, payload: [node, payload], plane.node)
         }
-    assert await one.control.ask(one.node, "fdn.who", 1, 1.0) == [one.node, 1]
-    assert await one.control.ask(two.node, "fdn.who", 2, 1.0) == [two.node, 2]
+    assert await one.control.send_request(one.node, "fdn.who", 1, 1.0) == [one.node, 1]
+    assert await one.control.send_request(two.node, "fdn.who", 2, 1.0) == [two.node, 2]
     with pytest.raises(Unreachable, match="nobody-id"):
-        await one.control.ask("nobody-id", "fdn.who", 3, 1.0)
+        await one.control.send_request("nobody-id", "fdn.who", 3, 1.0)
 
 
 @virtual
 async def test_a_met_node_without_endpoints_is_no_member():
     plane = Plane(MemoryNetwork()).start()
-    plane.control.on_met(Identity("bare-id", "bare"), True)
+    plane.control.on_handshake(Identity("bare-id", "bare"), True)
     assert set(plane.last.members) == {"me-id"}
 
 
@@ -584,7 +590,7 @@ LONG = msgspec.msgpack.encode({"names": ["n" * 90] * 600})  # 55 KB of offers
 
 
 @virtual
-async def test_who_joins_late_is_sent_all_records_in_pieces():
+async def test_a_late_joiner_is_sent_all_records_in_chunks():
     network = MemoryNetwork()
     one, two = await pair(network)
     one.control.offer(LONG, draining=False)
@@ -596,10 +602,10 @@ async def test_who_joins_late_is_sent_all_records_in_pieces():
 
 
 @virtual
-async def test_pieces_of_strangers_and_bulk_in_bulk_are_dropped_and_counted(caplog: pytest.LogCaptureFixture):
+async def test_chunks_of_non_members_and_nested_bulk_are_dropped_and_counted(caplog: pytest.LogCaptureFixture):
     network = MemoryNetwork()
     one, two = await pair(network)
-    piece = core(BULK, encode(Piece(1, "fdn.records", 100, 0, b"x")))
+    piece = core(BULK, encode(BulkChunk(1, "fdn.records", 100, 0, b"x")))
     silent = await one.heard_from(Identity("silent-id", "silent", (1, 0), {}))  # no endpoints: never a member
     silent.connection.send_exempt(piece)
     await until(lambda: one.control.stats().malformed == 1)
@@ -610,9 +616,9 @@ async def test_pieces_of_strangers_and_bulk_in_bulk_are_dropped_and_counted(capl
 
 
 @virtual
-async def test_pieces_of_the_dead_are_forgotten():
+async def test_chunks_of_dead_members_are_forgotten():
     one, two = await pair(MemoryNetwork())
-    two.control.links.send(one.node, GOSSIP, core(BULK, encode(Piece(1, "fdn.records", 10**6, 0, b"x"))))
+    two.control.links.send(one.node, GOSSIP, core(BULK, encode(BulkChunk(1, "fdn.records", 10**6, 0, b"x"))))
     await until(lambda: one.control.stats().bulk.received.held == 1)
     one.control.bulk.send(two.node, "fdn.test", bytes(10**6))
     two.control.leave("enough")
@@ -621,7 +627,7 @@ async def test_pieces_of_the_dead_are_forgotten():
 
 
 @virtual
-async def test_nobody_else_speaks_for_this_node_to_itself():
+async def test_no_peer_can_impersonate_this_node_to_itself():
     """What consensus asks itself it takes for sound: a question from outside in its name once ended it for good."""
     heard: list[str] = []
 

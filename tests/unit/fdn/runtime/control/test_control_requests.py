@@ -87,7 +87,7 @@ async def test_ids_differ_and_wrap_within_64_bits():
 
 
 @virtual
-async def test_an_error_that_was_answered():
+async def test_an_error_reply_is_raised():
     desk = Desk()
     asking = asyncio.create_task(desk.requests.request("n1-id", "fdn.ping", None, 1.0))
     await spin()
@@ -99,7 +99,7 @@ async def test_an_error_that_was_answered():
 
 
 @virtual
-async def test_no_way_and_no_answer():
+async def test_a_request_fails_without_a_route_or_without_a_reply():
     desk = Desk()
     desk.reachable = False
     with pytest.raises(Unreachable, match="no coordination link to node n1-id"):
@@ -111,7 +111,7 @@ async def test_no_way_and_no_answer():
 
 
 @virtual
-async def test_nobody_waits_for_one_that_is_gone():
+async def test_no_request_waits_for_a_gone_member():
     desk = Desk()
     asked = [asyncio.create_task(desk.requests.request(node, "fdn.test", None, 60.0)) for node in ("n1-id", "n2-id")]
     await spin()
@@ -128,7 +128,7 @@ async def test_nobody_waits_for_one_that_is_gone():
 
 
 @virtual
-async def test_an_answer_counts_only_from_whom_was_asked_and_once():
+async def test_a_reply_counts_only_once_and_only_from_the_requested_node():
     desk = Desk()
     asking = asyncio.create_task(desk.requests.request("n1-id", "fdn.ping", None, 1.0))
     await spin()
@@ -145,7 +145,7 @@ async def test_an_answer_counts_only_from_whom_was_asked_and_once():
 
 @pytest.mark.parametrize("content", [GARBAGE, msgspec.Raw(b"\x91" * 100_000), msgspec.Raw(b"\x81\x80\x00")])
 @pytest.mark.parametrize("kind", [Kind.REPLY, Kind.ERROR])
-def test_an_answer_that_cannot_be_read(kind: Kind, content: msgspec.Raw):
+def test_an_unreadable_reply_fails_the_request(kind: Kind, content: msgspec.Raw):
     @virtual
     async def scenario() -> None:
         desk = Desk()
@@ -172,14 +172,14 @@ async def test_an_error_of_the_wrong_shape_is_still_one():
 
 
 @virtual
-async def test_answers_plain_and_awaited():
+async def test_plain_and_async_handlers_reply():
     desk = Desk()
 
     async def later(payload: Any) -> Any:
         await asyncio.sleep(0)
         return [payload, "later"]
 
-    desk.requests.answers = {"fdn.now": lambda payload: [payload, "now"], "fdn.later": later}
+    desk.requests.handlers = {"fdn.now": lambda payload: [payload, "now"], "fdn.later": later}
     for target in ("now", "later"):
         answer = await desk.ask(body(7), f"fdn.{target}")
         assert (answer.kind, said(answer)) == (Kind.REPLY, [7, target])
@@ -188,7 +188,7 @@ async def test_answers_plain_and_awaited():
 
 
 @virtual
-async def test_what_is_not_answered_here():
+async def test_an_unknown_target_gets_not_found():
     desk = Desk()
     answer = await desk.ask(target="math.add")
     assert (answer.kind, said(answer)["code"], said(answer)["node"]) == (Kind.ERROR, NotFound.wire_code, "me-id")
@@ -201,14 +201,14 @@ async def test_what_is_not_answered_here():
 @virtual
 async def test_a_payload_that_cannot_be_read():
     desk = Desk()
-    desk.requests.answers = {"fdn.test": lambda payload: payload}
+    desk.requests.handlers = {"fdn.test": lambda payload: payload}
     for content in (GARBAGE, msgspec.Raw(b"\x91" * 100_000), msgspec.Raw(b"\x81\x80\x00")):
         answer = await desk.ask(content)
         assert (answer.kind, said(answer)["code"]) == (Kind.ERROR, BadRequest.wire_code)
 
 
 @virtual
-async def test_answers_that_fail(caplog: pytest.LogCaptureFixture):
+async def test_a_failing_handler_gives_an_error_reply(caplog: pytest.LogCaptureFixture):
     desk = Desk()
 
     def broken(payload: Any) -> Any:
@@ -223,23 +223,23 @@ async def test_answers_that_fail(caplog: pytest.LogCaptureFixture):
     def wrong(payload: Any) -> Any:
         raise Conflict("taken")
 
-    desk.requests.answers = {
+    desk.requests.handlers = {
         "fdn.broken": broken,
         "fdn.broken_later": broken_later,
         "fdn.unpackable": lambda payload: object(),
         "fdn.unpackable_later": unpackable_later,
     }
-    for target in desk.requests.answers:
+    for target in desk.requests.handlers:
         answer = await desk.ask(target=target)
         assert (answer.kind, said(answer)["code"]) == (Kind.ERROR, RemoteError.wire_code)
     assert [record.message for record in caplog.records] == ["answering a request failed"] * 4
-    desk.requests.answers = {"fdn.test": wrong}
+    desk.requests.handlers = {"fdn.test": wrong}
     assert said(await desk.ask())["code"] == Conflict.wire_code
     assert len(caplog.records) == 4  # what was refused on purpose is no fault of ours
 
 
 @virtual
-async def test_requests_being_answered_are_bounded():
+async def test_requests_in_progress_are_bounded():
     desk = Desk()
     gate = asyncio.Event()
 
@@ -247,7 +247,7 @@ async def test_requests_being_answered_are_bounded():
         await gate.wait()
         return "done"
 
-    desk.requests.answers = {"fdn.test": waiting}
+    desk.requests.handlers = {"fdn.test": waiting}
     for name in ("n1", "n2", "n3"):  # one has half of what there is, two have all
         for number in range(2049):
             desk.requests.on_envelope(desk.session(name), Envelope(Kind.CALL, "fdn.test", number, body=body(None)))
@@ -267,7 +267,7 @@ async def test_requests_being_answered_are_bounded():
 @virtual
 async def test_a_request_that_would_take_long_to_read_is_not_read():
     desk = Desk()
-    desk.requests.answers = {"fdn.test": lambda payload: len(payload)}
+    desk.requests.handlers = {"fdn.test": lambda payload: len(payload)}
     for number, size in enumerate((2_000_000, 2_100_000)):
         desk.requests.on_envelope(desk.session(), Envelope(Kind.CALL, "fdn.test", number, body=body(bytes(size))))
     (_, answer), (_, refusal) = desk.listener.sent
@@ -285,17 +285,17 @@ async def test_other_kinds_are_somebody_elses():
 
 
 @virtual
-async def test_asking_ourselves_gives_what_others_would_get():
+async def test_a_local_request_gets_the_same_reply_as_a_remote_one():
     desk = Desk()
 
     async def later(payload: Any) -> Any:
         return {"pair": (1, payload)}
 
-    desk.requests.answers = {"fdn.now": lambda payload: (1, payload), "fdn.later": later}
-    assert await desk.requests.answer_here("fdn.now", 2) == [1, 2]
-    assert await desk.requests.answer_here("fdn.later", 2) == {"pair": [1, 2]}
+    desk.requests.handlers = {"fdn.now": lambda payload: (1, payload), "fdn.later": later}
+    assert await desk.requests.handle_locally("fdn.now", 2) == [1, 2]
+    assert await desk.requests.handle_locally("fdn.later", 2) == {"pair": [1, 2]}
     with pytest.raises(NotFound, match=r"fdn\.never"):
-        await desk.requests.answer_here("fdn.never", None)
+        await desk.requests.handle_locally("fdn.never", None)
 
 
 @virtual
@@ -309,7 +309,7 @@ async def test_closing_ends_both_directions():
         finally:
             cancelled.append("answer")
 
-    desk.requests.answers = {"fdn.test": endless}
+    desk.requests.handlers = {"fdn.test": endless}
     desk.requests.on_envelope(desk.session(), Envelope(Kind.CALL, "fdn.test", 1, body=body(None)))
     asking = asyncio.create_task(desk.requests.request("n1-id", "fdn.ping", None, 60.0))
     await spin()
@@ -324,9 +324,9 @@ async def test_closing_ends_both_directions():
 
 
 @virtual
-async def test_an_answer_that_has_not_begun_at_the_close_is_closed():
+async def test_a_handler_that_has_not_begun_at_the_close_is_closed():
     desk, answer = Desk(), asyncio.sleep(1)
-    desk.requests.answers["fdn.test"] = lambda payload: answer
+    desk.requests.handlers["fdn.test"] = lambda payload: answer
     desk.requests.on_envelope(desk.session(), Envelope(Kind.CALL, "fdn.test", 9, body=NOTHING))
     await desk.requests.close()
     assert answer.cr_frame is None

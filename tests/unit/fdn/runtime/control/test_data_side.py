@@ -60,7 +60,7 @@ def test_a_loop_that_is_behind_gets_the_newest_view_alone():
     asyncio.run(main())
 
 
-def test_it_names_the_code_that_holds_the_loop():
+def test_the_code_that_blocks_the_loop_is_named():
     async def main() -> str:
         me = threading.get_ident()
         side = LoopSide(asyncio.get_running_loop(), me, lambda _: None, lambda _: None, lambda: None)
@@ -69,7 +69,7 @@ def test_it_names_the_code_that_holds_the_loop():
 
         def look() -> None:
             assert held.wait(20)
-            found.append(side.where())
+            found.append(side.blocking_code())
 
         thread = threading.Thread(target=look)
         thread.start()
@@ -94,7 +94,7 @@ def test_naming_it_reads_no_source_file():
     linecache.clearcache()
     loop = asyncio.new_event_loop()
     side = LoopSide(loop, threading.get_ident(), lambda _: None, lambda _: None, lambda: None)
-    assert "test_naming_it_reads_no_source_file" in side.where()
+    assert "test_naming_it_reads_no_source_file" in side.blocking_code()
     assert not linecache.cache  # the control plane's loop would stand meanwhile
     loop.close()
 
@@ -102,11 +102,11 @@ def test_naming_it_reads_no_source_file():
 def test_a_thread_that_is_gone():
     loop = asyncio.new_event_loop()
     side = LoopSide(loop, -1, lambda _: None, lambda _: None, lambda: None)
-    assert side.where() == "its thread is gone"
+    assert side.blocking_code() == "its thread is gone"
     loop.close()
 
 
-def test_a_loop_that_is_closed_is_told_nothing():
+def test_a_closed_loop_gets_no_notifications():
     loop = asyncio.new_event_loop()
     loop.close()
     got: list[object] = []

@@ -8,7 +8,7 @@ from fdn.transports.channel import Channel
 
 
 @virtual
-async def test_a_repeatable_request_fails_when_its_answer_is_lost_with_a_link():
+async def test_a_repeatable_request_fails_when_its_reply_is_lost_with_a_link():
     async with Cluster(2) as cluster:
         asker, holder = cluster.nodes
         await cluster.advance(1)
@@ -17,6 +17,6 @@ async def test_a_repeatable_request_fails_when_its_answer_is_lost_with_a_link():
         def answer(payload):
             link.connection.send_exempt = lambda envelope: link.reconnect("the answer is lost")
 
-        holder._control.requests.answers["fdn.test"] = answer
+        holder._control.requests.handlers["fdn.test"] = answer
         with pytest.raises(fdn.Unreachable, match="was lost"):
-            await asker._control.requests.request_repeatable(holder.id, "fdn.test", None, 60.0)
+            await asker._control.requests.request_retryable(holder.id, "fdn.test", None, 60.0)

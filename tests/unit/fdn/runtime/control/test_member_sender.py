@@ -21,7 +21,7 @@ from tests.unit.fdn.runtime.harness import Peer
 @pytest.mark.parametrize("endpoints", [{}, {"gossip": "memory://nowhere"}], ids=["no address", "a wrong one"])
 @pytest.mark.parametrize("status", [swim.Status.LEFT, swim.Status.DEAD])
 @virtual
-async def test_who_is_said_to_be_gone_hears_of_it_wherever_the_lie_puts_it(status: Any, endpoints: Any):
+async def test_a_member_declared_gone_is_notified_even_if_the_claim_has_a_false_address(status: Any, endpoints: Any):
     network = MemoryNetwork()
     one, two = await pair(network)
     # The liar is suspect itself, so a verdict in its own name would only raise a suspicion.
@@ -35,7 +35,7 @@ async def test_who_is_said_to_be_gone_hears_of_it_wherever_the_lie_puts_it(statu
 
 
 @virtual
-async def test_a_long_record_goes_in_pieces():
+async def test_a_long_record_goes_in_chunks():
     one, two = await pair(MemoryNetwork())
     one.control.offer(LONG, draining=False)
     await until(lambda: two.last.offers[one.node] == LONG)
@@ -45,7 +45,7 @@ async def test_a_long_record_goes_in_pieces():
 
 
 @virtual
-async def test_who_does_not_speak_bulk_is_sent_everything_whole():
+async def test_a_peer_without_bulk_support_is_sent_everything_whole():
     network = MemoryNetwork()
     one, two = Plane(network, "one").start(), Plane(network, "two", speaks=()).start()
     await two.control.join([one.endpoint])

@@ -4,7 +4,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from fdn.runtime.data.bulk_intake import BULK, BulkIntake, read_bulk_credit
+from fdn.runtime.data.chunk_receiver import BULK, ChunkReceiver, read_bulk_credit
 from fdn.runtime.data.flow_credit import FlowTicket
 from fdn.runtime.links.sessions import Session
 from fdn.transports.limits import Limits
@@ -24,7 +24,7 @@ class Peer:
         self.answers: list[Envelope] = []
         self.hello = type("Said", (), {"epoch": 7})
 
-    def answer(self, envelope: Envelope) -> None:
+    def reply(self, envelope: Envelope) -> None:
         self.answers.append(envelope)
 
 
@@ -64,8 +64,8 @@ def taken() -> Taken:
 
 
 @pytest.fixture
-def intake(taken: Taken) -> BulkIntake:
-    return BulkIntake(LIMITS, {Kind.CAST: cast(Any, taken)}, float, on_dispatched)
+def intake(taken: Taken) -> ChunkReceiver:
+    return ChunkReceiver(LIMITS, {Kind.CAST: cast(Any, taken)}, float, on_dispatched)
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def peer() -> Any:
 
 
 def test_a_whole_message_goes_to_its_handler_and_more_is_granted_once_it_is_taken_up(
-    intake: BulkIntake, taken: Taken, peer: Any
+    intake: ChunkReceiver, taken: Taken, peer: Any
 ):
     intake.on_chunk(peer, chunk(1, 300))
     intake.on_chunk(peer, end(1))
@@ -88,8 +88,8 @@ def test_a_whole_message_goes_to_its_handler_and_more_is_granted_once_it_is_take
     assert intake.stats().held_bytes == 0
 
 
-def test_a_refusal_is_told_to_the_sender_and_logged_ever_more_rarely(
-    intake: BulkIntake, peer: Any, caplog: pytest.LogCaptureFixture
+def test_a_refusal_is_reported_to_the_sender_and_logged_ever_more_rarely(
+    intake: ChunkReceiver, peer: Any, caplog: pytest.LogCaptureFixture
 ):
     with caplog.at_level(logging.WARNING):
         for number in range(1, 9):
@@ -104,7 +104,7 @@ def test_a_refusal_is_told_to_the_sender_and_logged_ever_more_rarely(
     assert intake.stats().refused == 8
 
 
-def test_what_nobody_handles_and_a_chunk_in_a_chunk_go_nowhere(intake: BulkIntake, taken: Taken, peer: Any):
+def test_unhandled_messages_and_nested_chunks_are_dropped(intake: ChunkReceiver, taken: Taken, peer: Any):
     for number, kind in enumerate((Kind.EVENT, Kind.CHUNK), 1):
         intake.on_chunk(peer, chunk(number, 10))
         intake.on_chunk(peer, end(number, kind))
@@ -112,7 +112,7 @@ def test_what_nobody_handles_and_a_chunk_in_a_chunk_go_nowhere(intake: BulkIntak
     assert intake.stats().held_bytes == 0
 
 
-def test_a_lost_connection_drops_what_was_not_whole_and_keeps_the_count(intake: BulkIntake, taken: Taken, peer: Any):
+def test_a_lost_connection_drops_what_was_not_whole_and_keeps_the_count(intake: ChunkReceiver, taken: Taken, peer: Any):
     intake.on_chunk(peer, chunk(1, 300))
     intake.on_chunk(peer, end(1))
     intake.on_chunk(peer, Envelope(Kind.CHUNK, "", 2, 0, None, Parcel(raw([99, 0, 99, 0]), [memoryview(b"a")])))
@@ -128,10 +128,10 @@ def test_a_lost_connection_drops_what_was_not_whole_and_keeps_the_count(intake: 
     assert intake.stats().whole == 3
 
 
-def test_who_announces_and_sends_nothing_makes_room_for_others(taken: Taken):
+def test_a_sender_that_announces_and_sends_nothing_yields_its_capacity(taken: Taken):
     now = [0.0]
     limits = Limits(transfer_bytes_max=1 << 20, bulk_window_bytes=1 << 20, assembly_bytes_max=2 << 20)
-    intake = BulkIntake(limits, {Kind.CAST: cast(Any, taken)}, lambda: now[0], on_dispatched)
+    intake = ChunkReceiver(limits, {Kind.CAST: cast(Any, taken)}, lambda: now[0], on_dispatched)
     greedy, honest, other = (cast(Any, Peer()) for _ in range(3))
 
     def begin(peer: Any, number: int, comes: int, size: int = 1 << 20) -> None:
@@ -152,12 +152,12 @@ def test_who_announces_and_sends_nothing_makes_room_for_others(taken: Taken):
     assert len(taken.envelopes) == 1
 
 
-def test_what_is_no_credit_is_not_read():
+def test_an_invalid_credit_is_ignored():
     for body in (None, [1], [1, 2.5], "x", [1, 2, 3]):
         assert read_bulk_credit(Envelope(Kind.CREDIT, BULK, body=raw(body))) is None
 
 
-def test_memory_is_given_back_when_idle(intake: BulkIntake, peer: Any):
+def test_memory_is_given_back_when_idle(intake: ChunkReceiver, peer: Any):
     intake.on_chunk(peer, Envelope(Kind.CHUNK, "", 2, 0, None, Parcel(raw([99, 0, 99, 0]), [memoryview(b"a")])))
     intake.session_closed(peer)
     assert intake.pooled_bytes > 0

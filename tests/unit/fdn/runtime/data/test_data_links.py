@@ -33,7 +33,7 @@ async def test_a_link_to_a_member_is_made_once_and_opened_on_first_use():
 
 
 @virtual
-async def test_what_a_link_holds_until_it_is_open_waits_to_leave_too():
+async def test_messages_held_until_a_link_opens_count_as_waiting_to_leave():
     """Or a node that stops when its last call is done would take the answer along."""
     network = MemoryNetwork()
     rig, peer = Rig(network), Peer(network)
@@ -45,7 +45,7 @@ async def test_what_a_link_holds_until_it_is_open_waits_to_leave_too():
 
 
 @virtual
-async def test_there_is_no_way_to_strangers_nor_where_none_is_told():
+async def test_non_members_and_members_without_an_endpoint_have_no_route():
     rig = Rig(MemoryNetwork())
     rig.show(member(identity("deaf", EVENTS)))
     for node in ("stranger-id", "deaf-id"):
@@ -75,7 +75,7 @@ def test_calls_fail_when_an_open_link_is_lost(channel: Channel):
 
 
 @virtual
-async def test_nobody_listens_any_more_or_nobody_answers():
+async def test_a_refusing_and_a_silent_peer_are_unreachable_but_only_the_first_is_lost():
     network = MemoryNetwork()
     rig, mute = Rig(network, handshake_timeout_s=1.0), Peer(network, name="mute", answer=lambda hello: None)
     gone = identity("gone")
@@ -153,21 +153,21 @@ async def test_a_link_that_waits_for_credit_is_not_idle():
 
 
 @virtual
-async def test_links_made_to_answer_strangers_are_not_kept_for_ever():
+async def test_links_made_to_reply_to_non_members_are_not_kept_forever():
     network = MemoryNetwork()
     rig = Rig(network, idle_close_s=10.0)
     for number in range(3):
         origin = await rig.asked_by(identity(f"stranger{number}"))
-        origin.answer(Envelope(Kind.REPLY, id=1))
+        origin.reply(Envelope(Kind.REPLY, id=1))
     peer = Peer(network)
-    (await rig.asked_by(peer.who)).answer(Envelope(Kind.REPLY, id=1))
+    (await rig.asked_by(peer.who)).reply(Envelope(Kind.REPLY, id=1))
     await asyncio.sleep(60)
     assert rig.plane.links.first == {}
     assert rig.plane.links._sent_before == {}
 
 
 @virtual
-async def test_what_comes_back_on_our_own_link_is_dropped():
+async def test_messages_that_come_back_on_our_own_link_are_dropped():
     network = MemoryNetwork()
     rig, peer = Rig(network), Peer(network)
     rig.show(member(peer.who))

@@ -136,7 +136,7 @@ async def test_a_member_that_returns_at_once_is_not_lost_after_its_return():
 
 
 @virtual
-async def test_members_that_come_stay_or_are_suspected_are_no_news():
+async def test_members_that_join_stay_or_are_suspected_change_nothing():
     rig, who = Rig(MemoryNetwork()), identity("n1")
     for status in ("alive", "suspect", "alive"):
         rig.show(member(who, status))
@@ -168,7 +168,7 @@ async def test_a_member_that_has_moved_or_is_forgotten():
 
 
 @virtual
-async def test_envelopes_go_to_whoever_registered_for_their_kind():
+async def test_envelopes_go_to_the_handler_registered_for_their_kind():
     rig = Rig(MemoryNetwork())
     dialled = await rig.enter(identity("n1"))
     dialled.connection.send(call(7))
@@ -236,7 +236,7 @@ async def credits_of(rig: Rig, sent: int, take: Callable[[list[Ticket]], None]) 
 
 
 @virtual
-async def test_what_is_handled_at_once_is_granted_anew():
+async def test_credit_for_messages_handled_at_once_is_granted_anew():
     rig = Rig(MemoryNetwork(), {"credit_messages": 16})
     ((epoch, messages, size),) = await credits_of(rig, 9, lambda tickets: None)
     assert (epoch, messages) == (77, 25)
@@ -384,7 +384,7 @@ def test_a_garbled_credit_past_the_transport():
 
 
 @virtual
-async def test_closing_says_goodbye_to_nodes_and_clients():
+async def test_closing_sends_goodbye_to_nodes_and_clients():
     network = MemoryNetwork()
     rig, peer = Rig(network), Peer(network)
     rig.show(member(peer.who))
@@ -415,7 +415,7 @@ async def test_ports_can_be_given_free_again():
 
 
 @virtual
-async def test_what_was_so_long_on_its_way_that_nobody_waits_any_more_is_dropped_and_counted():
+async def test_a_message_that_expired_in_flight_is_dropped_and_counted():
     network = MemoryNetwork()
     rig = Rig(network)
     caller = await rig.enter(identity("caller"))

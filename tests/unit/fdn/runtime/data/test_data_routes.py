@@ -22,7 +22,7 @@ def make() -> DataRoutes:
 
 
 @virtual
-async def test_a_way_is_direct_until_another_is_chosen():
+async def test_a_route_is_direct_until_another_is_chosen():
     routes = make()
     assert (routes.of("c"), "c" in routes) == ((), False)
     assert not routes.set("c", ())
@@ -35,12 +35,12 @@ async def test_a_way_is_direct_until_another_is_chosen():
 
 
 @virtual
-async def test_an_adopted_way_is_kept_if_it_is_confirmed_in_time():
+async def test_an_adopted_route_is_kept_if_it_is_confirmed_in_time():
     routes = make()
     assert routes.adopt("c", ("b",))
     assert not routes.adopt("c", ("d",))
     routes.adopt("e", ("b",))
-    routes.confirmed("e")
+    routes.on_confirmed("e")
     assert routes.unconfirmed() == []
     await asyncio.sleep(2.1)
     assert routes.unconfirmed() == ["c"]
@@ -48,14 +48,14 @@ async def test_an_adopted_way_is_kept_if_it_is_confirmed_in_time():
 
 
 @virtual
-async def test_who_is_in_use_is_reported_when_it_changes():
+async def test_the_peers_in_use_are_reported_when_they_change():
     routes = make()
     links = [link("b"), link("c", LinkState.IDLE), link("d", LinkState.DIALING)]
     assert routes.report(links) == {"b": True, "d": True}
     assert routes.report(links) is None
-    routes.attempted("d", opened=False)
+    routes.on_direct_dial("d", opened=False)
     assert routes.report(links) == {"b": True, "d": False}
-    routes.attempted("d", opened=True)
+    routes.on_direct_dial("d", opened=True)
     assert routes.report(links) == {"b": True, "d": True}
     await asyncio.sleep(14.0)
     assert routes.report([]) is None  # a new way begins without a link
@@ -64,9 +64,9 @@ async def test_who_is_in_use_is_reported_when_it_changes():
 
 
 @virtual
-async def test_who_cannot_be_connected_to_is_tried_while_it_is_talked_to_over_others():
+async def test_an_unconnectable_peer_is_retried_while_it_is_reached_over_relays():
     routes = make()
-    routes.attempted("c", opened=False)
+    routes.on_direct_dial("c", opened=False)
     assert routes.failing() == []
     routes.set("c", ("b",))
     assert routes.failing() == ["c"]
@@ -77,10 +77,10 @@ async def test_who_cannot_be_connected_to_is_tried_while_it_is_talked_to_over_ot
 
 
 @virtual
-async def test_who_is_gone_is_forgotten():
+async def test_a_gone_member_is_forgotten():
     routes = make()
     routes.adopt("c", ("b",))
-    routes.attempted("c", opened=False)
+    routes.on_direct_dial("c", opened=False)
     routes.forget("c")
     assert (routes.of("c"), routes.failing(), routes.report([])) == ((), [], None)
     await asyncio.sleep(3.0)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.runtime.data.governor import PROBE, FlowStats, Governor
+from fdn.runtime.data.congestion_controller import PROBE, CongestionController, FlowStats
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved, PeerOverdrew
 from fdn.transports.channel import Channel
@@ -81,7 +81,7 @@ async def test_a_link_that_carries_little_is_neither_probed_nor_limited():
 
 @pytest.mark.long
 @virtual
-async def test_no_more_is_under_way_than_the_receiver_works_off_in_a_moment():
+async def test_no_more_is_in_flight_than_the_receiver_processes_in_a_moment():
     async with World() as world:
         work = Work()
         await world.start("n1", app(work))
@@ -121,7 +121,7 @@ async def test_off_measures_only(adapt: str):
 
 @pytest.mark.long
 @virtual
-async def test_keys_move_when_a_probe_says_that_all_of_them_was_received():
+async def test_keys_move_when_a_probe_confirms_that_all_their_messages_were_received():
     async with World() as world:
         work = Work()
         server = await world.start("n1", app(work), data={"parallelism": 4})
@@ -186,7 +186,7 @@ class Probed(Side):
 
 
 @virtual
-async def test_a_probe_is_sent_once_until_it_is_answered_or_given_up():
+async def test_a_probe_is_sent_once_until_it_gets_a_reply_or_is_given_up():
     side = Probed(parallelism=1)
     side.credit = (1000, 10_000_000)
     await side.begin()
@@ -205,7 +205,7 @@ async def test_a_probe_is_sent_once_until_it_is_answered_or_given_up():
 
 
 @virtual
-async def test_answers_that_answer_nothing_are_ignored_and_garbage_is_counted():
+async def test_unmatched_replies_are_ignored_and_garbage_is_counted():
     side = Probed(parallelism=1)
     side.credit = (1000, 10_000_000)
     await side.begin()
@@ -253,7 +253,7 @@ async def test_a_smaller_share_is_used_once_the_peer_grants_in_small_steps():
 
 
 @virtual
-async def test_a_probe_is_answered_with_what_came_and_what_was_taken_up():
+async def test_a_probe_reply_has_the_received_and_the_consumed_counts():
     side = Probed()
     await side.send(0)
     dialled = await side.rig.enter(side.peer.who, epoch=77)
@@ -274,7 +274,7 @@ async def test_a_probe_is_answered_with_what_came_and_what_was_taken_up():
 async def test_batches_are_smaller_where_the_network_is_slow():
     side = Probed(parallelism=1)
     await side.send(0)
-    governor = side.rig.plane._governor
+    governor = side.rig.plane._congestion
     connection = side.lanes.links[0].connection
     assert connection is not None
     from fdn.runtime.flow.tuner import TunerSample
@@ -286,7 +286,7 @@ async def test_batches_are_smaller_where_the_network_is_slow():
 
 
 @virtual
-async def test_it_tells_where_the_last_message_went():
+async def test_the_governor_reports_where_the_last_message_went():
     side = Probed(parallelism=2)
     await side.send(0, SendOptions("k"))
     assert side.stats.explain[-1] == f"the last message took lane {side.lanes.last}: its key: order is kept"
@@ -313,7 +313,7 @@ async def test_a_window_of_few_large_messages_is_no_backlog():
 @pytest.mark.long
 @virtual
 async def test_a_busy_link_does_not_make_the_governor_visit_many_quiet_ones(monkeypatch):
-    monkeypatch.setattr("fdn.runtime.data.governor._FEW_LINKS", 2)
+    monkeypatch.setattr("fdn.runtime.data.congestion_controller._FEW_LINKS", 2)
     async with World() as world:
         await world.start("n1", app(Work()))
         quiet = [await world.start(f"q{number}", fdn.App()) for number in range(3)]
@@ -322,9 +322,11 @@ async def test_a_busy_link_does_not_make_the_governor_visit_many_quiet_ones(monk
         links = [sender._data.links.link(node.id, Channel.DATA) for node in quiet]
         for link in links:
             link.open()
-        visited, sample = [], Governor._sample
-        monkeypatch.setattr(Governor, "_sample", lambda self, it, *rest: visited.append(it) or sample(self, it, *rest))
+        visited, sample = [], CongestionController._sample
+        monkeypatch.setattr(
+            CongestionController, "_sample", lambda self, it, *rest: visited.append(it) or sample(self, it, *rest)
+        )
         await load(sender, 5, 0.01)
         busy = sender._data.links.link(world.nodes[0].id, Channel.DATA)
-        assert sender._data._governor.flow(busy).congested
+        assert sender._data._congestion.flow(busy).congested
         assert 0 < max(map(visited.count, links)) < visited.count(busy) / 5

@@ -112,7 +112,7 @@ async def test_fewer_lanes_are_used_when_they_are_limited_and_keys_move_when_all
 
 
 @virtual
-async def test_what_was_on_a_lost_lane_holds_no_key_there():
+async def test_messages_on_a_lost_lane_pin_no_key_to_it():
     side = Side()
     await side.send(0)
     options = key_of(2, 3)
@@ -144,7 +144,7 @@ async def test_each_lane_has_credit_of_its_own():
 
 
 @virtual
-async def test_waiting_for_room_or_refusing_to():
+async def test_a_sender_waits_for_capacity_or_refuses_to_wait():
     side = Side(parallelism=1)
     side.credit = (1, 1000)
     await side.send(0)
@@ -183,14 +183,14 @@ async def test_a_priority_or_a_name_goes_by_rank():
 
 
 @virtual
-async def test_what_came_over_a_lane_is_answered_over_the_same():
+async def test_a_reply_uses_the_lane_of_its_request():
     side = Side()
     await side.send(0)
     await until(lambda: side.open == [0, 1, 2])
     for lane in (2, 1, 0):
         origin = await side.rig.asked_by(side.peer.who, lane=lane, epoch=lane + 1)
         before = [link.connection.stats().messages_sent for link in side.lanes.links if link.connection is not None]
-        origin.answer(Envelope(Kind.REPLY, "", 1))
+        origin.reply(Envelope(Kind.REPLY, "", 1))
         origin.outlet().try_send(Envelope(Kind.ITEM, "", 1))
         await spin()
         after = [link.connection.stats().messages_sent for link in side.lanes.links if link.connection is not None]
@@ -204,7 +204,7 @@ async def test_more_lanes_at_the_other_side_than_here():
     side = Side(parallelism=2)
     await side.send(0)
     origin = await side.rig.asked_by(side.peer.who, lane=7, epoch=8)
-    origin.answer(Envelope(Kind.REPLY, "", 77))
+    origin.reply(Envelope(Kind.REPLY, "", 77))
     await until(lambda: any(envelope.id == 77 for envelope in side.peer.heard))
     assert len(side.lanes.links) == 2
 
@@ -226,7 +226,7 @@ async def test_all_lanes_close_with_the_member_and_when_idle():
 
 
 @virtual
-async def test_closing_the_plane_says_goodbye_on_every_lane():
+async def test_closing_the_plane_sends_goodbye_on_every_lane():
     side = Side(parallelism=2)
     await side.send(0)
     await until(lambda: side.open == [0, 1])
@@ -237,7 +237,7 @@ async def test_closing_the_plane_says_goodbye_on_every_lane():
 
 
 @virtual
-async def test_what_can_be_spared_makes_room_for_what_is_more_urgent():
+async def test_expendable_messages_are_dropped_for_more_urgent_ones():
     side = Side(parallelism=1)
     side.credit = (1, 100_000)
     refused: list[tuple[str, int, Exception]] = []

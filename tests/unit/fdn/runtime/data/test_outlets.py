@@ -49,7 +49,7 @@ def link_to(peer: Peer, network: MemoryNetwork) -> Link:
 
 async def sent(outlet: LinkOutlet | ClientOutlet, envelope: Envelope) -> None:
     while not outlet.try_send(envelope):
-        await outlet.wait_room()
+        await outlet.wait_capacity()
 
 
 # -- on a link
@@ -97,7 +97,7 @@ async def test_nothing_follows_what_may_be_lost(when: str):
     if when == "while it waits":
         assert link.connection is not None
         link.connection.full = True  # type: ignore[misc]  # of the twin it is an attribute
-        waits = asyncio.create_task(outlet.wait_room())
+        waits = asyncio.create_task(outlet.wait_capacity())
         await asyncio.sleep(0.1)
     peer.crash()
     await until(lambda: link.losses)
@@ -107,7 +107,7 @@ async def test_nothing_follows_what_may_be_lost(when: str):
     await link_opened(link)
     assert not outlet.try_send(item(3))  # a new connection makes it no better
     with pytest.raises(Unreachable, match="was lost in the middle of a stream"):
-        await outlet.wait_room()
+        await outlet.wait_capacity()
     await sent(LinkOutlet(link), item(4))
     await until(lambda: bool(peer.heard) and said(peer.heard[-1]) == 4)
 
@@ -130,7 +130,7 @@ async def test_a_link_that_is_closed_for_good_fails_its_outlets():
     link.close()
     assert not outlet.try_send(item(2))
     with pytest.raises(Unreachable, match="the link is closed"):
-        await outlet.wait_room()
+        await outlet.wait_capacity()
 
 
 # -- to a client

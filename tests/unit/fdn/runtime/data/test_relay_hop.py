@@ -2,7 +2,7 @@ import asyncio
 from typing import Any
 
 from fdn.errors import Unreachable
-from fdn.runtime.data.relay_hop import Hop
+from fdn.runtime.data.relay_hop import RelayHop
 from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import virtual
 from tests.unit.fdn.runtime.harness import spin
@@ -17,7 +17,7 @@ class FakeConnection:
     def send(self, envelope: Envelope) -> None:
         self.sent.append(envelope.id)
 
-    async def wait_room(self) -> None:
+    async def wait_capacity(self) -> None:
         await self.room.wait()
 
 
@@ -40,7 +40,7 @@ class Rig:
         self.link = FakeLink()
         self.unsent: list[tuple[int, str]] = []
         link: Any = self.link
-        self.hop = Hop(lambda: link, messages_max, bytes_max, asyncio.get_running_loop())
+        self.hop = RelayHop(lambda: link, messages_max, bytes_max, asyncio.get_running_loop())
 
     def send(self, number: int, origin: str = "a", body: bytes = b"x") -> None:
         self.hop.send(
@@ -49,33 +49,33 @@ class Rig:
 
 
 @virtual
-async def test_what_the_link_takes_leaves_at_once():
+async def test_a_message_that_the_link_accepts_leaves_at_once():
     rig = Rig()
     connection = rig.link.open()
     rig.send(1)
-    assert (connection.sent, rig.hop.has_room) == ([1], True)
+    assert (connection.sent, rig.hop.is_drained) == ([1], True)
 
 
 @virtual
-async def test_what_waits_for_the_link_leaves_in_order_ahead_of_what_comes_later():
+async def test_messages_waiting_for_the_link_leave_in_order_ahead_of_later_ones():
     rig = Rig()
     rig.send(1)
     rig.send(2)
-    assert not rig.hop.has_room
+    assert not rig.hop.is_drained
     connection = rig.link.open()
     rig.send(3)
     await spin()
-    assert (connection.sent, rig.unsent, rig.hop.has_room) == ([1, 2, 3], [], True)
+    assert (connection.sent, rig.unsent, rig.hop.is_drained) == ([1, 2, 3], [], True)
 
 
 @virtual
-async def test_what_waits_for_room_leaves_when_there_is_some():
+async def test_messages_waiting_for_capacity_leave_when_it_is_free():
     rig = Rig()
     connection = rig.link.open()
     connection.full = True
     told: list[str] = []
     rig.send(1)
-    rig.hop.when_room(lambda: told.append("room"))
+    rig.hop.when_drained(lambda: told.append("room"))
     await spin()
     assert (connection.sent, told) == ([], [])
     connection.full = False
@@ -112,7 +112,7 @@ async def test_a_link_that_cannot_be_opened_fails_all_that_waits():
     rig = Rig()
     rig.send(1)
     rig.send(2, "b")
-    rig.hop.when_room(lambda: rig.unsent.append((0, "told")))
+    rig.hop.when_drained(lambda: rig.unsent.append((0, "told")))
     rig.link.opened.set_exception(Unreachable("no way"))
     await spin()
     assert rig.unsent == [(1, "no way"), (2, "no way"), (0, "told")]
@@ -124,12 +124,12 @@ async def test_where_there_is_no_link_it_fails_at_once():
         raise Unreachable("no such member")
 
     unsent: list[str] = []
-    Hop(none, 1, 1, asyncio.get_running_loop()).send(Envelope(Kind.RELAY), "a", unsent.append)
+    RelayHop(none, 1, 1, asyncio.get_running_loop()).send(Envelope(Kind.RELAY), "a", unsent.append)
     assert unsent == ["no such member"]
 
 
 @virtual
-async def test_after_the_end_nothing_is_sent_and_nobody_told():
+async def test_after_the_end_nothing_is_sent_or_reported():
     rig = Rig()
     rig.send(1)
     rig.hop.close()

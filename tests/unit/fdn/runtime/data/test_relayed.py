@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from fdn.errors import BadRequest, Unreachable
-from fdn.runtime.data.relayed import (
+from fdn.runtime.data.relay_connection import (
     BACK,
     DIAL,
     RelayConnection,
@@ -31,7 +31,7 @@ from tests.unit.transports.harness import Events, Inbox
 class FakeHop:
     def __init__(self) -> None:
         self.sent: list[Envelope] = []
-        self.has_room = True
+        self.is_drained = True
         self.waiting: list[Callable[[], None]] = []
         self.refuse = ""
 
@@ -41,7 +41,7 @@ class FakeHop:
         else:
             self.sent.append(envelope)
 
-    def when_room(self, callback: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         self.waiting.append(callback)
 
 
@@ -62,11 +62,11 @@ class FakeWays:
         assert (node, channel) == ("b", Channel.DATA)
         return self.fake
 
-    def opened(self, connection: RelayConnection) -> int:
+    def register(self, connection: RelayConnection) -> int:
         self.open.append(connection)
         return 7
 
-    def over(self, connection: RelayConnection) -> None:
+    def unregister(self, connection: RelayConnection) -> None:
         self.open.remove(connection)
 
     async def wait_open(self, node: str, channel: Channel) -> None:
@@ -77,13 +77,13 @@ class FakeWays:
 
 class Dialled:
     def __init__(self, ways: FakeWays, relays: tuple[str, ...] = ("b", "c")) -> None:
-        self.ways = ways
+        self.open_destinations = ways
         self.inbox, self.events = Inbox(), Events()
         transport = RelayTransport(ways, "d", relays)
         self.connection = transport.dial(Channel.DATA, "memory://d.data", self.inbox, self.events)
 
     def frames(self) -> list[list[int]]:
-        return [[e.id for e in decode_batch(envelope.body)[0]] for envelope in self.ways.fake.sent]
+        return [[e.id for e in decode_batch(envelope.body)[0]] for envelope in self.open_destinations.fake.sent]
 
 
 def cast(number: int, body: bytes = b"") -> Envelope:
@@ -94,13 +94,13 @@ def cast(number: int, body: bytes = b"") -> Envelope:
 async def test_frames_leave_numbered_and_with_the_whole_path():
     dialled = Dialled(FakeWays())
     dialled.connection.send(cast(1))
-    assert dialled.ways.fake.sent == []  # the relay is not known to be there
+    assert dialled.open_destinations.fake.sent == []  # the relay is not known to be there
     await spin()
     assert dialled.events.kinds == [EventKind.CONNECTED]
     dialled.connection.send(cast(2))
     await spin()
     assert dialled.frames() == [[1], [2]]
-    first, second = dialled.ways.fake.sent
+    first, second = dialled.open_destinations.fake.sent
     assert (first.kind, first.to, first.id) == (Kind.RELAY, DIAL, 7)
     assert first.meta == {2: "7", 7: "a", 8: "d", 9: 2, 10: 1, 21: ("b", "c")}
     assert second.meta is not None
@@ -121,13 +121,13 @@ async def test_a_full_hop_holds_it_up_and_lets_it_go_on():
     ways = FakeWays()
     dialled = Dialled(ways)
     await spin()
-    ways.fake.has_room = False
+    ways.fake.is_drained = False
     dialled.connection.send(cast(1))
     dialled.connection.send(cast(2))
     await spin()
     assert dialled.frames() == [[1]]
     assert dialled.connection.stats().queued_messages == 1
-    ways.fake.has_room = True
+    ways.fake.is_drained = True
     for go_on in ways.fake.waiting:
         go_on()
     await spin()
@@ -135,7 +135,7 @@ async def test_a_full_hop_holds_it_up_and_lets_it_go_on():
 
 
 @virtual
-async def test_answers_of_the_listener_are_taken_in_order():
+async def test_replies_of_the_listener_are_taken_in_order():
     dialled = Dialled(FakeWays())
     await spin()
     dialled.connection.on_back(1, encode_batch([cast(1)]))
@@ -149,7 +149,7 @@ async def test_answers_of_the_listener_are_taken_in_order():
 
 
 @virtual
-async def test_it_ends_when_something_is_lost_and_sends_nothing_more():
+async def test_a_relayed_connection_ends_at_a_loss_and_sends_nothing_more():
     ways = FakeWays()
     dialled = Dialled(ways)
     await spin()
@@ -167,7 +167,7 @@ async def test_it_ends_when_something_is_lost_and_sends_nothing_more():
 
 
 @virtual
-async def test_a_relay_that_cannot_be_reached_is_told_as_such():
+async def test_an_unreachable_relay_is_reported_as_such():
     ways = FakeWays()
     ways.failure = Unreachable("b is down")
     dialled = Dialled(ways)
@@ -191,7 +191,7 @@ async def test_closed_it_is_quiet():
 
 
 @virtual
-async def test_what_is_queued_still_leaves_with_a_goodbye():
+async def test_queued_messages_still_leave_with_a_goodbye():
     ways = FakeWays()
     dialled = Dialled(ways)
     await spin()
@@ -216,22 +216,22 @@ async def test_a_body_that_does_not_fit_is_refused_with_the_reason():
 @virtual
 async def test_attachments_go_inline_whatever_the_peer_understands():
     dialled = Dialled(FakeWays())
-    dialled.connection.agree(("attachments",))
+    dialled.connection.enable_features(("attachments",))
     dialled.connection.send(cast(1, bytes(200_000)))
     await spin()
-    ((received,), _) = decode_batch(dialled.ways.fake.sent[0].body)
+    ((received,), _) = decode_batch(dialled.open_destinations.fake.sent[0].body)
     assert msgspec.msgpack.decode(received.body) == bytes(200_000)
 
 
 @virtual
-async def test_it_does_not_listen():
+async def test_a_relay_transport_cannot_listen():
     transport = RelayTransport(FakeWays(), "d", ("b",))
     with pytest.raises(AssertionError, match="direct listeners"):
         transport.listen(Channel.DATA, "memory://x", Inbox())
     await transport.close()
 
 
-def test_a_listener_sends_back_or_says_that_nobody_is_there():
+def test_a_listener_sends_back_or_reports_that_the_peer_is_absent():
     sent: list[tuple[bytes, bytes]] = []
 
     def send(source: bytes, frame: bytes) -> bool:
@@ -259,6 +259,6 @@ def test_the_frame_is_found_inline_or_beside():
             frame_of(Envelope(Kind.RELAY, body=msgspec.Raw(wrong)))
 
 
-def test_an_envelope_says_how_far_it_may_go():
+def test_an_envelope_carries_its_hop_limit():
     envelope = relay_envelope(BACK, 7, "d", "a", ("c", "b"), 3, b"f")
     assert envelope == Envelope(Kind.RELAY, BACK, 7, 0, {2: "7", 7: "d", 8: "a", 9: 2, 10: 3, 21: ("c", "b")}, b"f")

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from fdn.errors import Unreachable
-from fdn.runtime.data.relayed import BACK, DIAL, LOST, relay_envelope
+from fdn.runtime.data.relay_connection import BACK, DIAL, LOST, relay_envelope
 from fdn.runtime.data.relaying import Relaying
 from fdn.settings import RelaySettings
 from fdn.transports.channel import Channel
@@ -104,7 +104,7 @@ def greeting(node: str = "a", **said: Any) -> Envelope:
 
 
 @virtual
-async def test_what_came_along_its_path_is_passed_on_untouched():
+async def test_an_envelope_on_its_path_is_forwarded_untouched():
     rig = Rig()
     rig.hear("a", dial())
     ((to, onward),) = rig.sent
@@ -118,7 +118,7 @@ async def test_what_came_along_its_path_is_passed_on_untouched():
 
 
 @virtual
-async def test_it_goes_from_relay_to_relay():
+async def test_an_envelope_goes_from_relay_to_relay():
     rig = Rig()
     rig.hear("d", dial(over=("d", "b")))
     assert rig.sent[0][0] == "c"
@@ -170,7 +170,7 @@ def changed(key: MetaKey, value: object) -> Envelope:
     ],
 )
 @virtual
-async def test_what_is_no_path_is_counted_and_dropped(envelope: Envelope):
+async def test_an_invalid_path_is_counted_and_dropped(envelope: Envelope):
     rig = Rig()
     rig.hear("a", envelope)
     assert (rig.sent, rig.relaying.stats().malformed) == ([], 1)
@@ -189,7 +189,7 @@ def reason_of(envelope: Envelope) -> str:
 
 
 @virtual
-async def test_what_cannot_be_passed_on_is_told_to_its_origin():
+async def test_a_forwarding_failure_is_reported_to_the_origin():
     rig = Rig()
     rig.down.add("c")
     rig.hear("a", dial())
@@ -208,7 +208,7 @@ async def test_what_cannot_be_passed_on_is_told_to_its_origin():
 
 
 @virtual
-async def test_its_ttl_ends_it_and_a_node_may_decline():
+async def test_the_ttl_ends_forwarding_and_a_node_may_decline_to_relay():
     rig = Rig()
     rig.hear("a", changed(MetaKey.TTL, 0))
     assert reason_of(rig.sent[0][1]) == "relay b: it relays no more of this"
@@ -249,7 +249,7 @@ async def test_an_origin_that_leaves_an_unused_connection_changes_no_route():
 
 @pytest.mark.parametrize("first", [greeting("d"), greeting(role=Role.CLIENT), Envelope(Kind.HELLO, body=body(7))])
 @virtual
-async def test_nobody_greets_in_anothers_name(first: Envelope):
+async def test_a_peer_cannot_greet_in_anothers_name(first: Envelope):
     rig = Rig("c")
     rig.hear("b", dial(first))
     assert (rig.received, rig.relaying.stats().inbound, rig.relaying.stats().malformed) == ([], 0, 1)
@@ -327,7 +327,7 @@ async def test_our_connection_hears_the_listener_and_nobody_else():
 
 
 @virtual
-async def test_our_connection_ends_when_a_relay_says_that_something_is_lost():
+async def test_our_connection_ends_when_a_relay_reports_a_loss():
     rig = Rig("a")
     dialled = Dialled(rig, ("b", "d"))
     await spin()

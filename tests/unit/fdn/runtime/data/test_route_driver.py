@@ -17,7 +17,7 @@ async def test_a_route_over_a_relay_is_adopted_only_if_relaying_is_enabled(enabl
 async def test_a_route_is_not_adopted_whose_first_relay_is_relayed_itself():
     async with Cluster(4) as cluster:
         links = cluster[0]._data.links
-        links.choose_way(cluster[1].id, (cluster[3].id,))
+        links.set_route(cluster[1].id, (cluster[3].id,))
         links._adopt(cluster[2].id, (cluster[1].id,))
         assert links._routes.of(cluster[2].id) == ()
         links._adopt(cluster[2].id, (cluster[3].id,))

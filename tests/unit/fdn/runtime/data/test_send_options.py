@@ -33,7 +33,7 @@ NODES = [f"n{number}-0123456789abcdef" for number in range(5)]
         {"latest": 7},
     ],
 )
-def test_what_is_not_possible_is_refused(wish: dict[str, Any]):
+def test_invalid_send_options_are_refused(wish: dict[str, Any]):
     with pytest.raises(BadRequest, match=next(iter(wish))):
         SendOptions(**wish)
 
@@ -43,7 +43,7 @@ def test_a_name_that_supersedes_is_a_key_too():
     assert SendOptions("car-1", latest="speed").key == "car-1"
 
 
-def test_the_receiver_is_told_of_key_and_priority():
+def test_the_receiver_gets_key_and_priority():
     assert NO_OPTIONS.add_to(None) is None
     assert NO_OPTIONS.add_to({11: {}}) == {11: {}}
     assert SendOptions("k", 2).add_to(None) == {MetaKey.PARTITION_KEY: "k", MetaKey.PRIORITY: 2}
@@ -51,7 +51,7 @@ def test_the_receiver_is_told_of_key_and_priority():
     assert SendOptions(refuse=True).add_to(None) is None
 
 
-def test_what_a_client_has_said_is_passed_on():
+def test_a_clients_send_options_are_passed_on():
     read = options_from_wire({MetaKey.PARTITION_KEY: b"k", MetaKey.PRIORITY: -3})
     assert read is not None
     assert (read.key, read.priority, read.latest, read.refuse) == (b"k", -3, "", False)

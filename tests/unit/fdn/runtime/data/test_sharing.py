@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 
 import fdn
-from fdn.runtime.data.sharing import SHM
+from fdn.runtime.data.shared_memory import SHM
 from fdn.settings import SharedSettings
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.parcel import EXT_BUFFER
 from fdn.transports.shm.names import FOLDER, is_name
-from fdn.transports.shm.probe import ProbeFile
+from fdn.transports.shm.same_host_probe import ProbeFile
 from fdn.transports.shm.segment import segment_of
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -133,7 +133,7 @@ async def test_handles_count_for_credit():
 
 
 @virtual
-async def test_what_is_small_or_not_shared_goes_as_ever():
+async def test_small_or_unshared_payloads_are_sent_normally():
     async with World() as world:
         (_one, two), _ = await cluster(world)
         small = two.shared_array(10)
@@ -190,12 +190,12 @@ async def test_a_peer_that_crashes_with_a_handle_in_flight_leaks_nothing():
         await asyncio.sleep(0.1)
         assert (await shared(two)).in_flight == 1
         world.crash(one)
-        await until(lambda: not two._sharing._pool._lent)
+        await until(lambda: not two._shared_memory._pool._lent)
         assert (await shared(two)).own == 0
 
 
 @virtual
-async def test_memory_that_is_gone_is_an_error_to_whoever_waits(monkeypatch):
+async def test_memory_that_is_gone_is_an_error_for_the_waiting_caller(monkeypatch):
     def no_descriptors(name: str, offset: int, length: int) -> memoryview:
         raise SegmentUnavailable(os.strerror(errno.EMFILE))
 
@@ -204,13 +204,13 @@ async def test_memory_that_is_gone_is_an_error_to_whoever_waits(monkeypatch):
         array = two.shared_array((4, 32 * KIB))
         await two.call("sink.total", array)
         with monkeypatch.context() as there:
-            there.setattr(one._sharing._pool, "receive", no_descriptors)
+            there.setattr(one._shared_memory._pool, "receive", no_descriptors)
             with pytest.raises(fdn.Unreachable, match="Too many open files"):  # the CALL
                 await two.call("sink.total", array)
             await two.cast("sink.hold", array)
             with pytest.raises(fdn.Unreachable, match="Too many open files"):  # an ITEM of a request
                 await two.call("sink.sums", items=[array], timeout=5)
-        monkeypatch.setattr(two._sharing._pool, "receive", no_descriptors)
+        monkeypatch.setattr(two._shared_memory._pool, "receive", no_descriptors)
         with pytest.raises(fdn.Unreachable, match="Too many open files"):  # the REPLY
             await two.call("sink.back", array)
         with pytest.raises(fdn.Unreachable, match="Too many open files"):  # an ITEM of a reply
@@ -227,25 +227,25 @@ async def test_a_peer_may_name_anything_and_gets_nothing(monkeypatch):
         (one, two), sink = await cluster(world)
         array = two.shared_array(100_000)
         with monkeypatch.context() as mute:
-            mute.setattr(one._sharing, "map_shared", lambda session, envelopes: [])
-            mute.setattr(one._data, "map_shared", one._sharing.map_shared)
+            mute.setattr(one._shared_memory, "map_shared", lambda session, envelopes: [])
+            mute.setattr(one._data, "map_shared", one._shared_memory.map_shared)
             await two.cast("sink.hold", array)
-            await until(lambda: len(two._sharing._pool._lent) == 1)
+            await until(lambda: len(two._shared_memory._pool._lent) == 1)
             await asyncio.sleep(0.1)
         mallory = await Mallory(world).dial(two)
         for words in (body({"a": 1}), body("x"), body([-1, 1 << 63]), body([1, 2, 3])):
             mallory.connection.send_exempt(Envelope(Kind.CORE, SHM, body=words))
         mallory.connection.send_exempt(Envelope(Kind.CORE, "fdn.other", body=body([1])))
-        await until(lambda: two._sharing.malformed == 2)
+        await until(lambda: two._shared_memory.malformed == 2)
         await asyncio.sleep(0.1)
-        assert len(two._sharing._pool._lent) == 1  # it was not lent to Mallory
+        assert len(two._shared_memory._pool._lent) == 1  # it was not lent to Mallory
 
         handle = {int(MetaKey.ATTACHMENTS): [0], int(MetaKey.SHARED): [0]}
         part = msgspec.msgpack.encode([1, "fdn-" + "0" * 32, 0, 100])
         call = Envelope(Kind.CAST, "sink.hold", 0, 0, handle, body(msgspec.msgpack.Ext(EXT_BUFFER, b"\0\0")))
         to_one = (await Mallory(world).dial(one)).connection
         to_one._write(encode_batch((call,)), [part])  # type: ignore[attr-defined]  # the twin's own
-        await until(lambda: one._sharing.stats().lost == 1)
+        await until(lambda: one._shared_memory.stats().lost == 1)
         assert sink.held == []
 
 
@@ -257,7 +257,7 @@ async def test_probes_and_segments_are_removed_with_the_node():
         array = two.shared_array(100_000)
         await two.call("sink.total", array)
         assert {name for name in os.listdir(FOLDER) if is_name(name)} - before
-        probes = {two._sharing.probe, one._sharing.probe}
+        probes = {two._shared_memory.probe, one._shared_memory.probe}
         segment = segment_of(array)
         assert segment is not None
         name = segment.name
@@ -283,7 +283,7 @@ async def test_impossible_arrays_are_refused(shape: Any, dtype: Any):
 @virtual
 async def test_arrays_arrive_after_a_logout_has_removed_their_files(caplog, monkeypatch):
     probes = []
-    monkeypatch.setattr("fdn.runtime.data.sharing.ProbeFile", lambda: probes.append(ProbeFile()) or probes[-1])
+    monkeypatch.setattr("fdn.runtime.data.shared_memory.ProbeFile", lambda: probes.append(ProbeFile()) or probes[-1])
     async with World() as world:
         (_, two), _ = await cluster(world)
         old = two.shared_array((1000, 1000), "int32")

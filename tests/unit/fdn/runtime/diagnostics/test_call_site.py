@@ -1,7 +1,7 @@
 import pytest
 
 import fdn
-from fdn.client.verbs import resolved
+from fdn.client.client_operations import resolved
 from fdn.testing import Cluster, virtual
 
 USES = {

@@ -20,7 +20,7 @@ async def test_every_reader_gets_every_fact_in_order():
 
 
 @virtual
-async def test_reading_begins_when_it_is_asked_for():
+async def test_reading_begins_on_request():
     stream = FactStream(10)
     stream.publish(up(0))
     reader = stream.read()

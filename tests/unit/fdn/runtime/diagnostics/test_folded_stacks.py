@@ -3,7 +3,7 @@ import sys
 import threading
 
 import fdn.sync
-from fdn.runtime.diagnostics.folded_stacks import folded_stacks, is_idle, places_of
+from fdn.runtime.diagnostics.folded_stacks import folded_stacks, is_idle, locations_of
 from fdn.testing import Cluster, eventually, virtual
 from tests.unit.fdn.services.traces.shop import started
 
@@ -30,5 +30,5 @@ def test_the_threads_of_an_idle_node_are_idle():
         own = {thread.ident for thread in set(threading.enumerate()) - before}
         assert own
         eventually(
-            "idle", lambda: all(is_idle(places_of(it)) for id_, it in sys._current_frames().items() if id_ in own)
+            "idle", lambda: all(is_idle(locations_of(it)) for id_, it in sys._current_frames().items() if id_ in own)
         )

@@ -38,7 +38,7 @@ async def outer() -> None:
 
 
 @virtual
-async def test_tasks_show_the_whole_way_to_what_they_wait_for():
+async def test_tasks_show_their_whole_await_chain():
     task = asyncio.create_task(outer(), name="a task")
     await asyncio.sleep(0)
     state = loop_state(asyncio.get_running_loop())

@@ -48,5 +48,5 @@ def test_held_back_lines_are_reported_without_a_further_line(now: list[float], c
     assert caplog.messages == ["2 log lines of fdn.a.py:7 were not written"]
 
 
-def test_what_others_write_is_theirs(now: list[float]) -> None:
+def test_other_loggers_are_not_limited(now: list[float]) -> None:
     assert len(written(LogLimit(), *["shop"] * 50, *["fdnx"] * 50)) == 100

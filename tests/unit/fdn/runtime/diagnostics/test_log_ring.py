@@ -12,7 +12,7 @@ def test_the_ring_is_bounded_and_holds_what_filters_have_left(monkeypatch):
     log.addFilter(lambda record: setattr(record, "args", ("***",)) or True)
     log.setLevel(logging.INFO)
     log.propagate = False
-    ring.hold(2)
+    ring.start(2)
     with fdn.trace() as span:
         for text in ("first %s", "\udc80 %s", "x" * 9000 + "%s"):
             log.info(text, "secret")

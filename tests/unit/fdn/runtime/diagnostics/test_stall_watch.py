@@ -7,11 +7,11 @@ def watch() -> StallWatch:
     return StallWatch(interval_s=0.1, warn_s=0.5, max_s=15.0)
 
 
-def test_a_beat_that_is_answered_changes_nothing():
+def test_an_acknowledged_beat_changes_nothing():
     made = watch()
     assert made.due(0.0)
     assert not made.due(0.05)  # one at a time
-    assert not made.answered(0.01)
+    assert not made.on_reply(0.01)
     assert made.last_lag_s == pytest.approx(0.01)
     assert made.next_deadline() == pytest.approx(0.11)
     assert not made.due(0.1)
@@ -32,19 +32,19 @@ def test_stalled_then_wedged_then_well_again():
     assert made.next_deadline() is None  # or the control plane would spin
     assert not made.check(1000.0)
     assert made.lag_s(1000.0) == 999.0
-    assert made.answered(1001.0)
+    assert made.on_reply(1001.0)
     assert str(made.state) == "serving"
     assert (made.last_lag_s, made.worst_lag_s) == (1000.0, 1000.0)
     assert made.lag_s(1001.0) == 0.0
     assert made.next_deadline() == pytest.approx(1001.1)
 
 
-def test_one_look_after_a_long_sleep_is_enough():
+def test_one_check_after_a_long_sleep_is_enough():
     made = watch()
     made.due(0.0)
     assert made.check(100.0)
     assert str(made.state) == "wedged"
 
 
-def test_answers_to_nothing_are_ignored():
-    assert not watch().answered(5.0)
+def test_unrequested_replies_are_ignored():
+    assert not watch().on_reply(5.0)

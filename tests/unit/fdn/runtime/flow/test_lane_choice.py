@@ -55,7 +55,7 @@ def test_a_key_that_was_never_used_goes_where_it_belongs_at_once():
     assert {table.lane_of(key) for key in KEYS} == {0, 1}
 
 
-def test_lower_marks_and_those_of_other_lanes_confirm_nothing():
+def test_lower_marks_and_marks_of_other_lanes_confirm_nothing():
     table = LaneTable(2)
     one, two = (next(key for key in KEYS if table.lane_of(key) == lane) for lane in range(2))
     for key in (one, two, two):
@@ -108,7 +108,7 @@ def test_without_waiting_for_that_order_would_be_lost():
     assert lanes == [[1], [2]]  # the second may be read first
 
 
-def test_there_are_enough_buckets_for_every_lane():
+def test_every_lane_has_enough_buckets():
     assert BUCKETS >= 4 * 64
 
 

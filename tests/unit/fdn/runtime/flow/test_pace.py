@@ -5,14 +5,14 @@ import itertools
 
 import pytest
 
-from fdn.runtime.flow.pace import SHARE_MIN, PaceSample, SendPace
+from fdn.runtime.flow.congestion_window import SHARE_MIN, CongestionSample, CongestionWindow
 
 TICK = 0.05
 WINDOW = 8192
-CALM = PaceSample(0.0, False, 1000, False, 0, 0.001, WINDOW)
+CALM = CongestionSample(0.0, False, 1000, False, 0, 0.001, WINDOW)
 
 
-def run(pace: SendPace, count: int, start: float = 0.0, **changes: object) -> list[float]:
+def run(pace: CongestionWindow, count: int, start: float = 0.0, **changes: object) -> list[float]:
     """Samples on end, one a tick; the share after each."""
     shares = []
     for number in range(count):
@@ -26,7 +26,7 @@ def run(pace: SendPace, count: int, start: float = 0.0, **changes: object) -> li
 
 
 def test_at_idle_and_without_congestion_it_is_neutral():
-    pace = SendPace(0.25)
+    pace = CongestionWindow(0.25)
     assert run(pace, 10, idle=True) == [1.0] * 10
     assert pace.why.startswith("idle")
     assert run(pace, 100, 1.0) == [1.0] * 100
@@ -44,8 +44,8 @@ def test_at_idle_and_without_congestion_it_is_neutral():
         ({"starved": True, "consumed": 1, "window": 0}, 1.0, "no congestion"),  # no limit: then it is not credit
     ],
 )
-def test_what_cuts(seen: dict[str, object], share: float, why: str):
-    pace = SendPace(0.25)
+def test_each_congestion_signal_cuts_the_pace_by_its_share(seen: dict[str, object], share: float, why: str):
+    pace = CongestionWindow(0.25)
     run(pace, 1)
     pace.rate = 0.0
     assert run(pace, 1, TICK, **seen) == [pytest.approx(share)]
@@ -54,7 +54,7 @@ def test_what_cuts(seen: dict[str, object], share: float, why: str):
 
 
 def test_a_cut_is_felt_before_the_next_and_growth_is_step_by_step():
-    pace = SendPace(0.25)
+    pace = CongestionWindow(0.25)
     run(pace, 5)
     assert run(pace, 4, 1.0, rtt_s=0.09) == pytest.approx([0.7, 0.7, 0.49, 0.49])
     grown = run(pace, 20, 2.0)
@@ -63,21 +63,21 @@ def test_a_cut_is_felt_before_the_next_and_growth_is_step_by_step():
     assert not pace.congested
 
 
-def test_it_never_stops_a_link():
-    assert run(SendPace(0.25), 200, retransmitted=1)[-1] == SHARE_MIN
+def test_pacing_never_stops_a_link():
+    assert run(CongestionWindow(0.25), 200, retransmitted=1)[-1] == SHARE_MIN
 
 
 def test_a_path_that_has_become_longer_is_found_to_be_so_within_minutes():
-    pace = SendPace(0.25)
+    pace = CongestionWindow(0.25)
     run(pace, 20)
     shares = run(pace, 8000, 1.0, rtt_s=0.15)
     assert min(shares) < 0.1
     assert shares[-1] == 1.0
-    assert pace.floor_s == 0.15
+    assert pace.min_rtt_s == 0.15
 
 
 def test_an_idle_link_forgets_its_congestion():
-    pace = SendPace(0.25)
+    pace = CongestionWindow(0.25)
     run(pace, 20, retransmitted=1)
     assert run(pace, 1, 2.0, idle=True) == [1.0]
     assert not pace.congested
@@ -91,8 +91,8 @@ class Link:
 
     def __init__(self, path: float, receiver: float, rtt_s: float = 0.002) -> None:
         self.path, self.receiver, self.rtt_s = path, receiver, rtt_s
-        self.pace = SendPace(0.25)
-        self.pace.on_sample(PaceSample(-TICK, True, 0, False, 0, rtt_s, WINDOW))  # on an open link, at first use
+        self.pace = CongestionWindow(0.25)
+        self.pace.on_sample(CongestionSample(-TICK, True, 0, False, 0, rtt_s, WINDOW))  # on an open link, at first use
         self.queued = 0.0  # in the path
         self.held = 0.0  # at the receiver, not consumed
         self.delays: list[float] = []
@@ -115,7 +115,7 @@ class Link:
             self.consumed += done
             rtt = self.rtt_s + self.queued / self.path
             starved = room <= sent
-            self.pace.on_sample(PaceSample(start + tick * TICK, False, int(done), starved, 0, rtt, WINDOW))
+            self.pace.on_sample(CongestionSample(start + tick * TICK, False, int(done), starved, 0, rtt, WINDOW))
             self.delays.append(rtt + self.held / self.receiver)
             self.shares.append(self.pace.share)
 

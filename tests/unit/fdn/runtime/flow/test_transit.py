@@ -1,8 +1,8 @@
-from fdn.runtime.flow.transit import Transit
+from fdn.runtime.flow.queueing_delay import QueueingDelay
 
 
-def test_the_shortest_way_and_the_offset_of_the_clocks_are_no_age():
-    transit = Transit()
+def test_the_minimum_latency_and_the_clock_offset_do_not_count_as_age():
+    transit = QueueingDelay()
     transit.on_clock(5000.0, 100.0)
     assert transit.age_s == 0.0
     transit.on_clock(5001.0, 101.25)
@@ -14,7 +14,7 @@ def test_the_shortest_way_and_the_offset_of_the_clocks_are_no_age():
 
 
 def test_clocks_that_drift_do_no_harm_for_ever():
-    transit = Transit()
+    transit = QueueingDelay()
     for second in range(1200):  # theirs loses a millisecond in a second: ten times what a bad clock does
         transit.on_clock(second * 0.999, float(second))
         assert transit.age_s < 0.35

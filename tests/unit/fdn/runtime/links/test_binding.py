@@ -99,7 +99,7 @@ def test_an_address_of_another_machine():
     assert "name an address of this machine" in caught.value.hint
 
 
-def test_what_others_are_told():
+def test_advertised_endpoints_follow_the_settings():
     assert advertised(BOUND, Settings()) == BOUND
     assert advertised(BOUND, Settings(advertise="10.0.0.5")) == {
         channel: endpoint.replace("127.0.0.1", "10.0.0.5") for channel, endpoint in BOUND.items()

@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from fdn.runtime.links.greeting import Greeter, fingerprint
+from fdn.runtime.links.greeter import Greeter, fingerprint
 from fdn.transports.channel import Channel
 from fdn.transports.wire.handshake import LANES_MAX, Hello, Identity, Refused, RefusedCode, Role, Welcome
 
@@ -17,7 +17,7 @@ def hello(**changes: object) -> Hello:
     return msgspec.structs.replace(said, **changes)
 
 
-def test_what_we_say():
+def test_the_hello_carries_identity_channel_and_lane():
     said = greeter().hello(Channel.GOSSIP, 9)
     assert said == Hello((1, 1), "fdn", ME, "gossip", 9, Role.NODE, fingerprint="abc")
     assert greeter().hello(Channel.DATA, 9, 3).lane == 3
@@ -25,12 +25,12 @@ def test_what_we_say():
 
 def test_a_good_hello_is_welcome():
     welcome = Welcome(1, "fdn", ME, 7, (100, 2000), fingerprint="abc", lanes=LANES_MAX)
-    assert greeter().answer(hello(), Channel.DATA) == welcome
-    gossip = greeter().answer(hello(channel="gossip"), Channel.GOSSIP)
+    assert greeter().reply_to(hello(), Channel.DATA) == welcome
+    gossip = greeter().reply_to(hello(channel="gossip"), Channel.GOSSIP)
     assert isinstance(gossip, Welcome)
     assert gossip.lanes == 1
-    assert isinstance(greeter().answer(hello(role=Role.CLIENT), Channel.DATA), Welcome)
-    assert isinstance(greeter().answer(hello(versions=(0, 99)), Channel.DATA), Welcome)
+    assert isinstance(greeter().reply_to(hello(role=Role.CLIENT), Channel.DATA), Welcome)
+    assert isinstance(greeter().reply_to(hello(versions=(0, 99)), Channel.DATA), Welcome)
 
 
 @pytest.mark.parametrize(
@@ -44,14 +44,14 @@ def test_a_good_hello_is_welcome():
     ],
 )
 def test_a_refusal_names_both_sides(changes: dict[str, object], code: RefusedCode, both: tuple[str, str]):
-    answer = greeter().answer(hello(**changes), Channel.DATA)
+    answer = greeter().reply_to(hello(**changes), Channel.DATA)
     assert isinstance(answer, Refused)
     assert answer.code == code
     for side in (*both, "'n1'", "'n2'"):
         assert side in answer.reason
 
 
-def test_a_further_objection_comes_last():
+def test_a_custom_rejection_is_checked_last():
     objection = Refused(RefusedCode.LEAVING, "not now", retry=True)
     asked: list[Hello] = []
 
@@ -59,18 +59,18 @@ def test_a_further_objection_comes_last():
         asked.append(said)
         return objection
 
-    made = greeter(object_to=object_to)
-    assert made.answer(hello(), Channel.DATA) is objection
-    assert made.answer(hello(cluster="west"), Channel.DATA) is not objection
+    made = greeter(check_hello=object_to)
+    assert made.reply_to(hello(), Channel.DATA) is objection
+    assert made.reply_to(hello(cluster="west"), Channel.DATA) is not objection
     assert len(asked) == 1
 
 
-def test_a_new_incarnation_is_said_from_then_on():
+def test_later_greetings_carry_the_new_incarnation():
     made = greeter()
     risen = msgspec.structs.replace(ME, incarnation=(1, 5))
-    made.now_known_as(risen)
+    made.set_identity(risen)
     assert made.hello(Channel.DATA, 1).identity == risen
-    assert made.answer(hello(), Channel.DATA).identity == risen  # type: ignore[union-attr]
+    assert made.reply_to(hello(), Channel.DATA).identity == risen  # type: ignore[union-attr]
 
 
 def test_fingerprints():

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from fdn.errors import Unreachable
-from fdn.runtime.links.greeting import Greeter
+from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import Link, LinkState
 from fdn.settings import LinkSettings
 from fdn.transports.channel import Channel
@@ -61,7 +61,7 @@ class Bench:
         self.network = MemoryNetwork()
         self.transport = CountingTransport(self.network, loop)
         self.transport.dialled_at = []
-        self.far = MemoryTransport(self.network, loop)
+        self.listener_socket = MemoryTransport(self.network, loop)
         self.owner = Owner()
         self.inbox = Inbox()
         self.answer: Any = Welcome(1, "fdn", Identity("peer-1"), 0)
@@ -81,7 +81,7 @@ class Bench:
         )
 
     def listen(self) -> None:
-        self.listener = self.far.listen(Channel.DATA, HERE, self._receive)
+        self.listener = self.listener_socket.listen(Channel.DATA, HERE, self._receive)
 
     def say(self, kind: Kind, value: object) -> None:
         assert self.listener is not None
@@ -102,7 +102,7 @@ class Bench:
 
 
 @virtual
-async def test_it_dials_on_first_use_says_hello_and_waits_for_welcome():
+async def test_a_link_dials_on_first_use_sends_hello_and_waits_for_welcome():
     bench = Bench()
     bench.listen()
     assert bench.link.state is LinkState.IDLE
@@ -131,7 +131,7 @@ async def test_nothing_passes_before_the_welcome_and_all_of_it_after():
 
 
 @virtual
-async def test_what_is_held_is_bounded():
+async def test_held_messages_are_bounded():
     bench = Bench(pending_messages_max=3)
     assert [bench.link.send_exempt(Envelope(Kind.REPLY)) for _ in range(5)] == [True] * 3 + [False] * 2
     await until(lambda: bench.owner.log)
@@ -151,7 +151,7 @@ async def test_all_who_wait_learn_why_it_failed():
 
 
 @virtual
-async def test_who_gives_up_waiting_harms_no_other():
+async def test_a_waiter_that_gives_up_harms_no_other():
     bench = Bench()
     bench.listen()
     answer, bench.answer = bench.answer, None
@@ -211,7 +211,7 @@ async def test_pauses_begin_anew_once_it_was_open():
 
 
 @virtual
-async def test_news_that_the_peer_lives_ends_the_pause():
+async def test_evidence_that_the_peer_is_alive_ends_the_backoff():
     bench = Bench(kept=True, redial_min_s=2.0)
     bench.link.open()
     await until(lambda: bench.link.state is LinkState.WAITING)
@@ -225,7 +225,7 @@ async def test_news_that_the_peer_lives_ends_the_pause():
 
 
 @virtual
-async def test_pauses_begin_anew_once_there_is_news():
+async def test_the_backoff_resets_on_evidence_that_the_peer_is_alive():
     bench = Bench(kept=True)
     bench.link.open()
     await asyncio.sleep(10)
@@ -237,7 +237,7 @@ async def test_pauses_begin_anew_once_there_is_news():
 
 
 @virtual
-async def test_a_pause_is_waited_out_once_however_many_ask():
+async def test_a_backoff_is_waited_out_once_for_all_callers():
     bench = Bench(redial_min_s=1.0)
     bench.link.open()
     await until(lambda: bench.owner.lost)
@@ -261,7 +261,7 @@ async def test_every_attempt_has_a_link_epoch_of_its_own():
 
 
 @virtual
-async def test_no_answer_within_the_handshake_timeout():
+async def test_no_reply_within_the_handshake_timeout():
     bench = Bench(handshake_timeout_s=0.5)
     bench.listen()
     bench.answer = None
@@ -272,25 +272,25 @@ async def test_no_answer_within_the_handshake_timeout():
 
 
 @virtual
-async def test_a_crowd_that_comes_after_the_dial_extends_the_handshake():
+async def test_a_join_storm_after_the_dial_extends_the_handshake():
     bench = Bench(handshake_timeout_s=0.5)
     bench.listen()
     bench.answer = None
     bench.link.open()
-    bench.link.patience = lambda: 4
+    bench.link.timeout_factor = lambda: 4
     with pytest.raises(Unreachable, match=r"no WELCOME within 2 s"):
         await bench.link.wait_open()
     assert len(bench.transport.dialled_at) == 1
 
 
 @virtual
-async def test_an_answer_that_came_while_we_stood_still_is_read_before_we_give_up():
+async def test_a_reply_that_came_during_a_local_pause_is_read_before_giving_up():
     bench = Bench()
     bench.listen()
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     bench.link.open()
-    loop.stand_still(30.0)  # it takes some passes of the loop until the WELCOME has been read
+    loop.advance_clock(30.0)  # it takes some passes of the loop until the WELCOME has been read
     await bench.link.wait_open()
     assert bench.owner.log == [("open", "peer-1")]
     assert len(bench.transport.dialled_at) == 1
@@ -322,7 +322,7 @@ async def test_a_welcome_that_cannot_be_believed(case: str):
 
 
 @virtual
-async def test_anybody_may_answer_where_nobody_is_expected():
+async def test_any_node_may_reply_when_no_particular_node_is_expected():
     bench = Bench(peer="")
     bench.listen()
     await bench.link.wait_open()
@@ -352,7 +352,7 @@ async def test_a_goodbye_of_the_peer_ends_the_connection():
 
 
 @virtual
-async def test_what_comes_back_goes_to_the_owner_only_once_it_is_open():
+async def test_incoming_messages_reach_the_owner_only_once_the_link_is_open():
     bench = Bench()
     bench.listen()
     answer, bench.answer = bench.answer, None
@@ -411,7 +411,7 @@ async def test_hanging_up_leaves_it_ready_for_the_next_use():
 
 
 @virtual
-async def test_a_refusal_is_told_to_the_owner_and_a_kept_link_goes_on():
+async def test_a_refusal_is_reported_to_the_owner_and_a_kept_link_continues():
     bench = Bench(kept=True)
     bench.listen()
     answer, bench.answer = bench.answer, Refused("leaving", "not now", retry=True)
@@ -440,7 +440,7 @@ async def test_the_credit_of_the_welcome_counts():
 
 
 @virtual
-async def test_an_open_link_that_is_lost_says_what_was_dropped():
+async def test_an_open_link_that_is_lost_reports_the_dropped_messages():
     bench = Bench()
     bench.listen()
     bench.answer = msgspec.structs.replace(bench.answer, credit=(1, 1 << 20))
@@ -518,7 +518,7 @@ async def test_a_late_word_of_an_earlier_attempt_is_not_believed():
     ids=["garbage", "nil", "deep", "long"],
 )
 @virtual
-async def test_answers_that_cannot_be_read(kind: Kind, content: bytes):
+async def test_an_unreadable_handshake_reply_fails_the_link(kind: Kind, content: bytes):
     bench = Bench()
     bench.listen()
     bench.answer = None
@@ -530,7 +530,7 @@ async def test_answers_that_cannot_be_read(kind: Kind, content: bytes):
 
 
 @virtual
-async def test_what_was_queued_leaves_before_a_goodbye():
+async def test_queued_messages_leave_before_a_goodbye():
     bench = Bench()
     bench.listen()
     await bench.link.wait_open()
@@ -557,7 +557,7 @@ async def test_closing_during_a_pause_ends_the_redials():
 
 
 @virtual
-async def test_large_answers_that_wait_for_a_link_have_a_bound(monkeypatch: pytest.MonkeyPatch):
+async def test_large_replies_that_wait_for_a_link_are_bounded(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fdn.runtime.links.link._PENDING_BYTES_MAX", 10_000)
     bench = Bench()
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from fdn.runtime.data.data_plane import DATA_FEATURES
-from fdn.runtime.data.relayed import RelayedListener
+from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.links.sessions import Session, Sessions
 from fdn.transports.channel import Channel
 from fdn.transports.limits import Limits
@@ -47,7 +47,7 @@ class Door:
         return session
 
 
-def test_a_good_hello_opens_a_session_and_is_answered():
+def test_a_good_hello_opens_a_session_and_gets_a_reply():
     door = Door()
     session = door.enter("n1", b"s1", epoch=77)
     ((source, answer),) = door.listener.sent
@@ -68,18 +68,18 @@ def test_the_welcome_leaves_before_anybody_hears_of_the_session():
     assert kinds == [[Kind.WELCOME]]
 
 
-def test_what_follows_the_hello_in_its_batch_belongs_to_the_session():
+def test_envelopes_after_the_hello_in_its_batch_belong_to_the_session():
     door = Door()
     received = batch(hello(Channel.DATA, identity=identity("n1")), CAST)
     assert door.of(received) is not None
     assert [envelope.kind for envelope in received.envelopes] == [Kind.CAST]
 
 
-def test_a_client_answers_to_its_role():
+def test_a_client_session_replies_over_its_own_connection():
     door = Door()
     session = door.enter("c1", b"s1", role=Role.CLIENT)
     assert session.is_client
-    session.answer(Envelope(Kind.REPLY, id=5))
+    session.reply(Envelope(Kind.REPLY, id=5))
     assert door.listener.sent[-1] == (b"s1", Envelope(Kind.REPLY, id=5))
 
 
@@ -123,7 +123,7 @@ def test_a_refused_hello_opens_nothing():
         msgspec.Raw(b"\x81\xa1x" + b"\x91" * 100_000 + b"\xc0"),
     ],
 )
-def test_a_malformed_hello_is_told_so(body: msgspec.Raw):
+def test_a_malformed_hello_is_refused_as_malformed(body: msgspec.Raw):
     door = Door()
     assert door.of(batch(Envelope(Kind.HELLO, body=body))) is None
     told = said(door.listener.sent[0][1], Refused)
@@ -178,7 +178,7 @@ def test_closing_is_idempotent():
     assert door.listener.kinds == [Kind.WELCOME]  # whoever said BYE itself is owed none
 
 
-def test_a_dropped_peer_is_told_on_every_connection():
+def test_a_dropped_peer_is_notified_on_every_connection():
     door = Door()
     gone = [door.enter("n1", b"s1"), door.enter("n1", b"s2"), door.enter("n1", b"s3", Channel.EVENTS)]
     other = door.enter("n2", b"s4")
@@ -191,7 +191,7 @@ def test_a_dropped_peer_is_told_on_every_connection():
     door.sessions.drop_peer("nobody")
 
 
-def test_a_goodbye_that_did_not_fit_is_said_when_the_peer_is_heard_again():
+def test_a_goodbye_that_did_not_fit_is_sent_at_the_peers_next_message():
     door = Door()
     door.enter("n1", b"s1")
     door.listener.full = True
@@ -231,7 +231,7 @@ def test_a_peer_has_four_sessions_a_channel_and_the_oldest_goes():
     assert door.sessions.stats().evicted == 0
 
 
-def test_lanes_are_not_in_one_anothers_way():
+def test_lanes_do_not_interfere_with_each_other():
     door = Door()
     for lane in range(64):
         session = door.enter("n1", b"l%d" % lane, lane=lane)
@@ -249,7 +249,7 @@ def test_a_lane_that_cannot_be_is_refused(lane: int):
     assert said(door.listener.sent[-1][1], Refused).code == RefusedCode.MALFORMED
 
 
-def test_sessions_that_ended_make_room_for_others():
+def test_ended_sessions_free_capacity_for_others():
     door = Door()
     for number in range(20):
         door.sessions.close(door.enter("n1", b"s%d" % number))
@@ -257,7 +257,7 @@ def test_sessions_that_ended_make_room_for_others():
     assert door.sessions._by_peer == {}
 
 
-def test_what_a_node_last_said_of_itself():
+def test_the_latest_identity_of_a_node_is_remembered():
     door = Door()
     assert door.sessions.identity_of("n1-id") is None
     door.enter("n1", b"s1", Channel.EVENTS)
@@ -291,7 +291,7 @@ def test_the_longest_unused_goes_when_there_are_too_many(caplog: pytest.LogCaptu
     assert "links.sessions_max=3" in caplog.text
 
 
-def test_whoever_has_most_makes_room():
+def test_the_key_with_the_most_sessions_loses_one_at_the_limit():
     door = Door(sessions_max=4)
     honest = door.enter("n1", b"s1")
     greedy = []
@@ -302,7 +302,7 @@ def test_whoever_has_most_makes_room():
     assert door.sessions.open_sessions() == (honest, *greedy[-3:])
 
 
-def test_whoever_greets_again_and_again_is_held_for_a_flood():
+def test_repeated_hellos_are_treated_as_a_flood():
     door = Door()
     for _ in range(3):
         door.enter("n1", b"s1")
@@ -319,7 +319,7 @@ def test_strangers_are_held_for_a_flood_by_size_too():
     assert door.listener.blamed == [(b"s1", 513)]
 
 
-def test_room_for_one_session():
+def test_with_a_limit_of_one_a_new_session_replaces_the_old_one():
     door = Door(sessions_max=1)
     first = door.enter("n1", b"s1")
     second = door.enter("n1", b"s2")

@@ -58,7 +58,7 @@ def test_a_guard_made_in_the_child_is_its_own():
     assert in_child(works) == 0
 
 
-def test_a_grandchild_is_told_once():
+def test_a_grandchild_is_notified_once():
     guard = ForkGuard("x")
     told: list[int] = []
     guard.on_fork = lambda: told.append(1)
@@ -91,7 +91,7 @@ def test_a_child_that_closes_its_copy_of_the_loop_leaves_the_parents_awake():
 
 FORKS = """
 import asyncio, os, signal, sys, fdn
-from fdn.hosting.running import run_node
+from fdn.hosting.node_main import run_node
 
 async def fork(node):
     await node.kv.put("k", "v", timeout=60)

@@ -89,7 +89,7 @@ def test_leaving_the_wait_cancels_the_work_over_there():
     asyncio.run(main())
 
 
-def test_what_still_runs_is_cancelled_at_the_end():
+def test_running_tasks_are_cancelled_at_the_end():
     cleaned_up = threading.Event()
 
     async def main() -> None:

@@ -45,7 +45,7 @@ async def test_effects_come_in_order_and_inputs_that_arise_wait_for_their_end():
 
 
 @virtual
-async def test_what_is_fed_at_once_comes_before_the_effects_that_follow():
+async def test_an_input_fed_at_once_comes_before_the_effects_that_follow():
     done: list[str] = []
     pump = CorePump(asyncio.get_running_loop(), lambda: None)
     other = pump.drive(Echo(), done.append)
@@ -103,7 +103,7 @@ async def test_the_deadlines_are_looked_at_once_for_all_inputs_of_a_pass():
 
 
 @virtual
-async def test_what_cannot_be_handled_is_raised_and_nothing_is_stuck():
+async def test_an_unhandled_input_raises_and_nothing_is_stuck():
     done: list[str] = []
     pump = CorePump(asyncio.get_running_loop(), lambda: None)
     driven = pump.drive(Echo(), done.append)
@@ -114,7 +114,7 @@ async def test_what_cannot_be_handled_is_raised_and_nothing_is_stuck():
 
 
 @virtual
-async def test_nobody_is_fed_after_the_end():
+async def test_no_input_is_fed_after_the_end():
     loop = asyncio.get_running_loop()
     done: list[str] = []
     pump = CorePump(loop, lambda: None)
@@ -143,14 +143,14 @@ async def test_a_late_loop_reads_what_has_come_before_a_core_judges_others():
     driven = pump.drive(core, done.append, on_late=on_late)
     core.due = loop.time() + 1
     pump.set_timer()
-    loop.stand_still(10)
+    loop.advance_clock(10)
     loop.call_later(0.05, driven.feed, ["an answer"])  # it takes a moment until it has come up to us
     await asyncio.sleep(0.2)
     assert done == [9.0, "an answer", "tick"]
 
 
 @virtual
-async def test_whatever_is_noticed_first_comes_after_the_word_that_we_are_late():
+async def test_the_lag_notification_comes_before_any_other_input():
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     done: list[Any] = []
@@ -163,7 +163,7 @@ async def test_whatever_is_noticed_first_comes_after_the_word_that_we_are_late()
     driven = pump.drive(core, done.append, on_late=on_late)
     core.due = loop.time() + 1
     pump.set_timer()
-    loop.stand_still(10)
+    loop.advance_clock(10)
     driven.feed(["an answer"])
     assert done == [9.0, "an answer"]
     await asyncio.sleep(0.2)
@@ -183,7 +183,7 @@ async def test_a_loop_that_is_always_late_and_has_always_something_to_read_has_t
     pump.set_timer()
 
     def read() -> None:
-        loop.stand_still(1)
+        loop.advance_clock(1)
         driven.feed(["a"])
         if len(done) < 10:
             loop.call_soon(read)

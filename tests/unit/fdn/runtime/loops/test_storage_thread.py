@@ -8,7 +8,7 @@ import pytest
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import Configuration, Persist, Snapshot
-from fdn.consensus.storage import MemoryStorage, Opened, Storage, StorageError, StorageFailed, Write
+from fdn.consensus.storage import MemoryStorage, OpenedStorage, Storage, StorageError, StorageFailed, Write
 from fdn.runtime.loops.storage_thread import StorageThread
 
 FOUNDING = Snapshot(LogIndex(0), Term(0), Configuration((NodeId("a"),)))
@@ -51,11 +51,11 @@ async def passes(count: int = 3) -> None:
         await asyncio.sleep(0)
 
 
-def a_thread(storage: Storage, failures: list[StorageError]) -> StorageThread[Write, Opened]:
+def a_thread(storage: Storage, failures: list[StorageError]) -> StorageThread[Write, OpenedStorage]:
     return StorageThread(storage, "test", asyncio.get_running_loop(), failures.append)
 
 
-def test_what_gathers_while_it_writes_is_one_write():
+def test_work_queued_during_a_write_becomes_one_write():
     async def main() -> None:
         storage, failures, done = Slow(), list[StorageError](), list[int]()
         thread = a_thread(storage, failures)
@@ -92,7 +92,7 @@ def test_closing_waits_for_what_was_given_and_takes_nothing_more():
         storage.may_write.release()
         await closing
         thread.write(persist(2))
-        thread.on_files(lambda files: None, lambda _: pytest.fail("it is closed"))
+        thread.run_snapshot_job(lambda files: None, lambda _: pytest.fail("it is closed"))
         await passes()
         assert storage.batches == [[1]]
 
@@ -122,11 +122,11 @@ def test_files_do_not_wait_for_the_log():
         await passes()
         got: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         saved = (LogIndex(3), Term(1), Configuration(), [b"state"])
-        thread.on_files(lambda files: files.save_snapshot(*saved), got.set_result)
+        thread.run_snapshot_job(lambda files: files.save_snapshot(*saved), got.set_result)
         snapshot = await got
         assert isinstance(snapshot, Snapshot)
         wrong: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        thread.on_files(lambda files: list(files.read_snapshot(FOUNDING)), wrong.set_result)
+        thread.run_snapshot_job(lambda files: list(files.read_snapshot(FOUNDING)), wrong.set_result)
         assert isinstance(await wrong, StorageError), "an error is an answer"
         storage.may_write.release()
         await thread.close()

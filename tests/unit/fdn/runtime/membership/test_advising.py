@@ -10,8 +10,8 @@ from tests.unit.fdn.harness import World, until, virtual
 def make_meshes_dear(world: World) -> None:
     """So few nodes would never leave a mesh."""
     for node in world.nodes:
-        assert node._control.advising is not None
-        node._control.advising._core._settings = AdvisorSettings(peer_us=1e6, active_max=3)
+        assert node._control.advisor is not None
+        node._control.advisor._core._settings = AdvisorSettings(peer_us=1e6, active_max=3)
 
 
 @virtual

@@ -68,13 +68,13 @@ def test_where_links_are_few_one_is_in_touch_with_all_or_with_none():
 
 
 @pytest.mark.parametrize("status", [Status.SUSPECT, Status.DEAD, Status.LEFT])
-def test_who_is_not_well_is_not_reachable(status: Status):
+def test_an_unhealthy_member_is_not_reachable(status: Status):
     member = seen(status, linked=frozenset((A,)))
     assert not member.reachable
     assert member.neighbour == (status is Status.SUSPECT)
 
 
-def test_who_says_that_it_is_stuck_is_not_reachable():
+def test_a_member_that_reports_being_stuck_is_not_reachable():
     assert not seen(linked=frozenset((A,)), said=NodeState.WEDGED).reachable
 
 

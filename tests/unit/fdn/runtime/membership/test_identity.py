@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from fdn.errors import ConfigError, Conflict
-from fdn.runtime.membership.identity import default_name, establish
+from fdn.runtime.membership.identity import default_name, establish_identity
 
 
 def test_without_a_directory_every_start_is_a_new_node():
-    one, two = establish("n1", ""), establish("n1", "")
+    one, two = establish_identity("n1", ""), establish_identity("n1", "")
     assert one.name == two.name == "n1"
     assert one.node != two.node
     assert re.fullmatch(r"n1-[0-9a-f]{16}", one.node)
@@ -19,11 +19,11 @@ def test_without_a_directory_every_start_is_a_new_node():
     one.release()
 
 
-def test_with_one_it_is_the_same_node_in_a_newer_life(tmp_path: Path):
+def test_with_a_data_directory_a_restart_is_the_same_node_in_a_newer_incarnation(tmp_path: Path):
     directory = str(tmp_path / "deep" / "down")
     lives = []
     for _ in range(3):
-        identity = establish("n1", directory)
+        identity = establish_identity("n1", directory)
         lives.append((identity.node, identity.name, identity.generation))
         identity.release()
         identity.release()
@@ -32,26 +32,26 @@ def test_with_one_it_is_the_same_node_in_a_newer_life(tmp_path: Path):
 
 
 def test_a_kept_name_need_not_be_repeated(tmp_path: Path):
-    first = establish("", str(tmp_path))
+    first = establish_identity("", str(tmp_path))
     first.release()
-    again = establish("", str(tmp_path))
+    again = establish_identity("", str(tmp_path))
     assert (again.node, again.name) == (first.node, first.name)
     again.release()
 
 
 def test_one_process_at_a_time(tmp_path: Path):
-    holder = establish("n1", str(tmp_path))
+    holder = establish_identity("n1", str(tmp_path))
     with pytest.raises(Conflict, match="is in use by another process"):
-        establish("n1", str(tmp_path))
+        establish_identity("n1", str(tmp_path))
     holder.release()
-    establish("n1", str(tmp_path)).release()
+    establish_identity("n1", str(tmp_path)).release()
 
 
 def test_another_name_is_refused_and_the_lock_given_back(tmp_path: Path):
-    establish("n1", str(tmp_path)).release()
+    establish_identity("n1", str(tmp_path)).release()
     with pytest.raises(ConfigError, match="belongs to node 'n1', not to 'n2'"):
-        establish("n2", str(tmp_path))
-    again = establish("n1", str(tmp_path))
+        establish_identity("n2", str(tmp_path))
+    again = establish_identity("n1", str(tmp_path))
     assert again.generation == 2  # the refused start was no life
     again.release()
 
@@ -68,15 +68,15 @@ def test_a_damaged_file_is_never_overwritten(tmp_path: Path, content: bytes):
     file.write_bytes(content)
     for _ in range(2):
         with pytest.raises(ConfigError, match="is damaged"):
-            establish("n1", str(tmp_path))
+            establish_identity("n1", str(tmp_path))
     assert file.read_bytes() == content
 
 
 def test_a_crash_while_writing_leaves_the_old_identity(tmp_path: Path):
-    first = establish("n1", str(tmp_path))
+    first = establish_identity("n1", str(tmp_path))
     first.release()
     (tmp_path / "identity.new").write_text('{"node": "half')
-    again = establish("n1", str(tmp_path))
+    again = establish_identity("n1", str(tmp_path))
     assert again.node == first.node
     again.release()
     assert json.loads((tmp_path / "identity.json").read_text())["generation"] == 2
@@ -86,12 +86,12 @@ def test_directories_that_cannot_be_used(tmp_path: Path):
     file = tmp_path / "file"
     file.touch()
     with pytest.raises(ConfigError, match="cannot be used"):
-        establish("n1", str(file))
+        establish_identity("n1", str(file))
     with pytest.raises(ConfigError, match="cannot be used"):
-        establish("n1", str(file / "below"))
+        establish_identity("n1", str(file / "below"))
     (tmp_path / "odd" / "identity.json").mkdir(parents=True)
     with pytest.raises(ConfigError, match="cannot be kept"):
-        establish("n1", str(tmp_path / "odd"))
+        establish_identity("n1", str(tmp_path / "odd"))
 
 
 def test_a_full_disk_is_not_taken_for_missing_rights(tmp_path: Path, monkeypatch):
@@ -100,7 +100,7 @@ def test_a_full_disk_is_not_taken_for_missing_rights(tmp_path: Path, monkeypatch
 
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(ConfigError, match="free space on the disk"):
-        establish("n1", str(tmp_path))
+        establish_identity("n1", str(tmp_path))
 
 
 def test_no_descriptor_is_left_by_a_start_that_fails(tmp_path: Path):
@@ -108,7 +108,7 @@ def test_no_descriptor_is_left_by_a_start_that_fails(tmp_path: Path):
     before = len(os.listdir("/proc/self/fd")) if os.path.isdir("/proc/self/fd") else 0
     for _ in range(10):
         with pytest.raises(ConfigError):
-            establish("n1", str(tmp_path))
+            establish_identity("n1", str(tmp_path))
     assert (len(os.listdir("/proc/self/fd")) if os.path.isdir("/proc/self/fd") else 0) == before
 
 

@@ -60,7 +60,7 @@ async def test_ourselves_and_somebody_silent_is_alone_after_a_while():
 
 
 @virtual
-async def test_nobody_says_what_was_heard_of_each():
+async def test_a_failed_join_reports_the_outcome_for_each_seed():
     plane = Plane(MemoryNetwork(), join_timeout_s=2.0).start()
     with pytest.raises(Unreachable) as caught:
         await plane.control.join(["memory://nobody", "memory://nowhere"])
@@ -86,7 +86,7 @@ async def test_joining_whom_we_know_is_done_at_once():
 
 
 @virtual
-async def test_a_seed_that_tells_nothing_is_no_cluster():
+async def test_a_seed_that_sends_no_members_is_not_a_cluster():
     network = MemoryNetwork()
     plane = Plane(network, join_timeout_s=2.0).start()
     mute = Peer(network, COORDINATION)
@@ -104,7 +104,7 @@ async def test_a_seed_that_tells_nothing_is_no_cluster():
         ("of_a_later_version", Unreachable, "try another node"),
     ],
 )
-def test_refusals_that_no_patience_helps(code: Any, error: type[Error], hint: str):
+def test_permanent_refusals_are_not_retried(code: Any, error: type[Error], hint: str):
     @virtual
     async def scenario() -> None:
         network = MemoryNetwork()
@@ -119,7 +119,7 @@ def test_refusals_that_no_patience_helps(code: Any, error: type[Error], hint: st
 
 
 @virtual
-async def test_a_seed_that_is_not_ready_is_asked_again():
+async def test_a_seed_that_is_not_ready_is_retried():
     network = MemoryNetwork()
     plane, seed = Plane(network).start(), Plane(network, "seed")
     joining = asyncio.create_task(plane.control.join([seed.endpoint]))
@@ -141,10 +141,10 @@ async def test_a_seed_that_is_leaving_is_named_in_the_end():
 
 
 @virtual
-async def test_closing_ends_a_join_that_is_under_way():
+async def test_closing_ends_a_join_in_progress():
     plane = Plane(MemoryNetwork()).start()
     joining = asyncio.create_task(plane.control.join(["memory://nowhere"]))
-    asking = asyncio.create_task(plane.control.ask("nobody-id", "fdn.ping", None, 5.0))
+    asking = asyncio.create_task(plane.control.send_request("nobody-id", "fdn.ping", None, 5.0))
     await asyncio.sleep(1)
     began = asyncio.get_running_loop().time()
     await plane.control.close("leaving")

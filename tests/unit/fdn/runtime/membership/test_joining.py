@@ -2,7 +2,7 @@
 
 import pytest
 
-from fdn.runtime.membership.joining import coordination_endpoint
+from fdn.runtime.membership.join_attempt import coordination_endpoint
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from tests.unit.fdn.runtime.control.test_control_plane import (
 
 
 @virtual
-async def test_a_name_that_is_taken_is_a_conflict_after_some_patience():
+async def test_a_taken_name_is_a_conflict_after_a_grace_period():
     network = MemoryNetwork()
     first = Plane(network, "one").start()
     again = Plane(network, "one", at="elsewhere")
@@ -36,10 +36,10 @@ async def test_a_name_that_is_given_free_in_time():
     network = MemoryNetwork()
     plane, seed = Plane(network).start(), Plane(network, "seed").start()
     objection = Refused(RefusedCode.NAME_TAKEN, "taken", retry=True)
-    seed.greeter._object_to = lambda hello: objection
+    seed.greeter._check_hello = lambda hello: objection
     joining = asyncio.create_task(plane.control.join([seed.endpoint]))
     await asyncio.sleep(1.5)
-    seed.greeter._object_to = seed.control.object_to
+    seed.greeter._check_hello = seed.control.check_hello
     await joining
     assert plane.status(seed) == "alive"
 
@@ -49,13 +49,13 @@ async def test_a_name_belongs_to_one_living_node():
     network = MemoryNetwork()
     one, two = await pair(network)
     for name, holder in (("one", one), ("two", two)):
-        objection = one.control.object_to(greeting(Identity("other-id", name)))
+        objection = one.control.check_hello(greeting(Identity("other-id", name)))
         assert objection is not None
         assert (objection.code, objection.retry) == (RefusedCode.NAME_TAKEN, True)
         assert holder.endpoint in objection.reason
-        assert one.control.object_to(greeting(Identity(holder.node, name))) is None  # it is that node
-        assert one.control.object_to(greeting(Identity("other-id", name), GOSSIP)) is None  # asked once, at the door
-        assert one.control.object_to(greeting(Identity("other-id", name), role=Role.CLIENT)) is None
+        assert one.control.check_hello(greeting(Identity(holder.node, name))) is None  # it is that node
+        assert one.control.check_hello(greeting(Identity("other-id", name), GOSSIP)) is None  # asked once, at the door
+        assert one.control.check_hello(greeting(Identity("other-id", name), role=Role.CLIENT)) is None
     await two.control.close("")
     await until(lambda: one.status(two) == "dead")
-    assert one.control.object_to(greeting(Identity("other-id", "two"))) is None
+    assert one.control.check_hello(greeting(Identity("other-id", "two"))) is None

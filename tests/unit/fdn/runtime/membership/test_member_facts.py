@@ -33,7 +33,7 @@ def test_each_change_is_a_fact(status: Status, fact: facts.Fact):
     assert fact_of(MemberChanged(A, claim(status), claim(status), 5.0)) is None
 
 
-def test_what_it_was_before_is_told_and_forgetting_is_no_news():
+def test_the_previous_status_is_reported_and_forgetting_a_member_is_not():
     back = fact_of(MemberChanged(A, claim(Status.DEAD), claim(Status.ALIVE), 5.0))
     assert isinstance(back, facts.MemberAlive)
     assert back.before == "dead"

@@ -7,7 +7,7 @@ import pytest
 import fdn
 from fdn.errors import DeadlineExceeded
 from fdn.runtime.diagnostics import facts
-from fdn.runtime.membership.overlays import shape_named
+from fdn.runtime.membership.overlay_driver import shape_named
 from fdn.topologies.switching import Shape
 from tests.unit.fdn.harness import World, until, virtual
 from tests.unit.fdn.runtime.harness import spin
@@ -75,7 +75,7 @@ def test_the_dead_are_found_and_who_comes_back_is_one_member(topology: str):
 
 @pytest.mark.long(keep_one_in=4)
 @pytest.mark.parametrize("topology", OVERLAYS)
-def test_who_leaves_is_gone_for_all_and_nobody_dials_it_again(topology: str):
+def test_a_member_that_leaves_is_gone_for_all_and_never_dialled_again(topology: str):
     @virtual
     async def scenario() -> None:
         async with World(seed=3) as world:
@@ -111,7 +111,7 @@ def test_a_new_service_is_known_everywhere_at_once(topology: str):
 
 
 @virtual
-async def test_a_new_service_is_known_everywhere_though_the_overlay_is_in_pieces():
+async def test_a_new_service_is_known_everywhere_though_the_overlay_is_fragmented():
     """No broadcast leaves a piece. With two neighbours each, HyParView makes a triangle and a pair of five nodes in one
     of twelve seeds; here they are listed.
     """
@@ -129,7 +129,7 @@ async def test_a_new_service_is_known_everywhere_though_the_overlay_is_in_pieces
 
 @pytest.mark.long
 @virtual
-async def test_what_one_serves_that_was_held_dead_is_known_again():
+async def test_the_services_of_a_member_wrongly_declared_dead_are_known_again():
     async with World(seed=14) as world:
         nodes = await cluster(world, "hyparview")
         nodes[3].serve("who", lambda: None)
@@ -143,7 +143,7 @@ async def test_what_one_serves_that_was_held_dead_is_known_again():
 
 @pytest.mark.long
 @virtual
-async def test_who_is_cut_off_reaches_nobody_though_it_remembers_all():
+async def test_an_isolated_node_reaches_no_member_though_it_remembers_all():
     async with World(seed=5) as world:
         nodes = await cluster(world, "hyparview")
         world.partition(["n4"])
@@ -156,7 +156,7 @@ async def test_who_is_cut_off_reaches_nobody_though_it_remembers_all():
 
 @pytest.mark.long(keep_one_in=2)
 @pytest.mark.parametrize("topology", ["hyparview", "client-server"])
-def test_who_cannot_be_connected_to_is_reached_over_others(topology: str):
+def test_an_unconnectable_member_is_reached_over_others(topology: str):
     @virtual
     async def scenario() -> None:
         async with World(seed=10) as world:
@@ -247,7 +247,7 @@ async def test_pinned_members_have_links_beside_the_views():
 
 
 @virtual
-async def test_one_that_was_dead_when_it_was_pinned_has_its_link_when_it_is_back():
+async def test_a_member_pinned_while_dead_has_its_link_when_it_returns():
     async with World(seed=6) as world:
         nodes = await cluster(world, "static")
         pinned = [nodes[0].id, nodes[3].id]
@@ -261,7 +261,7 @@ async def test_one_that_was_dead_when_it_was_pinned_has_its_link_when_it_is_back
 
 @pytest.mark.long
 @virtual
-async def test_who_votes_is_pinned():
+async def test_voters_are_pinned():
     async with World(seed=12) as world:
         nodes = await cluster(world, "hyparview")
         await nodes[6].kv.put("x", b"1")
@@ -279,7 +279,7 @@ async def test_who_votes_is_pinned():
 
 
 @virtual
-async def test_who_asked_for_a_change_hears_at_once_that_its_leader_died():
+async def test_the_requester_of_a_change_learns_at_once_that_its_leader_died():
     async with World(seed=7) as world:
         nodes = await cluster(world, "full-mesh", 4)
         began = asyncio.get_running_loop().time()
@@ -292,7 +292,7 @@ async def test_who_asked_for_a_change_hears_at_once_that_its_leader_died():
 
 
 @virtual
-async def test_a_cluster_changes_its_topology_and_says_so():
+async def test_a_cluster_changes_its_topology_and_reports_it():
     async with World(seed=7) as world:
         nodes = await cluster(world, "full-mesh")
         told = nodes[2].facts()

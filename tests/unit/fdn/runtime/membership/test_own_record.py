@@ -32,7 +32,7 @@ class UserLoop:
 
 
 @virtual
-async def test_what_is_served_is_said_with_the_state_of_the_users_loop() -> None:
+async def test_services_are_announced_with_the_state_of_the_users_loop() -> None:
     loop, side, said = asyncio.get_running_loop(), UserLoop(), list[NodeRecord]()
     own = OwnRecord(DataSettings(beat_interval_s=0.1, stall_warn_s=0.5, stall_max_s=5.0), loop, side, said.append)
     own.offer(b"\x01", draining=False)
@@ -46,11 +46,11 @@ async def test_what_is_served_is_said_with_the_state_of_the_users_loop() -> None
     own.carry_out(StallAction.TELL)
     assert (said[-1].state, said[-1].lag_ms) == (NodeState.STALLED, 1000)
     assert isinstance(side.facts[-1], facts.DataPlaneLagging)
-    assert (own.is_well, own.lag_s) == (True, 1.0)
+    assert (own.is_responsive, own.lag_s) == (True, 1.0)
 
     await asyncio.sleep(5.0)
     assert own.watch.check(loop.time())
-    assert not own.is_well
+    assert not own.is_responsive
     own.on_beat()
     assert said.pop().state == NodeState.SERVING
     assert isinstance(side.facts[-1], facts.DataPlaneRecovered)
@@ -64,12 +64,12 @@ async def test_a_problem_is_shortened_when_offers_fill_the_record():
     said = []
     own = OwnRecord(DataSettings(), asyncio.get_running_loop(), UserLoop(), said.append)
     own.offer(msgspec.msgpack.encode(bytes(RecordsSettings().record_bytes_max - 256)), draining=False)
-    own.stand(Standing(problems={"storage": "x" * 600}))
+    own.set_raft_status(Standing(problems={"storage": "x" * 600}))
     assert said[-1].standing.problems == {"storage": "see its log"}
 
 
 @virtual
-async def test_a_starved_machine_tells_of_a_wedged_loop_but_not_of_a_stalled_one() -> None:
+async def test_a_starved_machine_reports_a_wedged_loop_but_not_a_stalled_one() -> None:
     side, said = UserLoop(), list[NodeRecord]()
     settings = DataSettings(beat_interval_s=0.1, stall_warn_s=0.5, stall_max_s=5.0)
     own = OwnRecord(settings, asyncio.get_running_loop(), side, said.append)

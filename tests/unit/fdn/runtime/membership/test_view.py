@@ -23,7 +23,7 @@ def test_a_suspect_still_holds_its_name():
     assert view.named("a") is view.members["a-2"]
 
 
-def test_a_record_says_little_when_all_is_well():
+def test_the_record_of_a_healthy_node_is_small():
     assert msgspec.msgpack.encode(NodeRecord()) == b"\x80"
     stalled = NodeRecord(NodeState.STALLED, 700, msgspec.Raw(b"\x01"))
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(stalled), type=NodeRecord).state is NodeState.STALLED

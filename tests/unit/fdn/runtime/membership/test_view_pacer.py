@@ -17,7 +17,7 @@ from tests.unit.fdn.runtime.harness import identity, spin
 async def test_in_a_large_cluster_a_view_takes_in_what_changes_within_milliseconds():
     plane = Plane(MemoryNetwork()).start()
     for number in range(100):
-        plane.control.on_met(identity(f"n{number}"), inbound=True)
+        plane.control.on_handshake(identity(f"n{number}"), inbound=True)
         await spin(2)  # each in a pass of its own
     assert len(plane.views) <= 40
     await asyncio.sleep(0.02)
@@ -59,7 +59,7 @@ async def test_the_long_pause_of_a_starved_machine_ends_with_its_load():
     for _ in range(3):
         pacer.request()
         await asyncio.sleep(0.25)
-    pacer.tell("fact")
+    pacer.publish_fact("fact")
     assert published == ["view"]
     is_starved = False
     pacer.request()
@@ -75,7 +75,7 @@ async def test_a_fact_follows_the_view_that_shows_it(members):
 
     def change():
         pacer.is_stale = True
-        pacer.tell("fact")
+        pacer.publish_fact("fact")
 
     for _ in range(3):
         pump.run(change)

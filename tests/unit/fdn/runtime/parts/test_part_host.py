@@ -37,7 +37,7 @@ class Recorder(Part):
     async def close(self):
         self.note("close")
 
-    async def answer(self, name, payload):
+    async def handle_request(self, name, payload):
         return str(await self.ask_all("fdn.node.ping", timeout_s=30))
 
     def on_message(self, sender, protocol, body):
@@ -58,7 +58,7 @@ class Unstartable(Recorder):
 
 class AskedWhileFailing(Unstartable):
     async def start(self):
-        self.kernel.node.asked = asyncio.create_task(self.kernel.control.requests.answer_here("fdn.x", {}))
+        self.kernel.node.asked = asyncio.create_task(self.kernel.control.requests.handle_locally("fdn.x", {}))
         await asyncio.sleep(0.1)
         await super().start()
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import fdn
-from fdn.runtime.parts.upgrade_confirmation import founding_version
+from fdn.runtime.parts.upgrade_confirmation import bootstrap_version
 from fdn.testing import Cluster, until, virtual
 
 
@@ -59,4 +59,4 @@ async def test_an_unconfirmed_upgrade_keeps_writing_the_formats_of_the_confirmed
 @pytest.mark.parametrize(("reachable", "confirmed"), [(True, "0.2.0"), (False, fdn.__version__)])
 def test_a_cluster_that_is_founded_beside_an_older_member_stays_readable_for_it(reachable, confirmed):
     members = [SimpleNamespace(version="0.2.0", reachable=reachable), SimpleNamespace(version="", reachable=True)]
-    assert founding_version(members) == confirmed
+    assert bootstrap_version(members) == confirmed

@@ -1,7 +1,7 @@
 """The ordinary coming and going of nodes leaves no lasting problem."""
 
 import fdn
-from fdn.services.alerts import board
+from fdn.services.alerts import problem_collector
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.alerts.watching import ask, watched
 
@@ -19,7 +19,7 @@ async def levels(node: fdn.Node) -> dict[str, str]:
 
 @virtual
 async def test_a_dead_worker_is_critical_only_until_its_services_have_instances(monkeypatch):
-    monkeypatch.setattr(board, "_REPLACED_S", 30)
+    monkeypatch.setattr(problem_collector, "_REPLACED_S", 30)
     async with Cluster(1) as cluster:
         await cluster.start("idle", stateless=True)
         await cluster.start("old", app, stateless=True)
@@ -40,7 +40,7 @@ async def test_a_dead_worker_is_critical_only_until_its_services_have_instances(
 
 @virtual
 async def test_a_killed_visitor_is_no_emergency(monkeypatch):
-    monkeypatch.setattr(board, "_REPLACED_S", 30)
+    monkeypatch.setattr(problem_collector, "_REPLACED_S", 30)
     async with Cluster(1) as cluster:
         await cluster[0].kv.put("founded", b"")
         await cluster.start("notebook", data_dir="")

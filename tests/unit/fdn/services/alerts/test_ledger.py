@@ -2,7 +2,7 @@ import msgspec
 import pytest
 
 from fdn.errors import Overloaded
-from fdn.services.alerts.ledger import AlertLedger, AlertSilence
+from fdn.services.alerts.alert_ledger import AlertLedger, AlertSilence
 from tests.unit.fdn.services.alerts.watching import firing, found, update
 
 
@@ -23,21 +23,21 @@ def due(ledger):
         ("xxx??????", "firing expired"),
     ],
 )
-def test_life_cycle(steps, told):
+def test_the_lifecycle_of_an_alert(steps, told):
     ledger = AlertLedger()
     for number, step in enumerate(steps, 1):
         update(ledger, 30 * number, *[found("a", hold_s=60)] * (step == "x"), unknown=step == "?", unknown_s=150)
     assert due(ledger) == [f"{event} a" for event in told.split()]
 
 
-def test_an_alert_that_outlasts_its_silence_or_its_cause_is_told_then():
+def test_an_alert_that_outlasts_its_silence_or_its_cause_is_reported_then():
     ledger, below = AlertLedger(), found("b", causes=["node_gone:a"])
     ledger.silence(AlertSilence("*:a", 200), 90, 1)
     with pytest.raises(Overloaded):
         ledger.silence(AlertSilence("other", 200), 90, 1)
     assert due(update(ledger, 100, found("a"))) == []
     assert due(update(ledger, 200, below, found("a"))) == ["firing a"]
-    assert [each.subject for each in ledger.listed()] == ["a", "b"]
+    assert [each.subject for each in ledger.open_alerts()] == ["a", "b"]
     assert due(update(ledger, 210, below)) == ["firing a"]  # a dependant recovers a moment after its cause
     assert due(update(ledger, 270, below)) == ["firing a", "resolved a", "firing b"]
 
@@ -61,12 +61,12 @@ def test_a_cause_that_reaches_nobody_hides_no_new_outage(state):
     assert "firing b" in due(ledger)
 
 
-def test_an_alert_that_is_over_says_so_at_once_and_ranks_last():
+def test_a_resolved_alert_shows_as_resolved_at_once_and_ranks_last():
     ledger = update(firing(found("a"), found("b")), 110, found("b"))
-    assert [each.text for each in ledger.listed()] == ["b is broken", "node a is no longer gone"]
+    assert [each.text for each in ledger.open_alerts()] == ["b is broken", "node a is no longer gone"]
 
 
-def test_a_circle_of_causes_is_told_once():
+def test_a_cycle_of_causes_is_reported_once():
     assert due(firing(found("a", causes=["node_gone:b"]), found("b", causes=["node_gone:a"]))) == ["firing a"]
 
 
@@ -77,7 +77,7 @@ def test_a_notification_that_another_run_began_is_perhaps_twice():
         assert [each.perhaps_twice for each in ledger.history.values()] == [twice]
 
 
-def test_a_flood_of_rule_alerts_leaves_room_for_built_in_ones():
+def test_a_flood_of_rule_alerts_leaves_capacity_for_built_in_ones():
     ledger = firing(*(found(str(number), "rule") for number in range(300)), found("a"))
     assert len(ledger.alerts) == 102
     assert ledger.alerts["overflow"].text == "200 more alerts are not listed: rule"

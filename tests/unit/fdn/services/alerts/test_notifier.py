@@ -5,7 +5,7 @@ from tests.unit.fdn.services.alerts.watching import ask, states, watched
 
 
 @virtual
-async def test_each_alert_is_told_once_while_notifiers_die():
+async def test_each_alert_is_sent_once_while_notifiers_die():
     async with watched(3, rules=["deep: depth > 5"]) as (cluster, hook):
         first = cluster[(await ask(cluster[0]))["notifier"]]
         first.metrics.gauge("depth").set(9)
@@ -40,7 +40,7 @@ async def test_each_alert_is_told_once_while_notifiers_die():
 
 @pytest.mark.long
 @virtual
-async def test_both_sides_of_a_partition_tell_and_every_alert_resolves_once():
+async def test_both_sides_of_a_partition_notify_and_every_alert_resolves_once():
     async with watched(3) as (cluster, hook):
         alone = (await ask(cluster[0]))["notifier"]
         cluster.partition([alone])

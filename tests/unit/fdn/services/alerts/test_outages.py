@@ -2,7 +2,7 @@ import pytest
 
 import fdn
 from fdn.runtime.membership.view import Member, Standing, View
-from fdn.services.alerts.outages import consensus_dangers, gone_nodes, members_by_name
+from fdn.services.alerts.outages import consensus_problems, gone_nodes, members_by_name
 from fdn.testing import virtual
 from tests.unit.fdn.services.alerts.watching import ask, states, watched
 
@@ -20,11 +20,11 @@ def view_of(statuses, **leader):
 )
 def test_consensus_is_in_danger_without_a_spare_voter(alive, dead, subjects):
     view = view_of(["alive"] * alive + ["dead"] * dead, voters=tuple(map(str, range(alive + dead))))
-    assert [each.subject for each in consensus_dangers(view, "", 0)] == subjects
+    assert [each.subject for each in consensus_problems(view, "", 0)] == subjects
 
 
 def test_a_reported_problem_is_an_alert():
-    [found] = consensus_dangers(view_of(["alive"], voters=("0",), problems={"storage": "the disk failed"}), "", 0)
+    [found] = consensus_problems(view_of(["alive"], voters=("0",), problems={"storage": "the disk failed"}), "", 0)
     assert (found.id, found.reason) == ("consensus:storage@n0", "the disk failed")
 
 

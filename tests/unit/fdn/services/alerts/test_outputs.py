@@ -6,12 +6,12 @@ from msgspec.structs import replace
 from fdn.errors import ConfigError
 from fdn.metrics.query import MetricSeries
 from fdn.services.alerts import outputs
-from fdn.services.alerts.outputs import AlertOutputs, trial_event
+from fdn.services.alerts.outputs import AlertOutputs, make_test_event
 from fdn.services.alerts.rules import load_rules
 from fdn.services.alerts.settings import AlertSettings
 from tools.soaks.webhook import receiving
 
-EVENT = trial_event(60)
+EVENT = make_test_event(60)
 
 
 def send(event=EVENT, **settings):
@@ -52,7 +52,7 @@ def test_a_webhook_gets_users_text_as_text_and_no_credential():
 
 @pytest.mark.parametrize(("header", "seconds"), [("7", 7), ("Thu, 01 Jan 1970 00:03:00 GMT", 60), ("soon", 0), ("", 0)])
 def test_retry_after_holds_seconds_or_a_date(header, seconds):
-    assert outputs._pause_s(header, 120) == seconds
+    assert outputs._parse_retry_after(header, 120) == seconds
 
 
 def test_a_command_gets_text_as_data(tmp_path):
@@ -79,7 +79,7 @@ def test_failures(settings, error):
 def test_alertmanager_gets_the_labels_of_a_rule_below_its_own():
     [rule], _ = load_rules(AlertSettings(rules=("backlog: jobs > 1 by queue, severity",)))
     series = MetricSeries(at=0, name="jobs", kind="gauge", labels={"queue": "a,b=c", "severity": "low"}, value=2)
-    [found], _ = rule.judge([series])
+    [found], _ = rule.evaluate([series])
     with receiving() as hook:
         send(replace(EVENT, alert=found.alert), alertmanager=hook.url)
     [(_, _, [sent])] = hook.requests

@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from fdn.cli.root import run
-from fdn.services.alerts import reporter
+from fdn.services.alerts import vitals_reporter
 from fdn.services.http.part import HttpDns
 
 
@@ -30,7 +30,7 @@ def test_all_readers_show_a_parts_problem_and_only_an_own_inability_fails_readin
     damaged = {"kind": "store_damaged", "subject": "streams@n1", "level": "critical", "node": "n1", "unready": unready}
     problem = fdn.Problem(sentence=sentence, reason="see postgres://bob:hunter2secret@db", **damaged)
     monkeypatch.setattr(HttpDns, "problems", lambda self: [problem])
-    monkeypatch.setattr(reporter, "read_resources", lambda *_: thawed.wait(60) and {})
+    monkeypatch.setattr(vitals_reporter, "read_resources", lambda *_: thawed.wait(60) and {})
     if not disk_hangs:
         thawed.set()
     with fdn.sync.Node(name="n1", bind="tcp://127.0.0.1:0", http="127.0.0.1:0") as node:

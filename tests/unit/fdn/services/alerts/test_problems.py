@@ -13,8 +13,8 @@ from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.runtime.membership.view import NodeState
 from fdn.runtime.parts.trends import Backlog
 from fdn.services.alerts import outages
-from fdn.services.alerts.recurrences import crash_loops, leader_changes, loop_stalls
-from fdn.services.dashboard.verdicts import lost_instances, status_of
+from fdn.services.alerts.recurring_faults import crash_loops, leader_changes, loop_stalls
+from fdn.services.dashboard.problem_summary import cluster_status, lost_instances
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.alerts.watching import states
@@ -141,7 +141,7 @@ async def test_the_alert_of_a_missing_copy_stays_open_while_the_stream_has_no_ma
 
 
 @virtual
-async def test_a_node_that_has_just_started_does_not_judge_the_other_copies(tmp_path):
+async def test_a_node_that_has_just_started_does_not_judge_the_other_replicas(tmp_path):
     async with Cluster(consensus=_CALM) as cluster:
         for name in ("n1", "n2", "n3"):
             await cluster.start(name, data_dir=str(tmp_path / name))
@@ -350,7 +350,7 @@ BAD = change(990, "set", "pay.bank")
 )
 def test_the_last_change_is_one_that_could_be_the_cause(changes, blamed):
     failing = fdn.Problem(kind="error_budget", sentence="pay fails", service="pay", since=1000, evidence_age_s=4)
-    sentence = status_of(fdn.ProblemList([failing], collected_at=1054), {}, {"pay": {}, "stock": {}}, changes)[
+    sentence = cluster_status(fdn.ProblemList([failing], collected_at=1054), {}, {"pay": {}, "stock": {}}, changes)[
         "sentence"
     ]
     assert sentence == (f"pay fails; last change: {blamed}." if blamed else "pay fails.")
@@ -400,7 +400,7 @@ def test_an_instance_on_a_dead_node_counts_until_another_replaces_it():
 
 def test_a_silenced_problem_needs_no_person_and_is_not_called_well():
     found = fdn.ProblemList([fdn.Problem(kind="node_gone", sentence="node n2 is dead", silenced=True)])
-    assert status_of(found, {}, {}, []) == {"level": "warn", "sentence": "Silenced alerts cover 1 fault."}
+    assert cluster_status(found, {}, {}, []) == {"level": "warn", "sentence": "Silenced alerts cover 1 fault."}
 
 
 @virtual

@@ -18,7 +18,7 @@ def judge(text, kind):
         figures = dict.fromkeys(("value", "min", "max"), value) | {"rate": value / 10, "distribution": samples}
         series.append(MetricSeries(at=0, name="m", kind=kind, labels={"node": node, "q": "x"}, **figures))
     [rule], _ = load_rules(AlertSettings(rules=(text,)))
-    return [(each.alert.subject, each.hold_s) for each in rule.judge(series)[0]]
+    return [(each.alert.subject, each.hold_s) for each in rule.evaluate(series)[0]]
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_a_bad_ratio_slope_or_absence_is_refused(text):
 )
 def test_a_rule_names_its_window_and_gives_its_figures_as_fields(when, kind, value, text, numbers):
     [rule], _ = load_rules(AlertSettings(rules=(f"r: {when} by cluster",)))
-    [found], _ = rule.judge([MetricSeries(at=0, name="m", kind=kind, labels={"node": "a"}, value=value)])
+    [found], _ = rule.evaluate([MetricSeries(at=0, name="m", kind=kind, labels={"node": "a"}, value=value)])
     assert (found.alert.text, found.alert.numbers) == (f"{text} (cluster)", numbers)
 
 

@@ -1,7 +1,7 @@
 import pytest
 
-from fdn.config_file import load
 from fdn.errors import ConfigError
+from fdn.settings.config_file import load
 
 
 def section(**given):

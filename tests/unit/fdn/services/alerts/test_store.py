@@ -1,8 +1,8 @@
 import pytest
 
 import fdn
-from fdn.services.alerts.ledger import Alert, AlertEvent
-from fdn.services.alerts.store import LedgerStore
+from fdn.services.alerts.alert_ledger import Alert, AlertEvent
+from fdn.services.alerts.ledger_store import LedgerStore
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.alerts.watching import firing, found
 
@@ -12,19 +12,19 @@ async def test_a_replaced_writer_is_fenced_and_its_changes_are_merged():
     async with Cluster(1) as cluster:
         old, new, late = (LedgerStore(me, lambda name, payload, _: cluster[0].ask("n1", name, payload)) for me in "abc")
         await old.write(lease=True)
-        await new.read(whole=False)
+        await new.read(with_ledger=False)
         old.ledger, new.ledger = firing(found("x")), firing(found("y"))
         await new.write(lease=True)
         with pytest.raises(fdn.Conflict):
             await old.write(lease=True)
-        await old.read(whole=False)
-        assert (old.holder, sorted(old.ledger.alerts)) == ("b", ["node_gone:x", "node_gone:y"])
-        await late.read_replica()
+        await old.read(with_ledger=False)
+        assert (old.lease_holder, sorted(old.ledger.alerts)) == ("b", ["node_gone:x", "node_gone:y"])
+        await late.read_local()
         assert late.ledger == new.ledger
         for value in ("[", '{"version": 2}', '{"alerts": {"a": {"id": "b"}}}'):
             await cluster[0].kv.put("fdn.alerts/ledger", value)
             with pytest.raises(fdn.Corrupt):
-                await old.read(whole=True)
+                await old.read(with_ledger=True)
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
@@ -44,5 +44,5 @@ async def test_a_change_writes_no_past_event_once_the_upgrade_is_confirmed(is_co
                 store.ledger.trim(120)
                 await store.write(lease=True)
         assert (sizes[-1] < 3000) == is_confirmed
-        await other.read(whole=True)
+        await other.read(with_ledger=True)
         assert list(other.ledger.history.items()) == list(store.ledger.history.items())

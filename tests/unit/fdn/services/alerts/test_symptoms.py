@@ -3,11 +3,18 @@ import types
 import pytest
 
 from fdn.metrics.distribution import Distribution
-from fdn.services.alerts.ledger import finding_of
+from fdn.services.alerts.alert_ledger import finding_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.trends import ErrorWindows
-from fdn.services.alerts.vitals import CallBatch, Exhaustion, KeySightings, ServiceErrors, Vitals, VitalsTracker
+from fdn.services.alerts.vitals import (
+    CallBatch,
+    HotKeyDetector,
+    ResourceExhaustion,
+    ServiceErrors,
+    Vitals,
+    VitalsTracker,
+)
 from tests.unit.fdn.services.alerts.watching import firing
 
 
@@ -57,7 +64,7 @@ def test_an_instance_beside_its_siblings(batches, worse):
 
 
 def test_nodes_on_one_disk_share_one_notification():
-    problems = judge([Vitals(resources={"disk": Exhaustion(90, 100, 590, "host:1")})] * 3)
+    problems = judge([Vitals(resources={"disk": ResourceExhaustion(90, 100, 590, "host:1")})] * 3)
     ledger = firing(*(finding_of(each, 0) for each in problems))
     [told] = [each for each in ledger.history.values() if each.due]
     assert (told.alert.text, len(told.dependants)) == ("n0 will run out of disk in about 10m", 2)
@@ -122,7 +129,10 @@ def test_errors_after_a_short_calm_are_dated_as_a_new_fault():
 
 
 def test_a_key_that_takes_most_of_an_instances_time_is_blamed_in_its_place():
-    sightings, calls = KeySightings(), [("shop", "sale"), ("shop", "sale"), ("shop", ""), ("mail", "a"), ("mail", "b")]
+    sightings, calls = (
+        HotKeyDetector(),
+        [("shop", "sale"), ("shop", "sale"), ("shop", ""), ("mail", "a"), ("mail", "b")],
+    )
     assert [sightings.add(calls) for _ in range(4)][::3] == [{}, {"shop": "sale"}]
     batches = CallBatch("shop", 100, 0, 0.01), CallBatch("shop", 100, 0, 1.0, key="sale")
     assert [(it.id, it.node) for it in judge(Vitals(batches={"shop": it}) for it in batches)] == [

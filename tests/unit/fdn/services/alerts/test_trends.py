@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.services.alerts.trends import BURN_WINDOWS_S, ErrorWindows, ResourceTrend, UsualSpeed
+from fdn.services.alerts.trends import BURN_WINDOWS_S, ErrorWindows, LatencyBaseline, ResourceTrend
 
 
 def ramp(start, end, minutes):
@@ -36,7 +36,7 @@ def test_windows_stay_exact_and_small_for_a_steady_rate():
 
 @pytest.mark.parametrize("step_s", [10, 30, 60])
 def test_the_usual_speed_is_that_of_the_last_half_hour_at_any_pace_of_sampling(step_s):
-    speed = UsualSpeed()
+    speed = LatencyBaseline()
     for now in range(0, 4 * 3600, step_s):  # three calm hours, and a swell to 10 times in the fourth
         assert speed.add(now, 0.05 * max(1, 1 + (now - 3 * 3600) / 400)) == 0
     assert speed.add(4 * 3600, 10.0) == pytest.approx(0.3875, abs=0.01)  # the speed of 15 minutes ago

@@ -2,7 +2,7 @@
 
 import contextlib
 
-from fdn.services.alerts.ledger import AlertLedger, finding
+from fdn.services.alerts.alert_ledger import AlertLedger, finding
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster

@@ -10,21 +10,21 @@ import pytest
 import fdn
 from fdn.errors import Corrupt
 from fdn.runtime.parts.backup_hooks import BackupRecord
-from fdn.services.backup import file
-from fdn.services.backup.commands.reading import verified
+from fdn.services.backup import file_format
+from fdn.services.backup.commands.backup_io import verified
 from fdn.services.backup.requests import BackupItem, BackupManifest
 
-RECORDS = file.framed(BackupRecord("consensus", "kv", "", [("tea", b"green"), ("gone", None)], 1))
-RECORDS += file.framed(file.manifest_record(BackupManifest("id")))
+RECORDS = file_format.framed(BackupRecord("consensus", "kv", "", [("tea", b"green"), ("gone", None)], 1))
+RECORDS += file_format.framed(file_format.manifest_record(BackupManifest("id")))
 
 
 @pytest.fixture(autouse=True)
 def cheap_keys(monkeypatch):
-    monkeypatch.setattr(file, "_SCRYPT", {"n": 2, "r": 1, "p": 1})
+    monkeypatch.setattr(file_format, "_SCRYPT", {"n": 2, "r": 1, "p": 1})
 
 
 def written(records, passphrase=b""):
-    writer = file.BackupWriter(stream := io.BytesIO(), passphrase)
+    writer = file_format.BackupWriter(stream := io.BytesIO(), passphrase)
     writer.write(records[:20])
     writer.write(records[20:])
     writer.finish()
@@ -32,7 +32,7 @@ def written(records, passphrase=b""):
 
 
 def read(data, passphrase=b""):
-    return verified(file.BackupReader(io.BytesIO(data), "a.fdn"), passphrase)
+    return verified(file_format.BackupReader(io.BytesIO(data), "a.fdn"), passphrase)
 
 
 def test_the_first_format_opens():
@@ -51,7 +51,7 @@ def test_every_flipped_bit_every_cut_and_any_further_byte_is_refused(passphrase)
 
 
 @pytest.mark.parametrize(("passphrase", "text"), [(b"", "is encrypted"), (b"wrong", "does not open")])
-def test_a_missing_or_wrong_passphrase_is_told_from_damage(passphrase, text):
+def test_a_missing_or_wrong_passphrase_is_distinguished_from_damage(passphrase, text):
     with pytest.raises(fdn.Denied, match=text):
         read(written(RECORDS, b"secret"), passphrase)
 
@@ -70,9 +70,11 @@ def test_mutated_records_behind_valid_checksums_raise_only_corrupt():
 
 @pytest.mark.parametrize(("only", "count"), [(["kv/tea"], 1), (["kv/tea", "kv"], 2), ([], 2)])
 def test_a_restore_by_name_counts_only_the_selected_keys(only, count):
-    records = file.framed(BackupRecord("consensus", "kv", "", [("tea", b"green"), ("milk", b"oat")], 2))
-    records += file.framed(file.manifest_record(BackupManifest("id", items=[BackupItem("kv", "consensus", 2)])))
-    assert verified(file.BackupReader(io.BytesIO(written(records)), "a.fdn"), b"", only).items[0].count == count
+    records = file_format.framed(BackupRecord("consensus", "kv", "", [("tea", b"green"), ("milk", b"oat")], 2))
+    records += file_format.framed(
+        file_format.manifest_record(BackupManifest("id", items=[BackupItem("kv", "consensus", 2)]))
+    )
+    assert verified(file_format.BackupReader(io.BytesIO(written(records)), "a.fdn"), b"", only).items[0].count == count
 
 
 SAVED = [b"s\xc3\xa9cret \n", "sécret\r\n".encode("utf-8-sig"), "sécret\r\n".encode("utf-16")]
@@ -81,9 +83,9 @@ SAVED = [b"s\xc3\xa9cret \n", "sécret\r\n".encode("utf-8-sig"), "sécret\r\n".e
 @pytest.mark.parametrize("saved", [*SAVED, "\ufeffsécret\r\n".encode("utf-16-be"), "sécret\r\n".encode("cp1252")])
 def test_a_passphrase_is_the_same_however_an_editor_has_saved_it(saved, tmp_path, monkeypatch):
     (tmp_path / "secret").write_bytes(saved)
-    passphrase, typed = file.read_passphrase(str(tmp_path / "secret")), "sécret".encode()
+    passphrase, typed = file_format.read_passphrase(str(tmp_path / "secret")), "sécret".encode()
     assert read(written(RECORDS, passphrase), typed).id == read(written(RECORDS, typed), passphrase).id
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(file, "_as_typed", lambda it, required: it)
+        earlier_release.setattr(file_format, "_normalized", lambda it, required: it)
         former = written(RECORDS, passphrase)
     assert read(former, passphrase).id == "id"

@@ -7,8 +7,8 @@ import pytest
 
 import fdn
 from fdn.coordination import backup as keys
-from fdn.services.backup import requests, restore
-from fdn.services.backup.file import RecordParser
+from fdn.services.backup import backup_restore, requests
+from fdn.services.backup.file_format import RecordParser
 from fdn.services.log.backup import LogsBackup
 from fdn.services.partitions.backup import PartitionBackupServer
 from fdn.services.streams.backup import StreamBackupServer
@@ -48,8 +48,8 @@ async def test_sweeps_and_expiries_during_a_slow_restore_remove_only_what_has_ex
         id = await written(node := new[0], blocks)
         if is_updated:  # as by an app that starts now, and declares the stream
             catalog = node._parts.get("streaming").catalog
-            policy = msgspec.structs.replace(catalog.row("orders").policy, events_max=2)
-            await catalog.declare("orders", lambda row: row.changed(policy=policy))
+            policy = msgspec.structs.replace(catalog.metadata("orders").policy, events_max=2)
+            await catalog.declare("orders", lambda row: row.next_version(policy=policy))
         await new.advance(25)
         assert await ask(node, requests.FinishRestore(id)) == []
         await new.advance(3)
@@ -59,14 +59,14 @@ async def test_sweeps_and_expiries_during_a_slow_restore_remove_only_what_has_ex
 
 
 def lose_one_write(monkeypatch, is_lost):
-    ask_log, lost = LogsBackup.ask_log, []
+    ask_log, lost = LogsBackup.request_log, []
 
     async def lossy(self, row, verb, body=None, *rest, **options):
         if not lost and is_lost(verb, body):
             return lost.append(body)
         return await ask_log(self, row, verb, body, *rest, **options)
 
-    monkeypatch.setattr(LogsBackup, "ask_log", lossy)
+    monkeypatch.setattr(LogsBackup, "request_log", lossy)
 
 
 async def lose_keys(self, rows):
@@ -130,12 +130,12 @@ async def test_rows_that_change_during_the_backup_read_back_as_their_last_value(
 @virtual
 async def test_a_leader_of_an_earlier_version_costs_a_note(server, monkeypatch):
     blocks, events = await filled()
-    answer = server._answer
+    answer = server._handle_operation
 
     async def earlier(self, holder, led, asked):
         return await answer(self, holder, led, msgspec.structs.replace(asked, verb=asked.verb.replace("sum", "?")))
 
-    monkeypatch.setattr(server, "_answer", earlier)
+    monkeypatch.setattr(server, "_handle_operation", earlier)
     async with Cluster(1, expect=1, seed=1) as new:
         (note,) = await restored(new[0], blocks)
         assert "not read back" in note
@@ -143,9 +143,9 @@ async def test_a_leader_of_an_earlier_version_costs_a_note(server, monkeypatch):
 
 
 @virtual
-async def test_a_restore_that_is_too_large_to_read_back_in_time_says_so(monkeypatch):
+async def test_a_restore_that_is_too_large_to_read_back_in_time_reports_it(monkeypatch):
     blocks, events = await filled()
-    monkeypatch.setattr(restore, "_READ_BACK_S_MAX", 0)
+    monkeypatch.setattr(backup_restore, "_READ_BACK_S_MAX", 0)
     async with Cluster(1, expect=1, seed=1) as new:
         (note,) = await restored(new[0], blocks)
         assert "only a part" in note

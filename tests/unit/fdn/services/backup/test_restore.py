@@ -12,8 +12,8 @@ import fdn
 from fdn.parts import PARTS, resolve
 from fdn.runtime.parts.backup_hooks import PartBackup
 from fdn.services.backup import requests
-from fdn.services.backup.file import RecordParser
-from fdn.services.backup.schedule import BackupSchedule
+from fdn.services.backup.backup_schedule import BackupSchedule
+from fdn.services.backup.file_format import RecordParser
 from fdn.testing import Cluster, until, virtual
 
 
@@ -22,7 +22,7 @@ class Shop(fdn.Config):
 
 
 async def ask(node, request):
-    return request.read_answer(await node.ask(node.id, request.NAME, request.to_payload(), timeout=120))
+    return request.read_reply(await node.ask(node.id, request.NAME, request.to_payload(), timeout=120))
 
 
 async def backed_up(node, pause_s=0.0):
@@ -91,7 +91,9 @@ def shop(runs):
 def test_every_part_that_stores_something_has_backup_hooks_or_a_reason():
     for part in PARTS:
         kind = resolve(part.module)
-        uses_store = any(name in inspect.getsource(inspect.getmodule(kind)) for name in ("DesiredRow", "Decider"))
+        uses_store = any(
+            name in inspect.getsource(inspect.getmodule(kind)) for name in ("MetadataRecord", "FencedLease")
+        )
         if part.stores or part.rows or hasattr(kind, "lead") or uses_store:
             assert bool(part.backup) != bool(part.no_backup), f"part {part.name} needs `backup` or `no_backup`"
         assert not part.backup or issubclass(resolve(part.backup), PartBackup)
@@ -435,7 +437,7 @@ async def test_a_setting_that_would_fail_hours_later_is_a_problem_until_it_is_me
 
 
 @virtual
-async def test_a_restore_by_name_tells_of_the_awaited_children_that_it_omits():
+async def test_a_restore_by_name_reports_the_awaited_children_that_it_omits():
     app = fdn.App()
 
     @app.workflow

@@ -12,7 +12,7 @@ from fdn.client.handlers import Handler
 from fdn.client.serving import ServedName
 from fdn.client.streams import ClientService
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.services.tasks.face.definition import define_task
 from fdn.settings import DataSettings
@@ -33,16 +33,16 @@ def task(**options):
 async def thin(client, to, handler, options=None):
     """Subscribe as a client in another language does, with plain values."""
     service = ServedName("thin", client._core.new_number(), handler=Handler("thin", handler))
-    service.name, service.wish, service.answers_cancelled = to, options, True
-    return ClientService(client, await client._do(client._verbs.offer(service)))
+    service.name, service.offer_body, service.replies_if_cancelled = to, options, True
+    return ClientService(client, await client._run_steps(client._operations.offer(service)))
 
 
 async def vanish(client, channels=("coordination", "data")):
     """End a client without a word, as SIGKILL does."""
     client._core._reconnect = False
-    client._verbs.farewells.clear()
+    client._operations.close_hooks.clear()
     for channel in channels:
-        client._wires._hang(channel, None, 0)
+        client._sockets._close_socket(channel, None, 0)
 
 
 @virtual
@@ -73,7 +73,7 @@ async def test_a_client_runs_typed_tasks_and_steps_with_progress_and_headers():
 
 
 @virtual
-async def test_retries_no_retry_misfits_and_timeouts_hold_as_on_a_node():
+async def test_retries_no_retry_validation_errors_and_timeouts_hold_as_on_a_node():
     @task(retries=2, backoff=datetime.timedelta(seconds=1), no_retry=KeyError, timeout="5s")
     async def risky(how: str, me: fdn.TaskContext) -> object:
         if how == "slow":
@@ -255,7 +255,7 @@ async def test_a_worker_needs_its_permission_and_no_other(tmp_path):
         public, secret = new_keypair()
         files[name] = str(folder.issue(AuthorizedKey(role, name, public), secret))
     for rule in ("serve fdn.task.mine", "call fdn.task.mine", "subscribe orders.eu.>"):
-        folder.rule(Rule.parse(f"allow guest {rule}"))
+        folder.set_rule(Rule.parse(f"allow guest {rule}"))
     async with Cluster(1, key_file=files["n1"], streams=ORDERS) as cluster:
         client = cluster.client(key_file=files["guest"])
         await thin(client, "fdn.task.mine", lambda call: call["args"][0] + 1)
@@ -287,7 +287,7 @@ async def test_every_request_drops_the_white_space_around_an_id():
 @contextlib.contextmanager
 def blocked(client):
     """Keep a client from reading and writing, as a blocked event loop does. Its connections live."""
-    descriptors = [it for wire in client._wires._open.values() for it in wire.descriptors]
+    descriptors = [it for wire in client._sockets._open.values() for it in wire.descriptors]
     client._is_pumping = True
     for descriptor in descriptors:
         client._unwatch(descriptor)

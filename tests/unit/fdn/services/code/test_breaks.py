@@ -11,14 +11,14 @@ import pytest
 
 import fdn
 from fdn.errors import BadRequest
-from fdn.messages.payloads import decode, decoder_of, encode, wire
+from fdn.messages.payloads import decode, decoder_of, encode, received_form
 from fdn.services.code.breaks.findings import BuildBreak
-from fdn.services.code.breaks.functions import function_breaks, interface_changes
-from fdn.services.code.breaks.handlers import handler_breaks
+from fdn.services.code.breaks.handler_contracts import handler_breaks
+from fdn.services.code.breaks.python_calls import function_breaks, interface_changes
 from fdn.services.code.contracts import Contract, contracts_of
-from fdn.services.code.lookup import CodeLookup
+from fdn.services.code.name_resolution import CodeLookup
 from fdn.services.code.outline import outline_of, stub_of
-from fdn.services.code.shapes import misfits, shape_of_type
+from fdn.services.code.shapes import shape_mismatches, shape_of_type
 
 Item = msgspec.defstruct("Item", [("name", str)])
 Counted = msgspec.defstruct("Counted", [("name", str), ("count", int)])
@@ -60,11 +60,11 @@ class Tree(msgspec.Struct):
 )
 def test_the_comparison_of_types_agrees_with_the_decoder(sent: Any, value: Any, accepted: Any):
     try:
-        decode(wire(encode(value)), decoder_of(accepted))
+        decode(received_form(encode(value)), decoder_of(accepted))
         is_refused = False
     except BadRequest:
         is_refused = True
-    assert any(misfits(shape_of_type(sent), shape_of_type(accepted), "value")) == is_refused
+    assert any(shape_mismatches(shape_of_type(sent), shape_of_type(accepted), "value")) == is_refused
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_the_comparison_of_types_agrees_with_the_decoder(sent: Any, value: Any, 
 )
 def test_a_renamed_field_with_a_default_is_named(fields, reasons):
     sent, accepted = (shape_of_type(msgspec.defstruct("Order", it)) for it in ([("amount", int)], fields))
-    assert [*misfits(sent, accepted, "order")] == reasons
+    assert [*shape_mismatches(sent, accepted, "order")] == reasons
 
 
 def contract(signature: str) -> Contract:

@@ -3,7 +3,7 @@
 import pytest
 
 from fdn.services.code.contracts import Contract
-from fdn.services.code.lookup import CodeLookup, clean_name
+from fdn.services.code.name_resolution import CodeLookup, normalize_name
 from fdn.services.code.outline import outline_of, stub_of
 
 LIBRARY = {
@@ -64,7 +64,7 @@ def test_calls_over_the_cluster_are_read(source: str, kind: str, count: int):
     "typed", [" shop.prices.net ", "shop/prices.py:net", "shop.prices:net", "./shop/prices.py::net()"]
 )
 def test_a_name_may_be_typed_as_other_tools_print_it(typed: str):
-    assert clean_name(typed) == "shop.prices.net"
+    assert normalize_name(typed) == "shop.prices.net"
 
 
 def test_circular_imports_and_broken_source_do_not_stop_a_search():

@@ -33,7 +33,7 @@ def test_a_clients_watch_reports_a_new_secret_and_survives_outages(monkeypatch):
     with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}) as node:
         node.config(Shop)
         with fdn.sync.Client(node.endpoint, timeout=60) as client:
-            config, call = client.config(Shop), client._verbs.call
+            config, call = client.config(Shop), client._operations.call
             changes, outages = config.watch(), [fdn.Unreachable("lost"), fdn.NotFound("restarting")]
 
             def failing(*request, **options):
@@ -43,7 +43,7 @@ def test_a_clients_watch_reports_a_new_secret_and_survives_outages(monkeypatch):
 
             first = next(changes)
             config.override(key="rotated")
-            monkeypatch.setattr(client._verbs, "call", failing)
+            monkeypatch.setattr(client._operations, "call", failing)
             assert (next(changes), outages) == (first, [])
         with pytest.raises(fdn.Error, match="closed"):
             next(changes)

@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from fdn.services.config.comparison import CallSample, compare
+from fdn.services.config.canary_analysis import CallSample, compare
 from fdn.services.config.settings import ConfigSettings
 
 

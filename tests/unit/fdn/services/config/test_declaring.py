@@ -5,16 +5,16 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.services.config.declaring import forget_reads, report_reads
+from fdn.services.config.declaration import reset_read_tracking, track_reads
 from fdn.services.config.schema import ConfigSchema
 from tests.unit.fdn.services.config.shop import Shop
 
 
 def test_a_snapshot_is_immutable_and_reports_first_reads():
     reads = []
-    now = report_reads(ConfigSchema(Shop).build({"shop.key": "hush", "shop.ports": [1]}), "shop", reads.append)
+    now = track_reads(ConfigSchema(Shop).build({"shop.key": "hush", "shop.ports": [1]}), "shop", reads.append)
     assert (now.batch, now.batch, now.db.pool) == (1, 1, 4)
-    forget_reads(now)
+    reset_read_tracking(now)
     assert now.batch == 1
     assert reads == ["shop.batch", "shop.db", "shop.db.pool", "shop.batch"]
     assert msgspec.to_builtins(now.db) == msgspec.json.decode(msgspec.json.encode(now.db)) == {"pool": 4, "limit": 10}

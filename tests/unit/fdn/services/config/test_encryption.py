@@ -10,8 +10,8 @@ import pytest
 
 import fdn
 from fdn.cli.root import run
-from fdn.keys.files import KeyFolder, read_key
-from fdn.keys.sealed import seal
+from fdn.keys.key_files import KeyFolder, read_key
+from fdn.keys.sealed_secrets import seal
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.config.encryption import SecretCipher
 from fdn.testing import Cluster, until, virtual
@@ -55,7 +55,9 @@ def files_with(text, keys, pattern="*"):
 
 async def key_numbers(node):
     rows = (
-        await node._parts.get("config").kernel.consensus.ask_store("fdn.kv.get", {"key": "fdn.config/", "prefix": True})
+        await node._parts.get("config").kernel.consensus.request_store(
+            "fdn.kv.get", {"key": "fdn.config/", "prefix": True}
+        )
     )["rows"]
     return {it for row in rows for it in re.findall(rb'"\$secret":"(?:aes1:(\d+))?', row["value"])}
 

@@ -1,11 +1,11 @@
 import pytest
 
 import fdn
-from fdn.config_file import load
 from fdn.services.config.layers import (
     local_layers,
 )
 from fdn.services.config.schema import ConfigSchema
+from fdn.settings.config_file import load
 from tests.unit.fdn.services.config.shop import Shop
 
 

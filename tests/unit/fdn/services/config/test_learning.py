@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.services.config.learning import next_value
+from fdn.services.config.hill_climbing import next_value
 from fdn.services.config.model import (
     Experiment,
 )

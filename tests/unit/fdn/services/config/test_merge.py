@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.keys.sealed import seal
+from fdn.keys.sealed_secrets import seal
 from fdn.services.config.merge import merge
 from fdn.services.config.model import (
     Authorship,

@@ -3,7 +3,7 @@ import pytest
 import fdn
 from fdn.cli.root import run
 from fdn.keys.audit import entries
-from fdn.keys.sealed import seal
+from fdn.keys.sealed_secrets import seal
 from tests.unit.fdn.services.config.shop import Shop, started
 
 
@@ -53,7 +53,7 @@ def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatc
 
 
 @fdn.testing.virtual
-async def test_a_node_checks_its_own_release_even_if_its_answer_is_late(monkeypatch):
+async def test_a_node_checks_its_own_release_even_if_its_reply_is_late(monkeypatch):
     async def late(*request):
         raise fdn.DeadlineExceeded("late")
 

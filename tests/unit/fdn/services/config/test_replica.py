@@ -45,7 +45,7 @@ async def test_a_node_without_a_verdict_leaves_its_trial():
 
 
 @virtual
-async def test_ended_overrides_make_room_and_running_ones_do_not():
+async def test_ended_overrides_free_capacity_and_running_ones_do_not():
     async with started(2, parts={"config": {"release_bytes_max": 1024}}) as (cluster, (one, two)):
         await one.override(banner="x" * 600, node="n1", ttl=1)
         with pytest.raises(fdn.BadRequest, match="release_bytes_max"):

@@ -5,7 +5,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.keys.sealed import seal
+from fdn.keys.sealed_secrets import seal
 from fdn.services.config.schema import ConfigField, ConfigSchema
 from tests.unit.fdn.services.config.shop import Database, Shop
 
@@ -35,7 +35,7 @@ SCHEMA = ConfigSchema(Shop)
 )
 def test_text_is_read_by_type(name, written, stored):
     field = SCHEMA.fields[f"shop.{name}"]
-    assert field.stored(written) == field.stored(stored) == stored
+    assert field.to_stored(written) == field.to_stored(stored) == stored
 
 
 @pytest.mark.parametrize(
@@ -51,21 +51,21 @@ def test_text_is_read_by_type(name, written, stored):
         ("key", "***", "mask"),
     ],
 )
-def test_a_misfit_names_what_is_expected(name, written, said):
+def test_a_validation_error_names_the_expected_value(name, written, said):
     with pytest.raises(fdn.ConfigError, match=said):
-        SCHEMA.fields[f"shop.{name}"].stored(written)
+        SCHEMA.fields[f"shop.{name}"].to_stored(written)
 
 
 def test_a_unit_must_suit_the_fields_name_and_bounds():
-    assert ConfigField("a.cpu", Annotated[float, fdn.option(lt=100)]).stored("20 %") == 20
-    assert [ConfigField(path, float).stored("20%") for path in ("a.cpu_percent", "a.rollout")] == [20, 0.2]
+    assert ConfigField("a.cpu", Annotated[float, fdn.option(lt=100)]).to_stored("20 %") == 20
+    assert [ConfigField(path, float).to_stored("20%") for path in ("a.cpu_percent", "a.rollout")] == [20, 0.2]
     for name, kind, written in (
         ("batch", int, "20%"),
         ("factor", Annotated[float, fdn.option(le=50)], "20%"),
         ("cache_megabytes", int, "8MiB"),
     ):
         with pytest.raises(fdn.ConfigError, match="expected a number"):
-            ConfigField(f"a.{name}", kind).stored(written)
+            ConfigField(f"a.{name}", kind).to_stored(written)
 
 
 def test_slips_are_named():
@@ -75,11 +75,11 @@ def test_slips_are_named():
     with pytest.raises(fdn.ConfigError, match="Annotated"):
         ConfigSchema(Misplaced)
     with pytest.raises(fdn.ConfigError, match=r"one of \['red'\]"):
-        ConfigField("a.b", enum.StrEnum("Colour", "RED")).stored("RED")
+        ConfigField("a.b", enum.StrEnum("Colour", "RED")).to_stored("RED")
     field = ConfigField("a.b", dict[str, list[Database]])
-    assert field.typed(field.stored('{"eu": [{"pool": 2}]}')) == {"eu": [Database(pool=2)]}
+    assert field.to_typed(field.to_stored('{"eu": [{"pool": 2}]}')) == {"eu": [Database(pool=2)]}
     with pytest.raises(fdn.ConfigError, match="no field 'pol'"):
-        field.stored('{"eu": [{"pol": 2}]}')
+        field.to_stored('{"eu": [{"pol": 2}]}')
 
 
 def test_a_validator_cannot_quote_a_secret():
@@ -101,10 +101,10 @@ class Pool(TypedDict, total=False):
 @pytest.mark.parametrize("kind", [Database, Pool, msgspec.defstruct("Tagged", [("pool", int, 1)], tag=True)])
 def test_a_misspelled_field_in_data_is_refused_or_logged(kind, caplog):
     field = ConfigField("a.b", dict[int, list[kind]])
-    assert field.stored(field.stored({"1": [{"pool": 2}]}))["1"][0]["pool"] == 2
+    assert field.to_stored(field.to_stored({"1": [{"pool": 2}]}))["1"][0]["pool"] == 2
     with pytest.raises(fdn.ConfigError, match="no field 'pol'"):
-        field.stored({"1": [{"pol": 2}]})
-    field.stored({"1": [{"pol": 2}]}, is_lenient=True)
+        field.to_stored({"1": [{"pol": 2}]})
+    field.to_stored({"1": [{"pol": 2}]}, is_lenient=True)
     assert "no field 'pol'" in caplog.text
 
 
@@ -119,4 +119,4 @@ def test_a_misspelled_field_in_data_is_refused_or_logged(kind, caplog):
     ],
 )
 def test_null_clears_optional_text(kind, written, stored):
-    assert ConfigField("a.b", kind).stored(written) == stored
+    assert ConfigField("a.b", kind).to_stored(written) == stored

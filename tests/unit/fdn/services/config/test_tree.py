@@ -2,6 +2,7 @@ import msgspec
 import pytest
 
 import fdn
+from fdn.services.config.config_tree import ConfigTree, SavedTree
 from fdn.services.config.layers import (
     local_layers,
 )
@@ -13,7 +14,6 @@ from fdn.services.config.model import (
     next_release,
 )
 from fdn.services.config.schema import ConfigSchema
-from fdn.services.config.tree import ConfigTree, SavedTree
 from tests.unit.fdn.services.config.shop import Shop
 
 
@@ -40,7 +40,7 @@ def test_a_release_that_does_not_fit_is_skipped_whole_also_after_a_restart():
     assert (fresh.batch, fresh.open) == (1, False)
 
 
-def test_only_a_misfit_that_the_change_causes_refuses_it():
+def test_a_change_is_refused_only_for_validation_errors_that_it_causes():
     tree, _ = running(SavedTree(state=state(1, batch=2)))
     tree.apply(bad := state(2, batch=99, **{"db.limit": 50}))
     for change in ({"shop.open": False}, {"shop.db.pool": 20}, {"shop.batch": 3}, {"shop.batch@other": 99}):

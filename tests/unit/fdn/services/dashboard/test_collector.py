@@ -8,7 +8,7 @@ from fdn.testing import Cluster, virtual
 
 
 async def overview(node, /, **query):
-    return await node._control.ask(node.id, "fdn.dashboard.overview", query, 5)
+    return await node._control.send_request(node.id, "fdn.dashboard.overview", query, 5)
 
 
 @virtual
@@ -64,7 +64,7 @@ async def test_viewers_share_one_collection_and_none_runs_without_them():
     async with Cluster(3) as cluster:
         asked = []
         cluster[1]._control.requests.hooks["fdn.dashboard.sample"] = asked.append
-        cluster[2]._control.requests.answers["fdn.dashboard.sample"] = lambda payload: b"\xc1"
+        cluster[2]._control.requests.handlers["fdn.dashboard.sample"] = lambda payload: b"\xc1"
         pages = await asyncio.gather(*(overview(cluster[0]) for _ in range(20)))
         await cluster.advance(15)
         assert len(asked) == 2  # the recent figures, and the axis

@@ -2,8 +2,8 @@ import asyncio
 
 import pytest
 
+from fdn.services.dashboard.cluster_access import NodeSource
 from fdn.services.dashboard.feeds import FeedHub, merge_patch
-from fdn.services.dashboard.sources import NodeSource
 from fdn.testing import Cluster, virtual
 
 

@@ -5,7 +5,7 @@ import aiohttp
 import fdn
 from fdn.keys.audit import entries
 from fdn.keys.authorized import AuthorizedKey
-from fdn.keys.files import KeyFolder
+from fdn.keys.key_files import KeyFolder
 from fdn.transports.zmq.keypair import new_keypair
 from tests.unit.fdn.services.traces.shop import ask
 

@@ -1,4 +1,4 @@
-from fdn.services.dashboard.periods import TimeAxis
+from fdn.services.dashboard.sample_aggregation import TimeAxis
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, ServiceTraffic
 
 

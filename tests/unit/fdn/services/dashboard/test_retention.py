@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.services.dashboard.retention import RetainedSteps
+from fdn.services.dashboard.retained_steps import RetainedSteps
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, ServiceTraffic
 
 

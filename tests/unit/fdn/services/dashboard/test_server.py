@@ -6,8 +6,8 @@ import json
 import aiohttp
 
 from fdn.errors import Unreachable
-from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser
-from fdn.services.dashboard.pages import ACTIONS, FEEDS
+from fdn.services.dashboard.authentication import DashboardAuthenticator, DashboardUser
+from fdn.services.dashboard.feed_registry import ACTIONS, FEEDS
 from fdn.services.dashboard.server import DashboardServer
 from fdn.services.dashboard.settings import DashboardSettings
 
@@ -55,7 +55,7 @@ def bearer(token):
 
 def test_every_method_and_route_needs_a_token_and_a_reader_changes_nothing():
     async def main():
-        async with served(DashboardAdmission([OPERATOR, READER])) as (status, source, server, _):
+        async with served(DashboardAuthenticator([OPERATOR, READER])) as (status, source, server, _):
             paths = [path[1:] for path in server._files] + ["?token=", "nothing", "api/session", "api/live?feed=events"]
             paths += [f"api/feed/{name}" for name in (*FEEDS, "overview", "events")]
             actions = [f"api/action/{name}" for name in ACTIONS]
@@ -77,7 +77,7 @@ def test_every_method_and_route_needs_a_token_and_a_reader_changes_nothing():
 
 def test_an_open_dashboard_refuses_forged_and_malformed_requests():
     async def main():
-        admission = DashboardAdmission()
+        admission = DashboardAuthenticator()
         csrf = {"X-CSRF-Token": admission.anonymous.secret("csrf")}
         async with served(admission) as (status, source, _, _):
             for expected, *request in (
@@ -107,7 +107,7 @@ def test_a_stream_sends_changes_until_its_token_is_revoked(tmp_path):
         file, live, headers = tmp_path / "tokens", "api/live?feed=overview", bearer(READER.token)
         file.write_text(" ".join(READER))
         async with (
-            served(DashboardAdmission(path=str(file))) as (status, _, server, session),
+            served(DashboardAuthenticator(path=str(file))) as (status, _, server, session),
             session.get(server.url + live, headers=headers) as response,
         ):
             assert await status("GET", live, headers) == 429

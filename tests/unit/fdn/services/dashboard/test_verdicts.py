@@ -1,8 +1,8 @@
 import pytest
 
-from fdn.problems import Problem
-from fdn.services.alerts.listing import AlertStanding, listed
-from fdn.services.dashboard.verdicts import ProblemMarks
+from fdn.services.alerts.problem_list import AlertListReply, build_list
+from fdn.services.dashboard.problem_summary import ProblemMarks
+from fdn.warnings.problems import Problem
 
 
 @pytest.mark.parametrize(
@@ -28,4 +28,4 @@ def test_a_problem_marks_only_the_things_that_it_names(kind, subject, marked, ma
 def test_a_slow_service_leads_before_old_failures(now, first):
     failures = Problem(kind="task_failures", sentence="", since=1)
     slow = Problem(kind="service_slow", level="notice", sentence="", since=20)
-    assert listed([failures, slow], AlertStanding(), now)[0].kind == first
+    assert build_list([failures, slow], AlertListReply(), now)[0].kind == first

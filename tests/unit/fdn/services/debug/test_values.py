@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 import fdn
-from fdn.services.debug.values import CallCondition, shown
+from fdn.services.debug.traced_values import CallCondition, safe_preview
 
 
 @dataclasses.dataclass
@@ -32,8 +32,8 @@ class Order:
     ids=range(10),
 )
 def test_values_are_short_and_without_secrets(value):
-    assert "hunter2" not in str(shown(value))
-    assert len(str(shown(value))) < 5000
+    assert "hunter2" not in str(safe_preview(value))
+    assert len(str(safe_preview(value))) < 5000
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_values_are_short_and_without_secrets(value):
     ],
 )
 def test_conditions(text, holds):
-    assert CallCondition(text).holds({"order": Order()}) is holds
+    assert CallCondition(text).evaluate({"order": Order()}) is holds
 
 
 @pytest.mark.parametrize("text", ["amount", "amount > 1 and", "f(1) > 2", "a > 1 b > 2", "order.api_key > 'h'"])
@@ -60,6 +60,6 @@ def test_refused_conditions(text):
 
 def test_attrs_classes_have_fields_and_labelled_secrets_cannot_be_compared():
     order = attrs.make_class("Order", {"amount": attrs.field(), "code": attrs.field(repr=lambda _: "*")})(120, "x")
-    assert shown(order) == {"amount": 120}
-    assert CallCondition("amount > 100").holds({"order": order})
-    assert CallCondition("value > 'a'").holds({"name": "password", "value": "hunter2"}) is None
+    assert safe_preview(order) == {"amount": 120}
+    assert CallCondition("amount > 100").evaluate({"order": order})
+    assert CallCondition("value > 'a'").evaluate({"name": "password", "value": "hunter2"}) is None

@@ -37,7 +37,7 @@ class World:
             def __init__(self, gateways: Sequence[str], cluster: str, patience_s: float, key_file: str) -> None:
                 super().__init__(world, gateways[0], patience_s)
 
-        monkeypatch.setattr("fdn.services.federation.link.Crossing", Joined)
+        monkeypatch.setattr("fdn.services.federation.federation_link.FederationClient", Joined)
 
     async def __aenter__(self) -> "World":
         return self
@@ -66,7 +66,7 @@ class World:
 
 
 class Bridge:
-    """In the place of a `Crossing`."""
+    """In the place of a `FederationClient`."""
 
     def __init__(self, world: World, endpoint: str, patience_s: float) -> None:
         self.endpoint = endpoint
@@ -80,24 +80,24 @@ class Bridge:
         if self._there in self._world.cut:
             await asyncio.sleep(timeout)
             raise DeadlineExceeded(f"no answer from {self.endpoint}")
-        return await self._node._control.requests.answer_here(target, payload)
+        return await self._node._control.requests.handle_locally(target, payload)
 
     async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
         if self._there in self._world.cut:
             await self._lost
         return await self._node._caller.call(target, payload, left_s, PLAIN, Retry(0), _options(meta))
 
-    async def announce(self, subject: str, payload: Any, meta: Mapping[int, Any]) -> None:
+    async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any]) -> None:
         await self._node._events.publisher.publish_with(subject, payload, _options(meta))
 
     async def serve(self, name: str, handler: Callable[..., Any], *, concurrency: int) -> None:
         self._node.serve(name, handler, concurrency=concurrency)
 
     @property
-    def drains(self) -> bool:
+    def is_draining(self) -> bool:
         return self._node._draining
 
-    async def leave(self, patience_s: float) -> None:
+    async def close_when_idle(self, patience_s: float) -> None:
         pass
 
     async def abandon(self, why: Error) -> None:

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from fdn.errors import Unreachable
-from fdn.services.federation.crossing import Crossing
+from fdn.services.federation.gateway_client import FederationClient
 from tests.unit.fdn.client.asking import hears, run
 from tests.unit.fdn.client.fake_node import CALL, CAST, EVENT, FakeNode
 
@@ -14,20 +14,20 @@ pytestmark = pytest.mark.timeout(30)
 META = {1: (b"t" * 16, b"s" * 8, 1), 23: ["east"]}
 
 
-def crossing(node: FakeNode, timeout_s: float = 5.0) -> Crossing:
-    return Crossing((node.endpoint,), "fdn", timeout_s, "")
+def crossing(node: FakeNode, timeout_s: float = 5.0) -> FederationClient:
+    return FederationClient((node.endpoint,), "fdn", timeout_s, "")
 
 
-def test_what_is_passed_on_keeps_its_meta(node: FakeNode):
+def test_a_forwarded_message_keeps_its_meta(node: FakeNode):
     async def main() -> None:
         west = crossing(node)
         async with west:
             assert await west.ask("math.add", [2, 3], 5.0, META) == [2, 3]
-            async with west.converse("math.add", 7, None, 5.0, META) as answer:
+            async with west.forward_stream("math.add", 7, None, 5.0, META) as answer:
                 assert [item async for item in answer] == [7]
                 assert answer.one
-            await west.tell("log.line", "text", META)
-            await west.announce("orders.eu", 1, META)
+            await west.forward_cast("log.line", "text", META)
+            await west.forward_event("orders.eu", 1, META)
         for channel, kind in (("data", CALL), ("data", CAST), ("events", EVENT)):
             heard = await hears(node, channel, kind)
             assert heard[4][23] == ["east"]
@@ -36,7 +36,7 @@ def test_what_is_passed_on_keeps_its_meta(node: FakeNode):
     run(main)
 
 
-def test_what_is_under_way_ends_when_it_is_given_up(node: FakeNode):
+def test_a_call_in_flight_ends_when_it_is_given_up(node: FakeNode):
     node.answer = lambda channel, envelope: []
 
     async def main() -> None:
@@ -54,7 +54,7 @@ def test_what_is_under_way_ends_when_it_is_given_up(node: FakeNode):
     run(main)
 
 
-def test_what_waits_for_a_connection_does_not_wait_for_another(node: FakeNode):
+def test_a_call_waiting_for_one_connection_does_not_wait_for_another(node: FakeNode):
     node.greet = lambda hello: None
 
     async def main() -> None:

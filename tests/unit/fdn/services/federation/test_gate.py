@@ -8,7 +8,7 @@ import pytest
 
 import fdn
 from fdn.errors import Denied, NotFound, RemoteError, Unreachable
-from fdn.services.federation.gate import WayBack
+from fdn.services.federation.reverse_tunnel import ReverseTunnel
 from fdn.testing import until, virtual
 from tests.unit.fdn.services.federation.bridges import World
 
@@ -48,7 +48,7 @@ async def linked(world: World) -> fdn.Node:
 
 
 @virtual
-async def test_who_is_dialled_calls_back(monkeypatch: pytest.MonkeyPatch):
+async def test_the_dialled_cluster_can_call_back(monkeypatch: pytest.MonkeyPatch):
     async with World(monkeypatch) as world:
         west = await linked(world)
         assert await west.call("east.math.add", [2, 3]) == 5
@@ -89,9 +89,9 @@ async def test_when_nobody_is_connected_any_more_the_link_is_cut(monkeypatch: py
 
 
 @virtual
-async def test_way_back_tells_link_failures_from_remote_errors():
+async def test_the_return_route_distinguishes_link_failures_from_remote_errors():
     here = mock.Mock(loop=asyncio.get_running_loop(), is_member=lambda node: False)
-    way, remote = WayBack("west", here), NotFound("no such order")
+    way, remote = ReverseTunnel("west", here), NotFound("no such order")
     remote.node = "w1"
 
     async def abandoned(*args):

@@ -93,7 +93,7 @@ async def test_members_come_before_other_clusters_and_nothing_goes_in_circles(mo
 
 
 @virtual
-async def test_what_comes_from_one_cluster_goes_on_to_another_only_where_it_may(monkeypatch: pytest.MonkeyPatch):
+async def test_traffic_from_one_cluster_transits_to_another_only_where_allowed(monkeypatch: pytest.MonkeyPatch):
     async with World(monkeypatch) as world:
         far = await world.start("c", "c1", app(), b={"exports": [">"]})
         middle = await world.start(
@@ -122,7 +122,7 @@ async def test_what_comes_from_one_cluster_goes_on_to_another_only_where_it_may(
 
 
 @virtual
-async def test_what_is_new_goes_elsewhere_when_the_gateway_over_there_will_stop(monkeypatch: pytest.MonkeyPatch):
+async def test_new_calls_go_elsewhere_when_the_remote_gateway_is_stopping(monkeypatch: pytest.MonkeyPatch):
     async with World(monkeypatch) as world:
         nodes = {name: await world.start("west", name, app(), east={"exports": ["where"]}) for name in ("w1", "w2")}
         gate = await world.start("east", "e1", west={"gateways": ["w1", "w2"]})

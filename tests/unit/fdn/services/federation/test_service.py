@@ -21,28 +21,28 @@ async def test_links_are_made_changed_and_ended_while_it_runs(monkeypatch: pytes
         east = await world.start("east", "e1")
         answers, there = east._control.requests, west._control.requests
         with pytest.raises(Denied, match="has no link to a cluster 'east'"):
-            await there.answer_here("fdn.federation.exports", {"cluster": "east"})
-        await there.answer_here("fdn.federation.set", {"name": "east", "new": True, "exports": ["math"]})
-        await answers.answer_here("fdn.federation.set", {"name": "west", "new": True, "gateways": ["memory://w1"]})
+            await there.handle_locally("fdn.federation.exports", {"cluster": "east"})
+        await there.handle_locally("fdn.federation.set", {"name": "east", "new": True, "exports": ["math"]})
+        await answers.handle_locally("fdn.federation.set", {"name": "west", "new": True, "gateways": ["memory://w1"]})
         await until(lambda: east.registry.instances("west.math"), "it is imported")
         assert await east.call("west.math.add", [2, 3]) == 5
-        (row,) = await answers.answer_here("fdn.federation.ls", None)
+        (row,) = await answers.handle_locally("fdn.federation.ls", None)
         assert (row["link"], row["state"], row["services"], row["calls"]) == ("west", "up", ["west.math"], 1)
-        await there.answer_here("fdn.federation.set", {"name": "east", "new": False, "exports": []})
+        await there.handle_locally("fdn.federation.set", {"name": "east", "new": False, "exports": []})
         await until(lambda: not east.registry.instances("west.math"), "it is withdrawn over there")
-        await there.answer_here("fdn.federation.set", {"name": "east", "new": False, "exports": [">"]})
+        await there.handle_locally("fdn.federation.set", {"name": "east", "new": False, "exports": [">"]})
         await until(lambda: east.registry.instances("west.math"), "it is offered again")
-        await answers.answer_here("fdn.federation.unlink", "west")
+        await answers.handle_locally("fdn.federation.unlink", "west")
         with pytest.raises(NotFound):
             await east.call("west.math.add", [2, 3])
-        assert await answers.answer_here("fdn.federation.ls", None) == []
+        assert await answers.handle_locally("fdn.federation.ls", None) == []
 
 
 @virtual
-async def test_what_cannot_be_is_refused(monkeypatch: pytest.MonkeyPatch):
+async def test_invalid_federation_requests_are_refused(monkeypatch: pytest.MonkeyPatch):
     async with World(monkeypatch) as world:
         east = await world.start("east", "e1")
-        ask = east._control.requests.answer_here
+        ask = east._control.requests.handle_locally
         for request, payload, error in [
             ("set", {"name": "west"}, BadRequest),
             ("set", {"name": "west", "new": True, "color": 1}, BadRequest),
@@ -59,7 +59,7 @@ async def test_what_cannot_be_is_refused(monkeypatch: pytest.MonkeyPatch):
 
 
 @virtual
-async def test_what_a_gateway_serves_itself_it_does_not_import(monkeypatch: pytest.MonkeyPatch):
+async def test_a_gateway_does_not_import_a_service_that_it_serves_itself(monkeypatch: pytest.MonkeyPatch):
     async with World(monkeypatch) as world:
         await world.start("west", "w1", app, east={"exports": [">"]})
         east = await world.start("east", "e1", app, west={"gateways": ["w1"], "same_names": True})
@@ -77,4 +77,4 @@ async def test_what_a_gateway_serves_itself_it_does_not_import(monkeypatch: pyte
 
 
 async def answer_unlink(node: fdn.Node) -> None:
-    await node._control.requests.answer_here("fdn.federation.unlink", "west")
+    await node._control.requests.handle_locally("fdn.federation.unlink", "west")

@@ -2,13 +2,13 @@ import pytest
 
 from fdn.errors import Denied, NotFound
 from fdn.messages.offers import Beyond, Offer
-from fdn.services.federation.summary import (
+from fdn.services.federation.export_summary import (
     CLUSTERS_MAX,
-    Exported,
-    by_cluster,
+    ExportedService,
+    check_hop,
     exported,
     imported,
-    may_pass,
+    link_to_cluster,
     summary,
 )
 from fdn.settings.federation import FederationSettings
@@ -34,7 +34,7 @@ def test_patterns_name_services_or_what_can_be_called(patterns: list[str], metho
     assert [each.methods for each in exported([MATH], link(exports=patterns), "east")] == [methods]
 
 
-def test_nothing_is_told_that_is_not_named():
+def test_only_named_exports_are_announced():
     assert exported([MATH, Offer("who")], link(), "east") == []
     assert [each.name for each in exported([MATH, Offer("who")], link(exports=["who"]), "east")] == ["who"]
 
@@ -42,10 +42,10 @@ def test_nothing_is_told_that_is_not_named():
 def test_many_who_offer_it_are_one_to_the_other_cluster():
     other = Offer("math", ("add", "mul"), "1.2", ("gpu",), {"zone": "us", "tier": "a"})
     (one,) = exported([MATH, other], link(exports=[">"]), "east")
-    assert one == Exported("math", ("add", "mul", "sub"), "1.2", ("cpu", "gpu"), {"tier": "a"})
+    assert one == ExportedService("math", ("add", "mul", "sub"), "1.2", ("cpu", "gpu"), {"tier": "a"})
 
 
-def test_what_is_behind_us_is_told_only_where_it_may_be_and_leads_nobody_back():
+def test_transit_services_are_announced_only_where_allowed_and_never_loop_back():
     through = Offer("c.math", beyond=Beyond(("c", "d"), transit=True))
     every = link(exports=[">"])
     assert [each.clusters for each in exported([through], every, "a")] == [("c", "d")]
@@ -61,7 +61,11 @@ def test_what_is_behind_us_is_told_only_where_it_may_be_and_leads_nobody_back():
 
 
 def test_names_get_the_link_before_them_unless_they_are_to_stay():
-    services = [Exported("math", ("add",)), Exported("who"), Exported("back", clusters=("c", "east"))]
+    services = [
+        ExportedService("math", ("add",)),
+        ExportedService("who"),
+        ExportedService("back", clusters=("c", "east")),
+    ]
     found = list(imported(services, link(imports=["math"]), "west", "east"))
     assert found == [(Offer("west.math", ("add",), beyond=Beyond(("west",))), "math")]
     same = list(imported(services, link(same_names=True, cluster="paris"), "west", "east"))
@@ -71,8 +75,8 @@ def test_names_get_the_link_before_them_unless_they_are_to_stay():
     ]
 
 
-def test_who_has_the_summary_is_not_told_again():
-    services = [Exported(f"s{n:04}") for n in range(2500)]
+def test_a_peer_that_has_the_summary_is_not_sent_it_again():
+    services = [ExportedService(f"s{n:04}") for n in range(2500)]
     told = summary(services, "")
     assert told.services is not None
     assert (len(told.services), told.left_off) == (2000, 500)
@@ -81,24 +85,24 @@ def test_who_has_the_summary_is_not_told_again():
 
 
 def test_a_message_goes_on_only_where_it_may_and_has_not_been():
-    may_pass((), link(), "c", "math")
-    may_pass(("a",), link(transit=True), "c", "math")
+    check_hop((), link(), "c", "math")
+    check_hop(("a",), link(transit=True), "c", "math")
     with pytest.raises(Denied, match="from cluster a may not go on over the link c"):
-        may_pass(("a",), link(), "c", "math")
+        check_hop(("a",), link(), "c", "math")
     with pytest.raises(NotFound, match="asked a, c"):
-        may_pass(("a", "c"), link(transit=True), "c", "math")
+        check_hop(("a", "c"), link(transit=True), "c", "math")
     with pytest.raises(NotFound):
-        may_pass(tuple("abdefghijk"), link(transit=True), "c", "math")
+        check_hop(tuple("abdefghijk"), link(transit=True), "c", "math")
 
 
 def test_a_link_is_found_by_the_name_that_the_cluster_gives_itself():
     links = {"west": link(cluster="paris"), "north": link()}
-    assert by_cluster(links, "paris") is links["west"]
-    assert by_cluster(links, "north") is links["north"]
-    assert by_cluster(links, "west") is None
+    assert link_to_cluster(links, "paris") is links["west"]
+    assert link_to_cluster(links, "north") is links["north"]
+    assert link_to_cluster(links, "west") is None
 
 
-def test_what_may_run_twice_may_do_so_from_afar():
+def test_a_method_that_may_run_twice_may_do_so_across_clusters():
     marked = Offer("math", ("add", "sub"), idempotent=("add", "sub"))
     plain = Offer("who", idempotent=("who",))
     told = exported(

@@ -4,10 +4,10 @@ import pytest
 
 from fdn.metrics.query import MetricSeries
 from fdn.runtime.diagnostics.stall_watch import LoopStall
-from fdn.services.foresight.rules import (
+from fdn.services.foresight.advice_rules import (
     InlineHandler,
     KeyLoad,
-    NodeMeasures,
+    NodeProfile,
     WorkerLoad,
     advice_for_cluster,
     advice_for_node,
@@ -42,7 +42,7 @@ def inline(median_s):
     ],
 )
 def test_rules_of_a_node(measured, rule, change):
-    found = advice_for_node(NodeMeasures(node="n1", watch_s=2, **measured))
+    found = advice_for_node(NodeProfile(node="n1", watch_s=2, **measured))
     assert [(it.rule, change in it.change) for it in found] == [(rule, True)] * bool(rule)
 
 

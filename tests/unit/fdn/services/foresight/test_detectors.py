@@ -4,8 +4,8 @@ import random
 import pytest
 
 from fdn.services.foresight.analysis import anomaly_of
-from fdn.services.foresight.detectors import SeriesDetector, odd_siblings
-from fdn.services.foresight.signals import OF_CLUSTER, Track
+from fdn.services.foresight.detectors import SeriesDetector, sibling_outliers
+from fdn.services.foresight.signals import CLUSTER_SIGNALS, SignalSeries
 
 STEP_S = 1800
 
@@ -36,7 +36,7 @@ def office(days):
 )
 def test_the_largest_departure_names_its_detector(levels, detector):
     times = [STEP_S * (step + 1.0) for step in range(len(levels))]
-    track = Track(OF_CLUSTER[0], "orders", {}, times, noisy(levels), times[-1], None)
+    track = SignalSeries(CLUSTER_SIGNALS[0], "orders", {}, times, noisy(levels), times[-1], None)
     found = anomaly_of(track, STEP_S, times[-1] - 12 * STEP_S)
     assert (found and found.detector) == detector
 
@@ -69,4 +69,4 @@ def test_a_missing_value_is_no_departure_and_memory_stays_bounded():
     [([10, 11, 9, 40], [3]), ([10, 30], [1]), ([10, 11, 15], []), ([10], []), ([0, 0, 1], []), ([1, 20, 40, 60], [])],
 )
 def test_a_sibling_is_odd_beyond_the_others_spread(values, odd):
-    assert [name for name, _ in odd_siblings(dict(enumerate(values)), floor=2)] == odd
+    assert [name for name, _ in sibling_outliers(dict(enumerate(values)), floor=2)] == odd

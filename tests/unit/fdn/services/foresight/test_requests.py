@@ -11,7 +11,7 @@ from fdn.testing import Cluster, virtual
 
 
 async def rows(node, query, **options):
-    found = query.read_answer(await node.ask(node.id, query.NAME, query.to_payload(), **options))
+    found = query.read_reply(await node.ask(node.id, query.NAME, query.to_payload(), **options))
     assert not found.missing
     return found.rows
 

@@ -37,7 +37,7 @@ def test_health_is_that_of_the_service_its_node_and_its_readiness(more: dict[str
     assert entry.health == health
 
 
-def test_an_index_grows_when_its_answer_changes_and_only_then() -> None:
+def test_an_index_grows_when_its_result_changes_and_only_then() -> None:
     held = Held(instance("web"), instance("db"))
     catalog = Catalog(held, 100)
     catalog.refresh()

@@ -13,7 +13,7 @@ from tests.unit.fdn.services.around import Held, catalog, instance
 
 def ask(path: str, *instances: Instance, **query: list[str]) -> Any:
     consul = ConsulApi(catalog(*instances), "shop", "n1", "n1-id", "10.0.0.9")
-    question = consul.understand(path, {name.replace("_", "-"): values for name, values in query.items()})
+    question = consul.parse(path, {name.replace("_", "-"): values for name, values in query.items()})
     return None if question is None else msgspec.json.decode(msgspec.json.encode(question.read()))
 
 
@@ -57,12 +57,12 @@ def test_one_service() -> None:
         ({"dc": ["shop"], "stale": [""]}, ["n1", "n2", "n3"]),
     ],
 )
-def test_what_is_left_out(query: dict[str, list[str]], nodes: list[str]) -> None:
+def test_query_parameters_filter_the_instances(query: dict[str, list[str]], nodes: list[str]) -> None:
     found = ask("/v1/health/service/web", WEB, BUSY, LEAVES, **query)
     assert [entry["Node"]["Node"] for entry in found] == nodes
 
 
-def test_checks_say_what_is_wrong() -> None:
+def test_checks_describe_the_failure() -> None:
     checks = ask("/v1/health/checks/web", BUSY, LEAVES)
     assert [(check["CheckID"], check["Status"], check["Output"]) for check in checks] == [
         ("service:web@n2-id", "warning", "slow"),
@@ -76,14 +76,14 @@ def test_checks_say_what_is_wrong() -> None:
     assert [check["CheckID"] for check in every] == ["serfHealth", "service:db@n1-id", "service:web@n1-id"]
 
 
-def test_checks_that_are_kept_are_those_of_now() -> None:
+def test_cached_checks_are_current() -> None:
     held = Held(WEB, instance("db"))
     made = Catalog(held, 100)
     consul = ConsulApi(made, "shop", "n1", "n1-id", "10.0.0.9")
 
     def statuses() -> dict[str, str]:
         made.refresh()
-        question = consul.understand("/v1/health/state/any", {})
+        question = consul.parse("/v1/health/state/any", {})
         assert question is not None
         checks = msgspec.json.decode(msgspec.json.encode(question.read()))
         return {check["ServiceName"]: check["Status"] for check in checks if check["ServiceName"]}
@@ -102,7 +102,7 @@ def test_the_cluster_is_the_datacenter() -> None:
     assert [node["Node"] for node in ask("/v1/catalog/nodes", WEB, BUSY)] == ["n1", "n2"]
 
 
-def test_what_cannot_be_answered_is_refused_and_not_ignored() -> None:
+def test_an_unsupported_query_is_refused_and_not_ignored() -> None:
     for query, status in (({"dc": ["other"]}, 500), ({"filter": ["Node == a"]}, 400), ({"node_meta": ["a:b"]}, 400)):
         with pytest.raises(ConsulRefusal) as caught:
             ask("/v1/health/service/web", **query)

@@ -7,8 +7,8 @@ from fdn.transports.endpoint import Endpoint
 from tests.unit.fdn.services.http.test_service import instance, run, world
 
 
-def test_who_connects_and_asks_nothing_does_not_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fdn.services.http.listener._SILENT_S", 0.01)
+def test_a_connection_that_sends_no_request_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fdn.services.http.listener._FIRST_REQUEST_TIMEOUT_S", 0.01)
 
     async def main() -> None:
         async with world(instance()) as here:
@@ -23,7 +23,7 @@ def test_who_connects_and_asks_nothing_does_not_stay(monkeypatch: pytest.MonkeyP
     run(main)
 
 
-def test_there_are_no_more_connections_than_some(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_connections_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fdn.services.http.listener._CONNECTIONS_MAX", 2)
 
     async def main() -> None:

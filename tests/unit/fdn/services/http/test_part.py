@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.config_file import load
+from fdn.settings.config_file import load
 from tests.unit.fdn.harness import World, virtual
 
 
 @virtual
-async def test_nothing_is_opened_unless_it_is_said() -> None:
+async def test_no_port_is_opened_unless_configured() -> None:
     async with World() as world:
         node = await world.start("n1")
         assert (node.http, node.dns) == ("", "")
@@ -37,7 +37,7 @@ def test_a_library_that_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("key", ["http", "dns"])
-def test_beyond_this_machine_it_has_to_be_said(key: str) -> None:
+def test_listening_beyond_this_machine_must_be_explicit(key: str) -> None:
     def settings(address: str, **more: object) -> None:
         load({key: address, **more}, files=[])
 

@@ -76,7 +76,7 @@ def run(main: Callable[[], Awaitable[Any]]) -> None:
     asyncio.run(bounded())
 
 
-def test_a_question_with_an_index_waits_for_news() -> None:
+def test_a_query_with_an_index_waits_for_a_change() -> None:
     async def main() -> None:
         async with world(instance(), instance("db")) as here:
             status, found, index = await here.get("/v1/health/service/web")
@@ -98,7 +98,7 @@ def test_a_question_with_an_index_waits_for_news() -> None:
     run(main)
 
 
-def test_what_prometheus_asks() -> None:
+def test_prometheus_service_discovery_lists_the_targets() -> None:
     async def main() -> None:
         gpu = instance("ml", endpoint="10.0.0.2:81", capabilities=frozenset({"gpu"}))
         async with world(instance(), gpu, instance("quiet", endpoint="")) as here:
@@ -127,7 +127,7 @@ def test_probes() -> None:
     run(main)
 
 
-def test_what_is_refused_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_requests_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with world(instance()) as here:
             index = (await here.get("/v1/catalog/services"))[2]
@@ -147,7 +147,7 @@ def test_what_is_refused_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     run(main)
 
 
-def test_a_page_whose_name_leads_here_is_told_nothing() -> None:
+def test_a_page_that_uses_dns_rebinding_gets_no_data() -> None:
     async def main() -> None:
         async with world(instance()) as here, aiohttp.ClientSession() as session:
             for host, status in (("evil.example.org", 421), ("[::1]:80", 200), ("localhost", 200), ("]", 421)):
@@ -172,7 +172,7 @@ def test_a_port_that_is_taken_is_named() -> None:
 def test_wait_takes_go_durations():
     good = {"1m30s": 90, "5m0s": 300, "30s1m": 90, ".5s": 0.5, "1.s": 1, "+2s": 2, "7": 7, "1h": 600, "5\u00b5s": 5e-6}
     good |= {"1000ns": 1e-6, "10ms": 0.01, "": 300, "0": 0.25, "0s": 0.25, "-1s": 0.25}
-    assert {text: service_module._seconds(text) for text in good} == pytest.approx(good)
+    assert {text: service_module._parse_wait(text) for text in good} == pytest.approx(good)
     for text in ("s", ".", "1m30", "1d", "1..5s", "1e3s", "-"):
         with pytest.raises(service_module.ConsulRefusal, match="Invalid wait"):
-            service_module._seconds(text)
+            service_module._parse_wait(text)

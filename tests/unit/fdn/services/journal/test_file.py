@@ -1,5 +1,5 @@
 from fdn.runtime.diagnostics.journal import Journal
-from fdn.services.journal.file import JournalFile
+from fdn.services.journal.journal_file import JournalFile
 
 
 def run(path, now, *texts):

@@ -13,7 +13,7 @@ from fdn.testing import until, virtual
 
 
 @virtual
-async def test_a_failed_write_is_repeated_in_order_with_those_that_waited():
+async def test_a_failed_write_is_retried_in_order_with_the_waiting_writes():
     store, done, problems = Mock(path=Path("file")), [], []
     store.write.side_effect = [sqlite3.OperationalError("disk I/O error"), None]
     store.usage.return_value = (0, 2**40)

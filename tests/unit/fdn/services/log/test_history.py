@@ -5,27 +5,27 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from fdn.services.log.catalog import StreamCatalog
-from fdn.services.log.history import last_leadership, recorded, reinstated
+from fdn.services.log.catalog import LogCatalog
+from fdn.services.log.forks import last_leadership, with_history, write_back_record
 from fdn.services.log.messages import Replicate, SealedLog
-from fdn.services.log.records import EventBatch, RowHistory, StreamRow
-from fdn.services.log.replication import StreamCopy
+from fdn.services.log.records import EventBatch, LogMetadata, LogMetadataHistory
+from fdn.services.log.replication import LogReplica
 
 
 def sealing(row, at=0):
-    return recorded(row, row.changed(epoch=row.epoch + 1, leader="", boot=0), at)
+    return with_history(row, row.next_version(epoch=row.epoch + 1, leader="", boot=0), at)
 
 
 def led(row, boot, sealed=5, at=0):
     row = sealing(row, at)
-    return recorded(row, row.changed(leader="b", boot=boot, sealed=sealed), at)
+    return with_history(row, row.next_version(leader="b", boot=boot, sealed=sealed), at)
 
 
 def released(row):
-    return replace(row, history=RowHistory())
+    return replace(row, history=LogMetadataHistory())
 
 
-EARLY = led(recorded(StreamRow("s"), StreamRow("s", "u", 1, copies=("a", "b", "c")), 0), boot=1, sealed=0)
+EARLY = led(with_history(LogMetadata("s"), LogMetadata("s", "u", 1, copies=("a", "b", "c")), 0), boot=1, sealed=0)
 TWIN = led(EARLY, boot=2, at=900)  # the lost history had a clock that was ahead
 LATE = led(TWIN, boot=3)
 RESTORED = led(EARLY, boot=4, at=100)
@@ -34,12 +34,12 @@ RESTORED = led(EARLY, boot=4, at=100)
 @pytest.mark.parametrize(
     ("stored", "known", "is_written_back"),
     [
-        (StreamRow("s"), LATE, True),
+        (LogMetadata("s"), LATE, True),
         (EARLY, LATE, True),
         (sealing(EARLY), LATE, True),
         (released(EARLY), released(LATE), True),
-        (sealing(released(EARLY)).changed(), released(TWIN), True),
-        (EARLY.changed(committed=(1, 9)), LATE, False),
+        (sealing(released(EARLY)).next_version(), released(TWIN), True),
+        (EARLY.next_version(committed=(1, 9)), LATE, False),
         (LATE, EARLY, False),
         (released(LATE), EARLY, False),
         (RESTORED, TWIN, False),
@@ -49,7 +49,7 @@ RESTORED = led(EARLY, boot=4, at=100)
     ],
 )
 def test_a_later_row_goes_back_into_consensus_unless_a_leader_has_gone_on(stored, known, is_written_back):
-    assert (reinstated(stored, known, 0) is not None) == is_written_back
+    assert (write_back_record(stored, known, 0) is not None) == is_written_back
 
 
 @pytest.mark.parametrize(
@@ -65,10 +65,10 @@ def test_a_later_row_goes_back_into_consensus_unless_a_leader_has_gone_on(stored
     ],
 )
 def test_a_member_cannot_replace_a_copys_history(known, offered, held, is_taken):
-    catalog = StreamCatalog(Mock(), Mock(), Mock())
-    catalog.held = held
+    catalog = LogCatalog(Mock(), Mock(), Mock())
+    catalog.replica_names = held
     catalog.learn([known, offered])
-    assert catalog.row("s") == (offered if is_taken else known)
+    assert catalog.metadata("s") == (offered if is_taken else known)
 
 
 @pytest.mark.parametrize(
@@ -83,20 +83,20 @@ def test_a_member_cannot_replace_a_copys_history(known, offered, held, is_taken)
     ],
 )
 def test_a_copy_discards_only_committed_or_foreign_batches(row, ends, commit, discarded_after):
-    StreamCopy(host := Mock(), "a", 7, row, ends, commit).check_history(RESTORED)
+    LogReplica(host := Mock(), "a", 7, row, ends, commit).check_history(RESTORED)
     assert [it.args[1].incident.after for it in host.write.call_args_list] == discarded_after
 
 
 @pytest.mark.parametrize("has_copy", [False, True])
 def test_the_only_copy_keeps_its_history(has_copy):
     stored, known = (replace(it, copies=("b",)) for it in (RESTORED, LATE))
-    assert (reinstated(stored, known, 0, has_copy=has_copy) is not None) == has_copy
+    assert (write_back_record(stored, known, 0, has_replica=has_copy) is not None) == has_copy
 
 
 def test_a_copy_ignores_the_same_epoch_of_another_history():
-    follower = StreamCopy(host := Mock(), "a", 7, TWIN, {0: 0}, 0)
+    follower = LogReplica(host := Mock(), "a", 7, TWIN, {0: 0}, 0)
     follower.on_message(Replicate("s", "u", 2, "b", 1, (0, 0), 0, [EventBatch(1, 2)], boot=RESTORED.boot), 0.0)
-    sealer = StreamCopy(host, "a", 7, sealing(RESTORED), {0: 0}, 0)
+    sealer = LogReplica(host, "a", 7, sealing(RESTORED), {0: 0}, 0)
     for sender, row in (("b", RESTORED), ("c", TWIN)):
         sealer.on_message(SealedLog("s", "u", 3, sender, (2, 9), 8, follows=last_leadership(row)), 0.0)
     assert host.mock_calls == []

@@ -6,7 +6,7 @@ import pytest
 
 from fdn.errors import DeadlineExceeded, NotLeader, to_wire
 from fdn.services.log.leader_requests import LeaderRequests
-from fdn.services.log.standing import RENEW_S, StandingRequests
+from fdn.services.log.long_polls import RENEW_S, LeaderLongPolls
 from fdn.testing import virtual
 
 
@@ -27,18 +27,18 @@ def requests_to(leaders, sent, renew=None, **options):
 
 
 @virtual
-async def test_a_request_follows_the_leader_until_it_is_answered():
+async def test_a_request_follows_the_leader_until_it_gets_a_reply():
     leaders, sent, answers = {"s": "a"}, [], []
     requests = requests_to(leaders, sent)
-    message = requests.request("s", "", None)
+    message = requests.build_request("s", "", None)
     requests.begin("s", message, 0, answers.append)
     await asyncio.sleep(1.5)
     leaders["s"] = "b"
     requests.on_leader("s")
-    requests.on_answer("a", message.number, b"stale", None)
-    requests.on_answer("b", message.number, b"", to_wire(NotLeader("not yet")))
+    requests.on_reply("a", message.number, b"stale", None)
+    requests.on_reply("b", message.number, b"", to_wire(NotLeader("not yet")))
     await asyncio.sleep(0.1)
-    requests.on_answer("b", message.number, b"fresh", None)
+    requests.on_reply("b", message.number, b"fresh", None)
     await asyncio.sleep(60)
     assert (sent, answers, len(requests)) == (list("aabb"), [b"fresh"], 0)
 
@@ -47,15 +47,15 @@ async def test_a_request_follows_the_leader_until_it_is_answered():
 async def test_requests_beyond_the_window_wait_in_order_and_keep_their_deadlines():
     sent = []
     requests = requests_to({"s": "a"}, sent, window_bytes=10)
-    messages = [requests.request("s", name, None) for name in "123"]
+    messages = [requests.build_request("s", name, None) for name in "123"]
     first, late, last = (
-        asyncio.create_task(requests.ask("s", message, 10, timeout_s))
+        asyncio.create_task(requests.send_request("s", message, 10, timeout_s))
         for message, timeout_s in zip(messages, (9, 0.1, 9), strict=True)
     )
     with pytest.raises(DeadlineExceeded):
         await late
     assert sent == ["a1"]
-    requests.on_answer("a", messages[0].number, b"one", None)
+    requests.on_reply("a", messages[0].number, b"one", None)
     assert (await first, sent) == (b"one", ["a1", "a3"])
     last.cancel()
     await asyncio.wait([last])
@@ -67,11 +67,11 @@ class Leader:
 
     def __init__(self, *, renews=True):
         self.sent, self.renewals, self.work, self.renews = [], 0, {}, renews
-        self.standing = StandingRequests(asyncio.get_running_loop())
+        self.standing = LeaderLongPolls(asyncio.get_running_loop())
         self.requests = requests_to({"s": "a"}, self.sent, self.on_renewal)
 
     def ask(self, answers):
-        message = self.requests.request("s", "", Pull())
+        message = self.requests.build_request("s", "", Pull())
         self.requests.begin("s", message, 0, answers.append, 30.0)
         self.work[message.number] = asyncio.Future()
         self.standing.add("w", message.number, self.work[message.number])
@@ -81,7 +81,7 @@ class Leader:
         self.renewals += 1
         missing = self.standing.renew("w", msgspec.msgpack.decode(renewal.body))
         refusal = None if self.renews else to_wire(NotLeader("no such stream"))
-        self.requests.on_answer(node, renewal.number, msgspec.msgpack.encode(missing), refusal)
+        self.requests.on_reply(node, renewal.number, msgspec.msgpack.encode(missing), refusal)
 
 
 class Pull(msgspec.Struct):
@@ -89,7 +89,7 @@ class Pull(msgspec.Struct):
 
 
 @virtual
-async def test_one_renewal_keeps_all_standing_requests_open():
+async def test_one_renewal_keeps_all_long_polls_open():
     leader, answers = Leader(), []
     numbers = [leader.ask(answers) for _ in range(100)]
     await asyncio.sleep(1)
@@ -104,7 +104,7 @@ async def test_one_renewal_keeps_all_standing_requests_open():
 
 
 @virtual
-async def test_a_standing_request_keeps_its_deadline_under_a_leader_of_an_earlier_release():
+async def test_a_long_poll_keeps_its_deadline_under_a_leader_of_an_earlier_release():
     leader, answers = Leader(renews=False), []
     leader.ask(answers)
     await asyncio.sleep(31)
@@ -112,7 +112,7 @@ async def test_a_standing_request_keeps_its_deadline_under_a_leader_of_an_earlie
 
 
 @virtual
-async def test_a_leader_drops_the_standing_requests_of_a_silent_member():
+async def test_a_leader_drops_the_long_polls_of_a_silent_member():
     leader = Leader()
     work = leader.work[leader.ask([])]
     leader.requests.close(lambda: DeadlineExceeded("closed"))
@@ -126,7 +126,7 @@ async def test_a_starved_machine_gets_no_early_repetitions(is_starved, sends):
     sent = []
     requests = requests_to({"s": "a"}, sent)
     requests.is_starved = lambda: is_starved
-    requests.begin("s", requests.request("s", "", None), 0, print)
+    requests.begin("s", requests.build_request("s", "", None), 0, print)
     await asyncio.sleep(10)
     assert len(sent) == sends
     await asyncio.sleep(10)

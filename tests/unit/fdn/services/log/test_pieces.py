@@ -1,14 +1,14 @@
 import asyncio
 
-from fdn.services.log.pieces import PieceJoiner, pieces_of
+from fdn.services.log.message_chunks import LogMessageAssembler, split_message
 from fdn.settings.messages import DataSettings
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.streams.consumers.orders import ask
 
 
-def test_a_message_with_a_lost_piece_is_dropped_and_never_mixed_with_another():
-    joiner = PieceJoiner()
-    a, b = list(pieces_of(1, b"a" * 70_000)), list(pieces_of(2, b"b" * 70_000))
+def test_a_message_with_a_lost_chunk_is_dropped_and_never_mixed_with_another():
+    joiner = LogMessageAssembler()
+    a, b = list(split_message(1, b"a" * 70_000)), list(split_message(2, b"b" * 70_000))
     assert not any(joiner.add("n1", piece) for piece in (a[0], a[2], a[0], b[1], b[2], a[0]))
     assert [joiner.add("n1", piece) for piece in b] == [None, None, b"b" * 70_000]
 

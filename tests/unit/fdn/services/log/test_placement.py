@@ -2,8 +2,8 @@ import collections
 
 import pytest
 
-from fdn.services.log.placement import CopyHealth, ranked, wanted_copies
-from fdn.services.log.records import StreamPolicy, StreamRow
+from fdn.services.log.placement import ReplicaHealth, ranked, wanted_replicas
+from fdn.services.log.records import LogMetadata, StreamPolicy
 
 
 @pytest.mark.parametrize(
@@ -18,15 +18,18 @@ from fdn.services.log.records import StreamPolicy, StreamRow
     ],
 )
 def test_only_a_lost_copy_is_replaced_and_the_leader_stays(count, copies, fit, lost, wanted):
-    row = StreamRow("s", policy=StreamPolicy(copies=count), leader="a", copies=tuple(copies))
-    assert set(wanted_copies(row, CopyHealth(fit=frozenset(fit), lost=frozenset(lost)))) == set(wanted)
+    row = LogMetadata("s", policy=StreamPolicy(copies=count), leader="a", copies=tuple(copies))
+    assert set(wanted_replicas(row, ReplicaHealth(fit=frozenset(fit), lost=frozenset(lost)))) == set(wanted)
 
 
 @pytest.mark.parametrize(("lost", "stays"), [("n2-x/old", False), ("n2-y/old", False), ("n3-x/old", True)])
 def test_a_lost_copy_goes_without_a_replacement_if_its_node_has_a_new_store(lost, stays):
     fit = ("n1-x/one", "n2-x/new")
-    row = StreamRow("s", leader=fit[0], copies=(*fit, lost))
-    assert set(wanted_copies(row, CopyHealth(fit=frozenset(fit), lost=frozenset([lost])))) == {*fit, *[lost] * stays}
+    row = LogMetadata("s", leader=fit[0], copies=(*fit, lost))
+    assert set(wanted_replicas(row, ReplicaHealth(fit=frozenset(fit), lost=frozenset([lost])))) == {
+        *fit,
+        *[lost] * stays,
+    }
 
 
 def test_streams_spread_evenly():

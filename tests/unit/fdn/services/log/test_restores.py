@@ -77,8 +77,8 @@ async def restore(cluster, early):
 async def fail_over(cluster, part, times):
     catalog = cluster["n1"]._parts.get(part).catalog
     for _ in range(times):
-        for row in list(catalog.rows.values()):
-            catalog.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
+        for row in list(catalog.records.values()):
+            catalog.propose(row.next_version(epoch=row.epoch + 1, leader="", boot=0))
         await cluster.advance(2)
 
 
@@ -104,7 +104,7 @@ async def assert_equal_copies(cluster, part):
     for name in NAMES:
         logs = cluster[name]._parts.get(part)
         run, store = logs._disk.run, logs._disk.store
-        rows = sorted(logs.catalog.rows.items())
+        rows = sorted(logs.catalog.records.items())
         content = [(row, await run(store.load, row.uid)) for _, row in rows]
         if part == "partitions":
             content = [(row, await run(store.page, row.uid, "")) for _, row in rows]

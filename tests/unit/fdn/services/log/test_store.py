@@ -10,11 +10,11 @@ import pytest
 
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import ConfigError, Corrupt
-from fdn.services.log.records import EventBatch, StreamPolicy, StreamRow
+from fdn.services.log.records import EventBatch, LogMetadata, StreamPolicy
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
 
-ROW = StreamRow("s", "u", 1, copies=("n/1",))
+ROW = LogMetadata("s", "u", 1, copies=("n/1",))
 BATCHES = [
     EventBatch(
         it, 1 + it // 4, 10 * it, float(it), 100 * it, bytes(100), msgspec.msgpack.encode({str(it % 2): b"%d" % it})
@@ -48,7 +48,7 @@ def store(tmp_path):
     ],
 )
 def test_retention_removes_committed_batches_and_keeps_the_state(store, policy, commit, removed, due_at):
-    ((base, due),) = store.sweep([(ROW.changed(policy=StreamPolicy(**policy)), commit)], 10.0)
+    ((base, due),) = store.sweep([(ROW.next_version(policy=StreamPolicy(**policy)), commit)], 10.0)
     assert (base.index, due) == (removed, due_at)
     assert store.read("u", 1, 0.0, 100, 6) == (10 * removed + 1, 10 * removed + 1, BATCHES[removed:])
     assert store.load("u")[2] == {"0": b"6", "1": b"5"}
@@ -62,7 +62,7 @@ def test_a_torn_write_costs_only_its_own_transaction(store, tmp_path):
     for number, torn in enumerate((data[:-1], data[: synced + 5000], data[:-9000] + b"x" * 512 + data[-8488:], data)):
         (tmp_path / f"{number}.db-wal").write_bytes(torn)
         with opened(shutil.copy(store.path, tmp_path / f"{number}.db")) as copy:
-            assert copy.shapes()["u"][0] == {0: 0, 1: 3} | ({2: 5, 3: 6} if torn is data else {2: 6})
+            assert copy.log_ends()["u"][0] == {0: 0, 1: 3} | ({2: 5, 3: 6} if torn is data else {2: 6})
 
 
 @pytest.mark.parametrize(
@@ -83,13 +83,13 @@ def test_a_damaged_or_newer_file_is_not_served(store, damage, error):
 
 def content(store):
     """Return everything that the store gives to its node."""
-    opening = store.open("2"), store.me, store.shapes()
+    opening = store.open("2"), store.me, store.log_ends()
     return opening, store.load("u"), store.fetch("u", 0), store.read("u", 1, 0.0, 100, 6)
 
 
 def test_no_flipped_bit_changes_what_the_store_returns(store, tmp_path):
     store.write([7])
-    store.sweep([(ROW.changed(policy=StreamPolicy(events_max=50)), 4)], 10.0)
+    store.sweep([(ROW.next_version(policy=StreamPolicy(events_max=50)), 4)], 10.0)
     store.close()
     with contextlib.closing(StreamStore(store.path, "n")) as whole:
         wanted = content(whole)
@@ -113,7 +113,7 @@ def test_the_writes_of_an_earlier_version_are_no_damage(store):
     store.close()
     encode, crc = msgspec.msgpack.encode, zlib.crc32(b"7 2 60")
     with contextlib.closing(sqlite3.connect(store.path)) as db, db:
-        db.execute("INSERT OR REPLACE INTO streams VALUES (?, ?)", ("s", encode(ROW.changed(epoch=2))))
+        db.execute("INSERT OR REPLACE INTO streams VALUES (?, ?)", ("s", encode(ROW.next_version(epoch=2))))
         db.execute("INSERT INTO batches VALUES (?, ?, ?, ?, ?, ?, ?, ?)", (2**40 + 7, 2, 60, 7.0, 600, crc, b"", b""))
         db.execute("REPLACE INTO state VALUES (1, 'group', x'01')")
         db.execute("UPDATE logs SET base = ?, applied = 5", (encode(EventBatch()),))
@@ -137,7 +137,7 @@ def test_the_file_gives_back_the_space_of_removed_batches(store):
     store.write([LogWrite("u", large)])
     store.checkpoint()
     assert store.path.stat().st_size > 3_000_000
-    store.sweep([(ROW.changed(policy=StreamPolicy(events_max=10)), 36)], 40.0)
+    store.sweep([(ROW.next_version(policy=StreamPolicy(events_max=10)), 36)], 40.0)
     assert not store.shrink()
     assert store.path.stat().st_size < 700_000
 
@@ -145,7 +145,7 @@ def test_the_file_gives_back_the_space_of_removed_batches(store):
 def test_a_file_on_a_nearly_full_disk_shrinks_without_more_space(store, monkeypatch):
     for it in range(7, 307):
         store.write([LogWrite("u", [EventBatch(it, 2, 10 * it, float(it), 100_000 * it, bytes(100_000))])])
-    store.sweep([(ROW.changed(policy=StreamPolicy(events_max=1000)), 306)], 400.0)
+    store.sweep([(ROW.next_version(policy=StreamPolicy(events_max=1000)), 306)], 400.0)
     store.checkpoint()
     monkeypatch.setattr(store, "_disk_free_bytes", lambda: 8_000_000)
     wal = store.path.with_name(f"{store.path.name}-wal")

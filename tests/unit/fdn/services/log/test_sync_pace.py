@@ -6,12 +6,12 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.services.log.records import StreamRow
-from fdn.services.log.sync_pace import SyncPace
+from fdn.services.log.records import LogMetadata
+from fdn.services.log.write_latency import StoreWriteLatency
 from fdn.settings import CallSettings
 from fdn.testing import Cluster, virtual
 
-ROWS = [StreamRow("busy", "busy", copies=("a", "b", "c")), StreamRow("idle", "idle", copies=("a", "d", "e"))]
+ROWS = [LogMetadata("busy", "busy", copies=("a", "b", "c")), LogMetadata("idle", "idle", copies=("a", "d", "e"))]
 
 
 @pytest.mark.parametrize(
@@ -27,10 +27,10 @@ ROWS = [StreamRow("busy", "busy", copies=("a", "b", "c")), StreamRow("idle", "id
     ],
 )
 def test_the_verdict(writes_s, peaks, is_slow):
-    pace = SyncPace(0.25)
+    pace = StoreWriteLatency(0.25)
     for number, seconds in enumerate(writes_s):
-        pace.note(seconds, ["busy"], number)
-    assert pace.is_outrun(ROWS, peaks) is is_slow
+        pace.record(seconds, ["busy"], number)
+    assert pace.is_slower_than_peers(ROWS, peaks) is is_slow
 
 
 @pytest.mark.parametrize(
@@ -38,13 +38,13 @@ def test_the_verdict(writes_s, peaks, is_slow):
     [([0.002, 0.4, 0.002, 0.002, 0.3, 0.002], True), ([0.002, 0.4, 0.4, 0.002], False), ([0.002, 1.1], False)],
     ids=["outliers of a busy machine", "a row of long writes", "one very long write"],
 )
-def test_only_lasting_delays_of_the_other_copies_excuse_a_slow_disk(others_writes_s, is_slow):
-    own, other = SyncPace(0.25), SyncPace(0.25)
+def test_only_lasting_delays_of_the_other_replicas_excuse_a_slow_disk(others_writes_s, is_slow):
+    own, other = StoreWriteLatency(0.25), StoreWriteLatency(0.25)
     for number in range(5):
-        own.note(1.0, ["busy"], number)
+        own.record(1.0, ["busy"], number)
     for number, seconds in enumerate(others_writes_s):
-        other.note(seconds, ["busy"], number)
-    assert own.is_outrun(ROWS, {"b": 0, "c": other.peak}) is is_slow
+        other.record(seconds, ["busy"], number)
+    assert own.is_slower_than_peers(ROWS, {"b": 0, "c": other.peak}) is is_slow
 
 
 @pytest.mark.long(keep_one_in=2)

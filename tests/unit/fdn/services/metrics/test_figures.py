@@ -110,7 +110,7 @@ def test_a_version_beside_an_id_keeps_its_series():
     assert [table[it].target for it in ("v1.a.4711", "v2.a.4712", "v2.a.7")] == ["v1.a.*", "v2.a.*", "v2.a.*"]
 
 
-def test_subjects_without_ids_keep_their_series_and_a_subscription_has_room():
+def test_subjects_without_ids_keep_their_series_and_a_subscription_has_capacity():
     table = MeterTable("event.in", 200, float, SpanRing())
     table.declare("payments.refused")
     table.declare("mail.>")
@@ -144,7 +144,7 @@ async def test_rates_stay_right_while_nodes_start_and_stop():
             await cluster.advance(2)
             where = {"service": "stock", "direction": "in"}
             (whole,) = (await cluster[0].metrics.query("fdn_messages", where=where, last="30s", step="10s")).series
-            top = await cluster[0]._control.requests.answer_here("fdn.dashboard.overview", {"wait_s": 5})
+            top = await cluster[0]._control.requests.handle_locally("fdn.dashboard.overview", {"wait_s": 5})
             steps = [it[0] for it in list(top["timeline"]["points"].values())[-3:-1]]
             rates = [whole.rate, *(it.rate for it in whole.points[:-1]), top["services"]["stock"]["rate"], *steps]
             assert rates == pytest.approx([5] * len(rates), rel=0.06)

@@ -9,7 +9,7 @@ from fdn.metrics.distribution import Distribution
 from fdn.metrics.readings import MetricValues
 from fdn.metrics.settings import MetricsSettings
 from fdn.services.metrics.history import MetricsHistory
-from fdn.services.metrics.selection import MetricsInterval
+from fdn.services.metrics.query_evaluation import MetricsInterval
 
 KEEP_S = MetricsSettings().history_s
 ONE = {"hits": MetricValues("counter", {(): 1})}

@@ -51,7 +51,7 @@ def test_history_survives_a_restart(tmp_path):
             assert node.metrics.query("orders", last="1h", timeout=30).series[0].value == expected
 
 
-def test_a_node_answers_while_its_loop_is_blocked():
+def test_a_node_replies_while_its_loop_is_blocked():
     def ask(endpoint):
         with fdn.sync.Client(endpoint, timeout=30) as client:
             query = {"names": ["orders"], "timeout_s": 30}

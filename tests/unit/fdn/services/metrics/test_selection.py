@@ -2,7 +2,7 @@ import pytest
 
 from fdn.metrics.query import MetricsQuery
 from fdn.metrics.readings import MetricValues
-from fdn.services.metrics.selection import MetricsInterval, SeriesMerger, select
+from fdn.services.metrics.query_evaluation import MetricsInterval, SeriesMerger, select
 
 
 @pytest.mark.parametrize(

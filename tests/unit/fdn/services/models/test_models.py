@@ -20,7 +20,7 @@ import pytest
 
 import fdn
 from fdn.services.models.batching import next_batch
-from fdn.services.models.requests import WeightsWanted
+from fdn.services.models.requests import WeightsRequest
 from fdn.testing import Cluster, virtual
 
 
@@ -273,7 +273,7 @@ async def test_hub_weights_are_downloaded_once_and_travel_once(tmp_path: Path, m
 
 
 @virtual
-async def test_a_failed_load_is_a_problem_and_the_fallback_answers_until_it_is_mended(tmp_path: Path) -> None:
+async def test_a_failed_load_is_a_problem_and_the_fallback_replies_until_it_is_fixed(tmp_path: Path) -> None:
     apps = [reader_app(tmp_path / "w.bin", fallback="small"), fdn.App()]
     apps[1].service("small")(lambda value=None: "small")
     async with Cluster(1, app=apps) as cluster:
@@ -316,7 +316,7 @@ async def test_a_damaged_copy_is_neither_loaded_nor_passed_on(tmp_path: Path) ->
         node = await cluster.start("far", far, parts={"models": {"cache_dir": str(tmp_path / "cache")}})
         await cluster.advance(2)
         weights = (await node._parts.load("models"))._hosted["read", ""].weights
-        wanted = WeightsWanted("read", "", weights._identity, False)
+        wanted = WeightsRequest("read", "", weights._identity, False)
         copy = await weights.fetch(False)
         copy.write_text("weighty")
         assert (await weights.fetch(False)).read_text() == "weights"
@@ -468,7 +468,7 @@ async def test_a_new_version_gets_its_share_and_a_key_keeps_its_version() -> Non
 
 
 @virtual
-async def test_a_vote_ends_at_its_quorum_or_names_each_answer() -> None:
+async def test_a_vote_ends_at_its_quorum_or_names_each_reply() -> None:
     apps = [echo_app(name="a"), echo_app(name="b"), echo_app(name="slow", token_s=60)]
     apps[0].vote("first", ["a", "b", "slow"], by=lambda answer: answer[0])
     apps[0].vote("whole", ["a", "b", "absent"])

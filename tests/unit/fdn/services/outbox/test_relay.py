@@ -49,7 +49,9 @@ def shop(tmp_path):
 
 
 def clock_of(cluster, monkeypatch):
-    monkeypatch.setattr("fdn.services.outbox.table.time", type("Clock", (), {"time": lambda: cluster.now.timestamp()}))
+    monkeypatch.setattr(
+        "fdn.services.outbox.outbox_table.time", type("Clock", (), {"time": lambda: cluster.now.timestamp()})
+    )
 
 
 async def problems_of(node):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import fdn
-from fdn.coordination.key_value.desired import DesiredRows
+from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.parts import PARTS, resolve
 from fdn.runtime.parts.part import Part
 from fdn.testing import Cluster, until, virtual
@@ -76,7 +76,7 @@ async def test_replacing_every_machine_under_traffic_loses_nothing(copies):
 
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n3", "n1")])
 @virtual
-async def test_copies_follow_the_members_from_one_node_to_three_and_back(order):
+async def test_replicas_follow_the_members_from_one_node_to_three_and_back(order):
     async with Cluster(1, **QUICK) as cluster:
         await cluster[0].streams.create("orders", "orders.>")
         (last,) = {"n1", "n2", "n3"} - set(order)
@@ -95,7 +95,7 @@ async def test_copies_follow_the_members_from_one_node_to_three_and_back(order):
 @pytest.mark.parametrize("copies", [1, 3])
 @virtual
 async def test_a_first_stream_that_only_consensus_knows_moves_too(copies, monkeypatch):
-    replace, declared = DesiredRows.replace, []
+    replace, declared = MetadataStore.replace, []
 
     async def lose_the_answer(rows, former, values, *args):
         await replace(rows, former, values, *args)
@@ -104,7 +104,7 @@ async def test_a_first_stream_that_only_consensus_knows_moves_too(copies, monkey
 
     async with Cluster(5, expect=5) as cluster:
         with monkeypatch.context() as patch:
-            patch.setattr(DesiredRows, "replace", lose_the_answer)
+            patch.setattr(MetadataStore, "replace", lose_the_answer)
             with pytest.raises(fdn.Unreachable):
                 await cluster[0].streams.create("orders", "orders.>", copies=copies)
         for copy in declared[:2]:
@@ -160,7 +160,7 @@ async def test_the_second_of_two_nodes_goes_on_after_a_plain_stop(stopped):
         await cluster[stopped].stop()
         await other.publish("orders.new", 2)
         returned = await cluster.start(stopped, join=[other.endpoint])
-        await until(lambda: len(returned._parts.get("streaming").catalog.row("orders").moving_to) == 2)
+        await until(lambda: len(returned._parts.get("streaming").catalog.metadata("orders").moving_to) == 2)
         await discard(cluster, other.name)
         assert await events_of(returned) == [1, 2]
 

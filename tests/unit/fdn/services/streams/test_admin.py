@@ -41,23 +41,23 @@ async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every
         leader = (await cluster[0].streams.create("s", "s")).leader
         node, other = (each for each in cluster.nodes if each.name != leader)
         survivor, *lost = (each._parts.get("streaming") for each in (node, other, cluster[leader]))
-        survivor._holder.on_message = lambda message: None
+        survivor._driver.on_message = lambda message: None
         for _ in range(3):
             await node.publish("s", "old")
         if purges:
             await node.streams.purge("s")
         await cluster.advance(1)
         for part in lost:  # these copies miss the rows that omit them
-            part._holder.on_row = part._holder.on_message = lambda *_: None
-        del survivor._holder.on_message
-        alone = {"leader": "", "boot": 0, "copies": (survivor._holder.me,)}
-        await survivor.catalog.declare("s", lambda row: row.changed(epoch=row.epoch + 1, **alone))
+            part._driver.on_metadata = part._driver.on_message = lambda *_: None
+        del survivor._driver.on_message
+        alone = {"leader": "", "boot": 0, "copies": (survivor._driver.me,)}
+        await survivor.catalog.declare("s", lambda row: row.next_version(epoch=row.epoch + 1, **alone))
         for value in range(5):
             await node.publish("s", value)
         await cluster.advance(1)
         for part in lost:
-            del part._holder.on_row, part._holder.on_message
-            part._holder.on_row(part._holder.copies["s"].row, part.catalog.row("s"))
+            del part._driver.on_metadata, part._driver.on_message
+            part._driver.on_metadata(part._driver.replicas["s"].row, part.catalog.metadata("s"))
         await cluster.advance(4)
         assert [event.payload async for event in node.replay("s")] == list(range(5))
         await node.stop()
@@ -65,7 +65,7 @@ async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every
 
 
 @virtual
-async def test_a_stream_that_waits_for_consensus_gets_its_copies_from_the_nodes_that_run_then():
+async def test_a_stream_that_waits_for_consensus_gets_its_replicas_on_the_nodes_that_run_then():
     async with Cluster(3) as cluster:
         worker = await cluster.start("worker", stateless=True)
         await worker.streams.create("first", "first.>")

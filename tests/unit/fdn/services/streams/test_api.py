@@ -24,7 +24,7 @@ RULES = (
 def test_clients_and_restricted_members_store_what_their_rules_allow(tmp_path):
     keys = Keys(tmp_path / "keys")
     for rule in RULES:
-        keys.rule(Rule.parse(rule))
+        keys.set_rule(Rule.parse(rule))
     as_shop = {"key_file": keys.of("shop"), "timeout": HARD_TIMEOUT_S}
 
     def blocking(endpoint):
@@ -44,7 +44,7 @@ def test_clients_and_restricted_members_store_what_their_rules_allow(tmp_path):
                 await shop.publish("orders.new", id="x")
             await shop.streams.create("orders", "orders.>", keep=datetime.timedelta(hours=1))
             await shop.publish("orders.new", "plain")
-            assert one._parts.get("streaming")._holder.led["orders"].last == 1
+            assert one._parts.get("streaming")._driver.leaders["orders"].last == 1
             await shop.publish("orders.new", bytes(200_000), id="x")
             await two.publish("orders.new", "member")
             for attempt in (

@@ -63,11 +63,11 @@ async def test_a_copy_that_has_gone_back_in_time_does_not_count_until_it_has_cau
         intact, older, absent = await roles(cluster)
         (reader,) = [it for it in cluster.nodes if it.name not in (intact, older, absent)][:1]
         for node in cluster.nodes:
-            part(node)._lost = lambda fit: frozenset()
+            part(node)._lost_replicas = lambda fit: frozenset()
         put_back = back_up(cluster[older], tmp_path / "copy", "streams.db*" if evidence == "mark" else "streams.*")
         cluster.kill(absent)
         if evidence != "row":
-            part(cluster[intact])._holder.copies["s"]._note_commit = lambda *_: False
+            part(cluster[intact])._driver.replicas["s"]._record_commit = lambda *_: False
         await publish(cluster[intact], range(1, 20))
         await cluster.advance(2)
         cluster.kill(intact)
@@ -86,7 +86,7 @@ async def test_a_copy_that_has_gone_back_in_time_does_not_count_until_it_has_cau
 
 
 @virtual
-async def test_a_copy_that_the_leader_contradicts_puts_its_events_aside_and_says_so(tmp_path):
+async def test_a_replica_that_the_leader_contradicts_puts_its_events_aside_and_reports_it(tmp_path):
     async with Cluster(3, expect=3) as cluster:
         names = await roles(cluster)
         backups = [back_up(cluster[name], tmp_path) for name in names[1:]]
@@ -122,10 +122,10 @@ async def test_damage_on_the_leader_is_a_pause_for_readers():
         leader, _, intact = await roles(cluster)
         await publish(cluster[0], range(1, 9))
         await cluster.advance(3)
-        holder = part(cluster[leader])._holder
+        holder = part(cluster[leader])._driver
         await holder.disk.run(holder.disk.store._db.executescript, "UPDATE batches SET time = 1 WHERE last = 3")
         assert await payloads(cluster[intact]) == list(range(9))
-        await until(lambda: not holder.led)
+        await until(lambda: not holder.leaders)
         assert (await cluster[intact].streams.info("s")).problem == f"the store of {leader} is damaged"
         assert "store_damaged" in await kinds(cluster[leader])
 
@@ -156,7 +156,7 @@ async def test_compaction_bounds_the_groups_changes_and_a_returning_copy_gets_th
     async with Cluster(3, expect=3) as cluster:
         leader, absent, _ = await roles(cluster, bytes_max="4KiB")
         cluster.kill(absent)
-        led = part(cluster[leader])._holder.led["s"]
+        led = part(cluster[leader])._driver.leaders["s"]
         for number in range(60):
             await led.write({"fdn.test": bytes(300), f"fdn.test/{number % 7}": b"%d" % number})
             await publish(cluster[leader], [number + 1] * (number % 10 == 0))

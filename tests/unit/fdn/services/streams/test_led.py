@@ -8,7 +8,7 @@ from fdn.testing import Cluster, virtual
 async def test_the_state_is_bounded_and_ends_with_the_leadership():
     async with Cluster(1, parts={"streaming": {"state_bytes_max": 1024}}) as cluster:
         await cluster[0].streams.create("s", "s")
-        led = cluster[0]._parts.get("streaming")._holder.led["s"]
+        led = cluster[0]._parts.get("streaming")._driver.leaders["s"]
         await led.write({"a": bytes(1000)})
         with pytest.raises(fdn.Overloaded, match="state_bytes_max"):
             led.write({"b": bytes(1000)})

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 import pytest
 
 from fdn.errors import DeadlineExceeded, Overloaded
-from fdn.services.log.pieces import stored_body
+from fdn.services.log.message_chunks import stored_body
 from fdn.services.log.records import NewEvent
-from fdn.services.streams.outbox import StreamOutbox
+from fdn.services.streams.publish_queue import StreamPublishQueue
 from fdn.testing import virtual
 
 
@@ -17,7 +17,7 @@ def leader_requests(**methods):
 
 @virtual
 async def test_expired_and_cancelled_events_are_not_sent_and_the_rest_share_one_submission():
-    outbox = StreamOutbox("s", requests := leader_requests(), 1, itertools.count(1), 500, lambda name: "why")
+    outbox = StreamPublishQueue("s", requests := leader_requests(), 1, itertools.count(1), 500, lambda name: "why")
 
     def put(subject, seconds):
         return outbox.put(NewEvent(subject, stored_body(None)), asyncio.get_running_loop().time() + seconds)
@@ -52,7 +52,7 @@ async def test_publishers_run_in_halves_only_on_short_round_trips_and_keep_their
         for _ in range(5):
             assert await outbox.put(NewEvent(str(next(numbers)), stored_body(None)), loop.time() + 9)
 
-    outbox = StreamOutbox("s", leader_requests(begin=begin), 1, itertools.count(1), 2**20, lambda name: "why")
+    outbox = StreamPublishQueue("s", leader_requests(begin=begin), 1, itertools.count(1), 2**20, lambda name: "why")
     await asyncio.gather(*(publish() for _ in range(publishers)))
     assert [number for _, events in submissions for number in events] == list(range(5 * publishers))
     assert {(others_open, len(events)) for others_open, events in submissions[1:]} == {(0, size)}

@@ -83,8 +83,8 @@ async def test_declarations_and_their_errors():
             (lambda: node.publish("other", id="x"), fdn.NotFound, "no stream stores"),
             (lambda: node.publish("orders.new", id=7), fdn.BadRequest, "id=7"),
             (lambda: node.publish("orders.new", bytes(9 << 20)), fdn.BadRequest, "exceeds the limit"),
-            (lambda: part(node).ask("orders", "read", "nonsense"), fdn.BadRequest, "cannot be read"),
-            (lambda: part(node).ask("orders", "no.such", None), fdn.NotFound, "has no request"),
+            (lambda: part(node).request_leader("orders", "read", "nonsense"), fdn.BadRequest, "cannot be read"),
+            (lambda: part(node).request_leader("orders", "no.such", None), fdn.NotFound, "has no request"),
         ]:
             with pytest.raises(error, match=text):
                 await attempt()
@@ -112,7 +112,7 @@ async def test_acknowledged_events_survive_a_dead_leader_a_cut_and_the_death_of_
         await cluster.advance(2)
         leader = (await node.streams.info("orders")).leader
         publishing = asyncio.create_task(publish_all(node, range(2, 50)))
-        while part(cluster[leader])._holder.copies["orders"].may_append:  # noqa: ASYNC110
+        while part(cluster[leader])._driver.replicas["orders"].may_append:  # noqa: ASYNC110
             await asyncio.sleep(0)
         cluster.kill(leader)
         await publishing
@@ -137,10 +137,10 @@ async def test_acknowledged_events_survive_a_dead_leader_a_cut_and_the_death_of_
 
 @pytest.mark.long
 @virtual
-async def test_lost_copies_are_made_anew_with_the_state_that_retention_left():
+async def test_lost_replicas_are_rebuilt_with_the_state_that_retention_left():
     async with Cluster(3, expect=3, parts={"streaming": {"repair_after_s": 1}}) as cluster:
         leader = (await cluster[0].streams.create("orders", "orders.>", events_max=3)).leader
-        await part(cluster[leader])._holder.led["orders"].write({"fdn.test": b"7"})
+        await part(cluster[leader])._driver.leaders["orders"].write({"fdn.test": b"7"})
         for value in range(10):
             await cluster[0].publish("orders.new", value, id=str(value))
         for name, damage in zip(("n1", "n2", "n3"), (Path.unlink, Path.unlink, spoil), strict=True):
@@ -155,7 +155,7 @@ async def test_lost_copies_are_made_anew_with_the_state_that_retention_left():
         assert (info.holders, info.problem, set(info.behind.values())) == (["n1", "n2", "n4"], "", {0})
         await cluster[2].publish("orders.new", "duplicate", id="0")
         assert await stored(cluster[2]) == [7, 8, 9]
-        assert part(cluster[info.leader])._holder.led["orders"].state["fdn.test"] == b"7"
+        assert part(cluster[info.leader])._driver.leaders["orders"].state["fdn.test"] == b"7"
         await cluster[0].streams.update("orders", copies=1)
         await until(lambda: sum(part(each).stats().copies for each in cluster.nodes) == 1)
 

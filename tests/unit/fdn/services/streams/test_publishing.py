@@ -63,7 +63,7 @@ async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raise
 
 
 @virtual
-async def test_a_clients_burst_keeps_its_order_and_each_event_gets_its_own_answer():
+async def test_a_clients_burst_keeps_its_order_and_each_event_gets_its_own_reply():
     async with Cluster() as cluster:
         node, seen = await cluster.start("store", expect=1, parts={"streaming": {"event_bytes_max": 2048}}), []
         await node.streams.create("orders", ["orders.>"], copies=1)
@@ -181,7 +181,7 @@ async def test_removed_events_do_not_wait_for_a_retry_and_a_purge_frees_their_id
 
 
 @virtual
-async def test_a_consumer_begins_no_event_from_an_answer_that_has_aged():
+async def test_a_consumer_begins_no_event_from_a_stale_reply():
     async with Cluster(1) as cluster:
         node, seen, thawed = cluster[0], [], asyncio.Event()
         await node.streams.create("orders", ["orders.>"])
@@ -210,7 +210,7 @@ class Shop(fdn.Config):
 
 
 @virtual
-async def test_a_restarted_node_waits_for_the_release_or_says_that_it_runs_defaults(caplog):
+async def test_a_restarted_node_waits_for_the_release_or_reports_that_it_runs_defaults(caplog):
     async with Cluster() as cluster:
         store = await web_and_store(cluster, BOTH)
         await store.config(Shop).set(payments=False)

@@ -9,7 +9,7 @@ def submission(number, *ids, boot=1):
     return Submission(boot, number, [NewEvent("s", msgspec.Raw(b"\xc0"), id=id) for id in ids])
 
 
-def test_a_new_leader_knows_repetitions_whatever_its_clock_says():
+def test_a_new_leader_detects_duplicates_regardless_of_its_clock():
     first = Sequencer(1, EventBatch(), {}, 10)
     assert first.submit("n1", submission(1, "a", "a", ""), 100.0, 5.0) == [1]
     assert [(event.sequence, event.id) for event in events_of(first.cut(100.0))] == [(1, "a"), (2, "")]

@@ -8,7 +8,7 @@ import uuid
 import pytest
 
 import fdn
-from fdn.services.supervision.lease import WorkerLease
+from fdn.services.supervision.worker_lease import WorkerLease
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.federation.bridges import World
@@ -66,7 +66,7 @@ async def kinds(node):
     ],
 )
 @virtual
-async def test_a_death_restarts_what_the_strategy_says(strategy, restart, error, expected):
+async def test_a_death_restarts_children_according_to_the_strategy(strategy, restart, error, expected):
     crew = Crew()
     async with Cluster(1, app=crew.app) as cluster:
         tree = await cluster[0].spawn(fdn.Supervisor("t", *crew.children("abcd", restart=restart), strategy=strategy))
@@ -246,14 +246,14 @@ async def test_a_monitor_outlasts_a_lost_connection_but_not_a_long_outage(monkey
         tree = await cluster[0].spawn(crew.worker)
         await cluster.advance(1)
         await tree.stop()
-        ask = tree._ask
+        ask = tree._send_request
 
         async def unsteady(*args):
             if losses:
                 raise losses.pop()
             return await ask(*args)
 
-        monkeypatch.setattr(tree, "_ask", unsteady)
+        monkeypatch.setattr(tree, "_send_request", unsteady)
         assert [each.kind for each in await _collect(tree)] == ["stopped"]
         losses += [fdn.Unreachable("no node answers")] * 1000
         with pytest.raises(fdn.Unreachable):

@@ -10,7 +10,7 @@ import pytest
 
 import fdn
 from fdn.declarations import shared_tasks
-from fdn.services.tasks.face.celery_options import CELERY_FORMS
+from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.definition import define_task
 from fdn.services.tasks.face.task_function import ApplyOptions
 from fdn.testing import Cluster, virtual
@@ -147,7 +147,7 @@ def test_each_option_of_the_real_celery_has_a_form():
     inner = {"self", "args", "kwargs", "options", "from_config", "request_stack", "task_type", "route_name"}
     inner |= {"replaced_task_nesting"}
     own = {*define_task.__kwdefaults__, *ApplyOptions.__annotations__}
-    assert options - inner - own - CELERY_FORMS.keys() == set()
+    assert options - inner - own - CELERY_HINTS.keys() == set()
 
 
 @virtual

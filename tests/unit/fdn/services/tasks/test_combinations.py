@@ -13,9 +13,9 @@ import pydantic
 import pytest
 
 import fdn
-from fdn.services.tasks.decisions.queue import TaskQueue
-from fdn.services.tasks.decisions.rows import PendingRows
-from fdn.services.tasks.decisions.views import scan_tasks
+from fdn.services.tasks.decisions.task_queue import TaskQueue
+from fdn.services.tasks.decisions.task_views import scan_tasks
+from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.face.definition import define_task
 from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.messages import PullTasks
@@ -32,7 +32,7 @@ NOON = datetime.datetime(2030, 1, 31, 12, tzinfo=datetime.UTC)
 
 @pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("seed", [*range(1, 16), 34, 912, 873005, 901359, 970254, 974983])
-def test_the_product_does_what_the_model_says(seed):
+def test_the_product_agrees_with_the_model(seed):
     assert play_seed(seed).difference == ""
 
 
@@ -52,22 +52,22 @@ class Leader:
         self.definition = define_task(work, **options)
         self.rows = PendingRows(self.table)
         self.queue = TaskQueue("work", self.rows, TaskSettings(), lambda: None)
-        self.number = max((it.pull for it in self.queue.ledger.held.values()), default=0)
+        self.number = max((it.pull for it in self.queue.store.held.values()), default=0)
 
     def pull(self):
         """Return the ids of the granted tasks."""
         self.number += 1
-        held = list(self.queue.ledger.held)
+        held = list(self.queue.store.held)
         self.queue.pull("n1", PullTasks("work", "n1", 1, NOW, self.definition.policy(), self.number, 9, held, []), NOW)
         self.queue.step(NOW)
-        return [it.id for it in self.queue.pullers["n1"].answer.grants]
+        return [it.id for it in self.queue.pullers["n1"].reply.grants]
 
     def submit(self, id, *args, **options):
         new = new_task("work", None, args, {}, lambda: NOW, id=id, **options)
         return self.queue.add([new], NOW, None, may_merge=True).get(id, id)
 
     def commit(self):
-        self.queue.ledger.save()
+        self.queue.store.save()
         for key, value in self.rows.take().items():
             self.table.pop(key, None) if value is None else self.table.update({key: value})
         return self.table
@@ -119,7 +119,7 @@ def test_a_stored_key_is_the_digest_of_version_0_3_0(value, key, unique):
     leader.pull()
     leader.submit("a", value, 1)
     leader.pull()
-    record = leader.queue.ledger.get("a")
+    record = leader.queue.store.get("a")
     own = new_task("work", leader.definition, (value, 1), {}, lambda: NOW)
     assert (record.key, record.unique, own.unique) == (key, unique, unique)
 
@@ -165,7 +165,7 @@ def test_the_list_of_scheduled_tasks_recovers_from_an_older_leader():
     table["n/work"] = msgspec.msgpack.encode(msgspec.structs.replace(row, is_listed=False, is_lined_up=False))
     second = Leader(table=table)
     second.pull()
-    assert [info.id for _, info in scan_tasks([second.queue.ledger], ListTasks(), NOW)] == ["c", "b", "a"]
+    assert [info.id for _, info in scan_tasks([second.queue.store], ListTasks(), NOW)] == ["c", "b", "a"]
 
 
 @virtual
@@ -253,17 +253,17 @@ def test_a_repeated_pull_ends_if_its_lost_grant_was_cancelled(is_retried):
     leader.submit("a", 1)
     leader.submit("b", 2)
     assert leader.pull() == ["a"]
-    lost, [token] = queue.pullers["n1"].pull, queue.ledger.held
+    lost, [token] = queue.pullers["n1"].pull, queue.store.held
     queue.cancel("a", NOW)
     if is_retried:
         queue.retry("a", NOW)
     queue.pull("n1", lost, NOW)
-    assert (queue.pullers["n1"].answer.grants, queue.pullers["n1"].answer.revoked) == ([], [token])
-    assert token in queue.ledger.held  # the repetition may be a late copy, and the run may go on
+    assert (queue.pullers["n1"].reply.grants, queue.pullers["n1"].reply.revoked) == ([], [token])
+    assert token in queue.store.held  # the repetition may be a late copy, and the run may go on
     queue.pull("n1", msgspec.structs.replace(lost, number=lost.number + 1), NOW)
     queue.step(NOW)
-    assert [it.id for it in queue.pullers["n1"].answer.grants] == ["b"]
-    assert queue.ledger.get("a").state == ("waiting" if is_retried else "cancelled")
+    assert [it.id for it in queue.pullers["n1"].reply.grants] == ["b"]
+    assert queue.store.get("a").state == ("waiting" if is_retried else "cancelled")
 
 
 @pytest.mark.parametrize("timing", [{"every": "1h"}, {"cron": "0 * * * *"}], ids=str)
@@ -274,7 +274,7 @@ def test_a_run_after_an_outage_expires_with_the_latest_missed_run(timing, is_sto
     queue = Leader().queue
     queue.pull("n1", PullTasks("work", "n1", 1, NOW, policy, 1, 9, [], [], room=0), NOW)
     if is_stored:
-        queue.timetable.put(NewSchedule("ann", cron=timing.get("cron", ""), every_s=3600 * ("every" in timing)), NOW)
+        queue.scheduler.put(NewSchedule("ann", cron=timing.get("cron", ""), every_s=3600 * ("every" in timing)), NOW)
     for now in [NOW + 3600] + [NOW + hours * 3600 + late_s] * 3:  # the first run still waits when the outage begins
         queue.step(now)
-    assert (queue.ledger.count("waiting"), queue.ledger.row.totals["expired"]) == (runs, 2 - runs)
+    assert (queue.store.count("waiting"), queue.store.row.totals["expired"]) == (runs, 2 - runs)

@@ -7,10 +7,10 @@ import types
 import pytest
 
 import fdn
-from fdn.services.tasks.decisions.rows import PendingRows
 from fdn.services.tasks.decisions.shared_limits import SharedLimits
+from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.face.definition import define_task
-from fdn.services.tasks.messages import AskCredits
+from fdn.services.tasks.messages import RequestCredits
 from fdn.services.tasks.records import ShareRow
 from fdn.testing import Cluster, virtual
 
@@ -103,8 +103,8 @@ def test_a_worker_changes_no_limit_of_a_name_that_it_may_not_serve(authors, opti
     for tick in (0, *range(200, 295)):
         for age, (name, author) in enumerate(zip(("mail", "thumb"), authors.split(), strict=True)):
             share = ShareRow("provider", 1, started[name], started[name])
-            asked = AskCredits("provider", name, tick, share, started[name], tick, policies[age], age, author)
-            limits.ask(asked, tick / 100)
+            asked = RequestCredits("provider", name, tick, share, started[name], tick, policies[age], age, author)
+            limits.on_request(asked, tick / 100)
         limits.step(tick / 100)
         for given in limits.outbox:
             started[given.name] = given.granted

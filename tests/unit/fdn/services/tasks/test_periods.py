@@ -60,7 +60,7 @@ async def test_a_list_needs_either_time_and_an_order_needs_both(
 
 
 @virtual
-async def test_the_dashboard_says_what_its_order_has_spared(monkeypatch):
+async def test_the_dashboard_reports_the_tasks_that_its_action_has_spared(monkeypatch):
     async with Cluster(1) as cluster, cluster.client() as client:
         for after in (0, "1d"):
             await client.submit("remind", after=after)

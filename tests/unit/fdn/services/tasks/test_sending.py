@@ -5,7 +5,7 @@ import types
 import pytest
 
 from fdn.errors import DeadlineExceeded, Unreachable, may_have_run
-from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import DeleteSchedule
 from fdn.testing import virtual
 
@@ -16,7 +16,7 @@ from fdn.testing import virtual
     ids=str,
 )
 @virtual
-async def test_the_last_error_tells_of_the_earlier_tries(first, is_retryable):
+async def test_the_last_error_mentions_the_earlier_attempts(first, is_retryable):
     errors = [first]
 
     async def ask(request, timeout_s):
@@ -26,8 +26,8 @@ async def test_the_last_error_tells_of_the_earlier_tries(first, is_retryable):
         pass
 
     port = types.SimpleNamespace(
-        ask_once=ask, is_closed=bool, sleep=sleep, steady=float, timeout_s=10.0, declare_repeated=str
+        send_once=ask, is_closed=bool, sleep=sleep, steady=float, timeout_s=10.0, declare_retried=str
     )
     with pytest.raises(Unreachable) as raised:
-        await TaskSender(port).ask(DeleteSchedule("work", "daily"))
+        await TaskSender(port).send_request(DeleteSchedule("work", "daily"))
     assert raised.value.retryable == is_retryable

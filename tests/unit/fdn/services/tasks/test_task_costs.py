@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 import fdn
-from fdn.services.partitions.led import LedPartition
+from fdn.services.partitions.partition_leader import PartitionLeader
 from fdn.services.partitions.tenant import partition_of
-from fdn.services.tasks import leader, messages
+from fdn.services.tasks import messages, task_leader
 from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, virtual
 
@@ -26,8 +26,8 @@ async def three_steps(flow: fdn.Flow) -> str:
 
 @pytest.fixture
 def commits(monkeypatch):
-    made, append = [], LedPartition._append
-    monkeypatch.setattr(LedPartition, "_append", lambda self: made.append(self.number) or append(self))
+    made, append = [], PartitionLeader._append
+    monkeypatch.setattr(PartitionLeader, "_append", lambda self: made.append(self.number) or append(self))
     return made
 
 
@@ -54,7 +54,7 @@ async def test_lone_work_runs_on_its_leader_and_commits_only_changes(commits):
 @pytest.mark.parametrize("is_older", [False, True])
 @virtual
 async def test_workflows_share_the_requests_for_their_steps_unless_the_leader_is_older(monkeypatch, is_older):
-    kinds, decode = [], leader._decode
+    kinds, decode = [], task_leader._decode
 
     def read(request):
         kinds.append(type(message := decode(request)))
@@ -62,7 +62,7 @@ async def test_workflows_share_the_requests_for_their_steps_unless_the_leader_is
             raise ValueError("an unknown tag")
         return message
 
-    monkeypatch.setattr(leader, "_decode", read)
+    monkeypatch.setattr(task_leader, "_decode", read)
     async with Cluster(1, app=app) as cluster:
         runs = await asyncio.gather(*(cluster[0].submit(three_steps) for _ in range(20)))
         assert [(await it.result(), len(await it.steps())) for it in runs] == [("n1", 3)] * 20
@@ -102,8 +102,8 @@ async def test_a_wait_leaves_with_its_submission_only_while_submitters_wait(earl
 
 @virtual
 async def test_an_early_wait_is_the_only_one_and_delays_no_submission(monkeypatch):
-    kinds, decode = [], leader._decode
-    monkeypatch.setattr(leader, "_decode", lambda it: kinds.append(type(decode(it))) or decode(it))
+    kinds, decode = [], task_leader._decode
+    monkeypatch.setattr(task_leader, "_decode", lambda it: kinds.append(type(decode(it))) or decode(it))
     async with Cluster(1, app=app) as cluster:
         client = cluster.client()
         for _ in range(3):
@@ -116,9 +116,9 @@ async def test_an_early_wait_is_the_only_one_and_delays_no_submission(monkeypatc
 
 
 @virtual
-async def test_close_results_share_one_answer_and_do_not_wait_for_a_late_one(monkeypatch):
-    kinds, decode = [], leader._decode
-    monkeypatch.setattr(leader, "_decode", lambda it: kinds.append(type(decode(it))) or decode(it))
+async def test_close_results_share_one_reply_and_do_not_wait_for_a_late_one(monkeypatch):
+    kinds, decode = [], task_leader._decode
+    monkeypatch.setattr(task_leader, "_decode", lambda it: kinds.append(type(decode(it))) or decode(it))
     async with Cluster(1, app=app) as cluster:
         delays = [60, *(1 + 0.003 * it for it in range(10))]
         runs = await asyncio.gather(*(cluster[0].submit(whose, after=it) for it in delays))

@@ -14,8 +14,8 @@ import fdn
 from fdn.cli.root import run as run_command
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
-from fdn.services.tasks.face.parameters import fits_parameters, outline_parameters
-from fdn.services.tasks.face.sending import TaskSender
+from fdn.services.tasks.face.parameter_outline import fits_parameters, outline_parameters
+from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import CountTasks, ListGroup
 from fdn.testing import Cluster, until, virtual
 
@@ -31,7 +31,7 @@ def rows_of(node: fdn.Node) -> list[str]:
 
 
 @virtual
-async def test_a_paused_name_starts_nothing_over_a_restart_and_says_so():
+async def test_a_paused_name_starts_nothing_over_a_restart_and_reports_it():
     app = fdn.App()
 
     @app.task
@@ -279,7 +279,7 @@ async def test_names_in_different_partitions_share_a_limit_over_a_failover():
 
 
 @virtual
-async def test_a_group_can_be_submitted_again_and_tells_its_progress():
+async def test_a_group_can_be_submitted_again_and_reports_its_progress():
     app, is_broken = fdn.App(), [True]
 
     @app.task
@@ -453,7 +453,7 @@ async def test_a_group_names_a_missing_member(
 
 
 @virtual
-async def test_a_client_of_an_old_node_is_told_to_upgrade(monkeypatch: pytest.MonkeyPatch):
+async def test_a_client_of_an_old_node_gets_an_upgrade_hint(monkeypatch: pytest.MonkeyPatch):
     async with Cluster(1) as cluster:
         monkeypatch.setattr(ListGroup, "NAME", "fdn.task.unknown")
         with pytest.raises(fdn.Conflict, match="fdn upgrade confirm"):
@@ -513,7 +513,7 @@ def test_a_value_with_two_readings_gets_one_note(
 
 @virtual
 async def test_a_failed_check_of_the_name_fails_no_finished_request(monkeypatch, capsys):
-    app, ask = fdn.App(), TaskSender.ask
+    app, ask = fdn.App(), TaskSender.send_request
 
     @app.task(name="ship")
     async def ship(order: str) -> str:
@@ -524,7 +524,7 @@ async def test_a_failed_check_of_the_name_fails_no_finished_request(monkeypatch,
             raise fdn.DeadlineExceeded("the leader has died")
         return await ask(sender, request, *timeout_s)
 
-    monkeypatch.setattr(TaskSender, "ask", ask_without_counts)
+    monkeypatch.setattr(TaskSender, "send_request", ask_without_counts)
     async with Cluster(1, app=app) as cluster:
         words = ["task", "submit", "ship", "order-17", "--wait", "--join", cluster[0].endpoint, "--timeout", "60s"]
         assert await asyncio.to_thread(run_command, words) == 0

@@ -257,14 +257,14 @@ async def test_a_grant_that_arrives_late_is_confirmed_before_its_run_begins():
         worker = await cluster.start("worker", app, data_dir="")
         await until(lambda: begun)
         partitions = worker._parts.get("partitions")
-        ask = partitions.ask
+        ask = partitions.request_tenant
 
         async def frozen(*arguments: Any, **options: Any) -> bytes:
             answer = await ask(*arguments, **options)
             await thaw.wait()
             return answer
 
-        partitions.ask = frozen
+        partitions.request_tenant = frozen
         await (await cluster[0].submit(pay, "second")).result()
         ids = await cluster[0].tasks.submit_many(pay, [("withdrawn",), ("wanted",)])
         await asyncio.sleep(5)

@@ -9,17 +9,17 @@ import pytest
 
 import fdn
 from fdn.services.partitions.tenant import partition_of
-from fdn.services.tasks.decisions.queue import TaskQueue
-from fdn.services.tasks.leader import TaskLeader
-from fdn.services.tasks.rests import ChoreRests
+from fdn.services.tasks.decisions.task_queue import TaskQueue
+from fdn.services.tasks.maintenance_pacer import MaintenancePacer
+from fdn.services.tasks.task_leader import TaskLeader
 from fdn.testing import Cluster, until, virtual
 
 
 @virtual
 async def test_many_names_that_expire_together_share_the_chores_of_one_turn(monkeypatch):
-    monkeypatch.setattr("fdn.services.tasks.decisions.queue._CHORES_MAX", 8)
-    turns, take_turn, cancel = [], TaskLeader._take_turn, TaskQueue.cancel
-    monkeypatch.setattr(TaskLeader, "_take_turn", lambda self: turns.append([]) or take_turn(self))
+    monkeypatch.setattr("fdn.services.tasks.decisions.task_queue._MAINTENANCE_MAX", 8)
+    turns, take_turn, cancel = [], TaskLeader._tick, TaskQueue.cancel
+    monkeypatch.setattr(TaskLeader, "_tick", lambda self: turns.append([]) or take_turn(self))
     monkeypatch.setattr(
         TaskQueue, "cancel", lambda self, *args, **more: turns[-1].append(self) or cancel(self, *args, **more)
     )
@@ -36,10 +36,10 @@ async def test_many_names_that_expire_together_share_the_chores_of_one_turn(monk
 
 
 def test_the_leaders_of_one_node_rest_one_after_the_other():
-    rests = ChoreRests()
-    begins = [now + rests.rest_s(now - 0.01, now) for now in (0.01, 0.02, 0.03)]
+    rests = MaintenancePacer()
+    begins = [now + rests.next_delay_s(now - 0.01, now) for now in (0.01, 0.02, 0.03)]
     assert begins == pytest.approx([0.02, 0.04, 0.06])
-    assert rests.rest_s(1.0, 1.01) == pytest.approx(0.01)
+    assert rests.next_delay_s(1.0, 1.01) == pytest.approx(0.01)
 
 
 @pytest.mark.parametrize("options", [{}, {"shared": "gateway"}])

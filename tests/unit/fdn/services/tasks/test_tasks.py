@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 import fdn
+from fdn.services.tasks.actor_tasks import task_entry
 from fdn.services.tasks.messages import ReportRuns
-from fdn.services.tasks.outbox import task_entry
 from fdn.services.tasks.part import TasksPart
 from fdn.testing import Cluster, until, virtual
 
@@ -64,7 +64,7 @@ async def test_a_task_waits_for_its_node_and_keeps_its_types():
 
 
 @virtual
-async def test_a_lone_node_runs_tasks_in_memory_and_says_so_once(caplog: pytest.LogCaptureFixture):
+async def test_a_lone_node_runs_tasks_in_memory_and_reports_it_once(caplog: pytest.LogCaptureFixture):
     app = fdn.App()
     functions = [app.task(name=name)(lambda x: 2 * x) for name in "abc"]
     async with Cluster(1, app=app, data_dir="") as cluster:
@@ -351,7 +351,7 @@ async def test_an_outbox_entry_submits_once_also_above_the_limit_of_unfinished_t
         await node.submit(measure, b"")
         entry = task_entry(measure, [bytes(100_000)], {}, id="once")
         for _ in range(2):
-            await node._parts.get("partitions").ask(entry.partition, entry.tenant, entry.request)
+            await node._parts.get("partitions").request_tenant(entry.partition, entry.tenant, entry.request)
         await cluster.start("worker", app, data_dir="")
         assert await node.tasks.run(measure, "once").result() == 100_000
         assert (await node.tasks.counts())[0].totals["submitted"] == 2

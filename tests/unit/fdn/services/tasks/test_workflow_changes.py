@@ -14,7 +14,7 @@ import pytest
 
 import fdn
 from fdn.runtime.membership.identity import NodeIdentity
-from fdn.services.workflows import timers
+from fdn.services.workflows import pending_timers
 from fdn.testing import Cluster, replay, virtual
 
 effects: list[Any] = []
@@ -189,7 +189,7 @@ MISFITS = {
 @pytest.mark.long(keep_one_in=8)
 @pytest.mark.parametrize("edit", MISFITS)
 @virtual
-async def test_a_misfit_parks_without_an_effect_and_goes_on_when_a_fitting_build_starts(edit):
+async def test_a_mismatched_workflow_parks_without_an_effect_and_resumes_on_a_matching_build(edit):
     old, new = MISFITS[edit]
     async with rollout(old, new) as (cluster, run):
         with pytest.raises(AssertionError, match="does not fit"):
@@ -217,7 +217,7 @@ async def test_a_step_with_its_old_name_keeps_its_result_for_another_function_an
     ("how", "expected"), [("keep", ["charge"]), ("force", ["charge"] * 2), ("undo", ["charge", "refund payment"])]
 )
 @virtual
-async def test_an_operator_decides_for_a_misfit(how, expected):
+async def test_an_operator_decides_for_a_mismatched_workflow(how, expected):
     async with rollout(*MISFITS["arguments"]) as (cluster, run):
         await run.signal("go")
         await cluster.advance(1)
@@ -523,7 +523,7 @@ async def test_a_result_that_cannot_leave_its_worker_does_not_repeat_the_step(tm
 @virtual
 async def test_a_timer_around_a_wait_is_named_on_any_loop(line, is_named, hides_timers, monkeypatch):
     if hides_timers:
-        monkeypatch.setattr(timers, "getattr", lambda *_: None, raising=False)
+        monkeypatch.setattr(pending_timers, "getattr", lambda *_: None, raising=False)
     async with Cluster(1, app=app_of(line)) as cluster:
         run = await cluster[0].submit("order")
         await cluster.advance(2)

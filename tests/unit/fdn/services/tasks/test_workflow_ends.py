@@ -108,7 +108,7 @@ async def test_a_restart_takes_large_arguments_and_keeps_the_ids_of_signals_for_
 
 @pytest.mark.parametrize("how", ["race", "restart", "cancel", "return", "large"])
 @virtual
-async def test_an_update_whose_handler_has_begun_gets_an_answer_or_a_refusal(how):
+async def test_an_update_whose_handler_has_begun_gets_a_reply_or_a_refusal(how):
     app = fdn.App()
 
     @app.workflow

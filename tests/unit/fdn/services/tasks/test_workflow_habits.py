@@ -142,7 +142,7 @@ async def test_a_cancelled_step_stays_cancelled(line):
 
 
 @virtual
-async def test_a_query_sees_an_answered_update_and_a_failure_keeps_the_answer():
+async def test_a_query_sees_a_completed_update_and_a_failure_keeps_the_reply():
     source = """
         seen, last = [], asyncio.Event()
         flow.expose("seen", seen)
@@ -229,7 +229,7 @@ RACE = (
 )
 @virtual
 async def test_a_loss_shows_in_the_log_and_on_the_workflow(source, expected, caplog, monkeypatch):
-    monkeypatch.setattr("fdn.services.workflows.outside.PATIENCE_S", 1)
+    monkeypatch.setattr("fdn.services.workflows.external_awaits.EXTERNAL_AWAIT_S_MAX", 1)
     async with Cluster(1, app=app_of(source, lock=asyncio.Semaphore(0), events={1: asyncio.Event()})) as cluster:
         run = await cluster[0].submit("order")
         with contextlib.suppress(fdn.Conflict):

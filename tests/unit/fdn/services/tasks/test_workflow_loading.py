@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.services.tasks.decisions.workflow_rows import FlowHistories
-from fdn.services.workflows import scheduler
-from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
+from fdn.services.tasks.decisions.workflow_store import WorkflowStore
+from fdn.services.workflows import deterministic_scheduler
+from fdn.services.workflows.history_check import HistoryVerdict, check_history, read_export
 from fdn.testing import Cluster, virtual
 
 
@@ -40,7 +40,7 @@ async def test_a_body_may_await_calls_threads_and_a_modules_lock_and_leaves_the_
 
 @virtual
 async def test_code_that_spins_until_a_step_ends_gets_its_outcome(monkeypatch):
-    monkeypatch.setattr(scheduler, "_YIELDS_MAX", 500)
+    monkeypatch.setattr(deterministic_scheduler, "_YIELDS_MAX", 500)
     app = fdn.App()
 
     @app.workflow
@@ -107,8 +107,8 @@ async def test_a_loaded_workflow_runs_no_code_while_it_waits_and_follows_a_retry
 
 @virtual
 async def test_the_leader_reads_each_of_many_timers_a_few_times(monkeypatch):
-    app, reads, read = fdn.App(), [], FlowHistories._step
-    monkeypatch.setattr(FlowHistories, "_step", lambda *arguments: reads.append(1) or read(*arguments))
+    app, reads, read = fdn.App(), [], WorkflowStore._step
+    monkeypatch.setattr(WorkflowStore, "_step", lambda *arguments: reads.append(1) or read(*arguments))
 
     @app.workflow
     async def remind(flow: fdn.Flow) -> None:

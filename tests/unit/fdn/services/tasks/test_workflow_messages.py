@@ -57,7 +57,7 @@ def shop(effects: list[Any]) -> fdn.App:
 
 
 @virtual
-async def test_an_update_gets_one_answer_or_refusal_and_a_query_sees_it(caplog):
+async def test_an_update_gets_one_reply_or_refusal_and_a_query_sees_it(caplog):
     effects: list[Any] = []
     async with Cluster(3, app=shop(effects)) as cluster, cluster.client() as client:
         run = client.tasks.run("cart", "ann")
@@ -108,7 +108,7 @@ async def test_a_signal_starts_a_workflow_once_and_labels_select_it():
 
 def test_a_page_of_a_node_that_ignores_labels_selects_nothing():
     page = {"tasks": [{"id": "1", "name": "cart", "state": "scheduled"}]}
-    assert not ListTasks(labels={"user": "ann"}).read_answer(page).tasks
+    assert not ListTasks(labels={"user": "ann"}).read_reply(page).tasks
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.services.tasks.worker.runner import TaskRunner
-from fdn.services.workflows.checking import HistoryVerdict, check_history, read_export
+from fdn.services.tasks.worker.task_runner import TaskRunner
+from fdn.services.workflows.history_check import HistoryVerdict, check_history, read_export
 from fdn.services.workflows.replay import Replay
 from fdn.testing import Cluster, until, virtual
 

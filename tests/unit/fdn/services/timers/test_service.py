@@ -10,7 +10,7 @@ from fdn.errors import ConfigError
 from fdn.runtime.clocks.cron import Cron
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.scopes.context import Context, current_scope
-from fdn.services.timers.service import Timers, TimersStats
+from fdn.services.timers.timer_scheduler import Timers, TimersStats
 from tests.unit.fdn.harness import until, virtual
 
 
@@ -65,7 +65,7 @@ async def test_or_at_once():
 
 
 @virtual
-async def test_it_never_overlaps_with_itself(caplog: pytest.LogCaptureFixture):
+async def test_a_timer_never_overlaps_with_itself(caplog: pytest.LogCaptureFixture):
     running, worst = 0, 0
     runs: list[float] = []
 
@@ -121,7 +121,7 @@ async def test_jitter_puts_runs_off_and_keeps_the_grid():
 
 
 @virtual
-async def test_it_is_given_what_it_asks_for():
+async def test_a_timer_handler_gets_its_declared_dependencies():
     seen: list[Any] = []
 
     async def handler(given: Given, *, context: Context, limit: int = 3) -> None:
@@ -141,7 +141,7 @@ async def test_it_is_given_what_it_asks_for():
 
 
 @virtual
-async def test_what_nobody_can_give():
+async def test_a_handler_with_unsatisfiable_parameters_is_refused():
     async def wants(order: int) -> None: ...
     async def unknown(order: "Missing") -> None: ...  # type: ignore[name-defined]  # noqa: F821
 

@@ -46,4 +46,4 @@ async def started(cluster):
 
 
 async def ask(node, request, **payload):
-    return await node._control.requests.answer_here(f"fdn.{request}", payload)
+    return await node._control.requests.handle_locally(f"fdn.{request}", payload)

@@ -106,7 +106,7 @@ def test_the_programs_spans_form_one_tree_and_its_sampler_decides_once():
 def test_which_spans_are_exported(monkeypatch, activity, flags, sampler, error, wanted):
     processor = mock.Mock()
     provider = sampler and mock.Mock(TracerProvider, sampler=sampler, _active_span_processor=processor)
-    monkeypatch.setattr(otel_spans, "join_contexts", lambda: None)
+    monkeypatch.setattr(otel_spans, "wrap_otel_context", lambda: None)
     monkeypatch.setattr(otel_spans.trace, "get_tracer_provider", lambda: provider)
     observer, context = otel_spans.OtelObserver(), contextvars.Context()
     context.run(scope_var.set, Scope(b"t" * 16, b"s" * 8, flags=flags))
@@ -119,7 +119,7 @@ def test_which_spans_are_exported(monkeypatch, activity, flags, sampler, error, 
 def test_an_upstream_decision_about_sampling_is_respected(monkeypatch, flags):
     processor = mock.Mock()
     provider = mock.Mock(TracerProvider, sampler=sampling.DEFAULT_ON, _active_span_processor=processor)
-    monkeypatch.setattr(otel_spans, "join_contexts", lambda: None)
+    monkeypatch.setattr(otel_spans, "wrap_otel_context", lambda: None)
     monkeypatch.setattr(otel_spans.trace, "get_tracer_provider", lambda: provider)
     observer = otel_spans.OtelObserver()
     with fdn.trace(f"00-{'1' * 32}-{'2' * 16}-0{flags}", "a=b"):

@@ -13,7 +13,7 @@ from tests.unit.fdn.services.traces.shop import ON, ask, back, started
 @pytest.mark.parametrize(("amount", "cause"), [(-1, "error"), (0.5, "slow"), (9, "deadline"), (0.001, "requested")])
 @virtual
 async def test_a_symptom_keeps_the_trace_beyond_rings_and_deaths(amount, cause, ask_all_max, monkeypatch):
-    monkeypatch.setattr("fdn.services.traces.part._ASK_ALL_MAX", ask_all_max)
+    monkeypatch.setattr("fdn.services.traces.part._QUERY_ALL_MAX", ask_all_max)
     async with Cluster(**ON) as cluster:
         n1, *_ = await started(cluster)
         await asyncio.gather(n1.call("order", amount, timeout=1), return_exceptions=True)

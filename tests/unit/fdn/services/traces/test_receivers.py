@@ -10,7 +10,7 @@ from tests.unit.fdn.services.traces.shop import ask, started
 @pytest.mark.parametrize(("verb", "target", "payload"), [("publish", "ordered", 0), ("cast", "pay", [0, ""])])
 @virtual
 async def test_a_large_cluster_keeps_the_receivers_spans(verb, target, payload, receivers_max, monkeypatch):
-    monkeypatch.setattr("fdn.services.traces.part._ASK_ALL_MAX", 0)
+    monkeypatch.setattr("fdn.services.traces.part._QUERY_ALL_MAX", 0)
     async with Cluster(parts={"traces": {"receivers_max": receivers_max}}) as cluster:
         n1, *_ = await started(cluster)
         await getattr(n1, verb)(target, payload)  # later messages take the fast path

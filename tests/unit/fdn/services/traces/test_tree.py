@@ -15,7 +15,7 @@ CALLS = [("a", "_", 0, 10), ("b", "a", 1, 7), ("c", "a", 2, 5), ("d", "b", 2, 5)
 
 
 @pytest.mark.parametrize("skew", [0, 100, -100])
-def test_the_critical_path_skips_parallel_work_whatever_the_clocks_say(skew):
+def test_the_critical_path_skips_parallel_work_regardless_of_the_clocks(skew):
     trace = assemble(record for call in CALLS for record in hop(*call, skew))
     assert [(it["target"], it["critical_ms"]) for it in trace["critical_path"]] == [("d", 5e3), ("a", 3e3), ("b", 2e3)]
     assert (trace["duration_ms"], trace["spans"][0]["waiting_ms"]) == (10_000, 7000)

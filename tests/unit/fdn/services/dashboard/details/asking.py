@@ -4,7 +4,7 @@ import contextlib
 import json
 
 import fdn
-from fdn.services.dashboard.pages import ACTIONS, FEEDS
+from fdn.services.dashboard.feed_registry import ACTIONS, FEEDS
 
 
 def asker(here):

@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 import fdn
-from fdn.services.dashboard.pages import FEEDS
+from fdn.services.dashboard.feed_registry import FEEDS
 from fdn.testing import Cluster, virtual
 from tests.integration.dashboard.work_app import app
 from tests.unit.fdn.services.dashboard.details.asking import asker, feed

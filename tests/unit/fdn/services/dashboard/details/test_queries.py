@@ -1,7 +1,7 @@
 import pytest
 
 import fdn
-from fdn.services.dashboard.details.queries import ask_each, selection
+from fdn.services.dashboard.details.queries import request_members, selection
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.dashboard.details.asking import asker
 
@@ -16,4 +16,4 @@ def test_a_bad_range_is_refused(ends):
 async def test_silent_and_unknown_members_are_left_out():
     async with Cluster(2) as cluster:
         cluster.cut(0, 1)
-        assert await ask_each(asker(cluster[0]), "fdn.node.ping", ["n1", "n2", "n3"]) == {"n1": None}
+        assert await request_members(asker(cluster[0]), "fdn.node.ping", ["n1", "n2", "n3"]) == {"n1": None}

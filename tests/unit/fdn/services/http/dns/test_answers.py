@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fdn.registry.instance import Health, Instance
-from fdn.services.http.dns.answers import UDP_BYTES_MAX, DnsZone, Unintelligible
+from fdn.services.http.dns.zone import UDP_BYTES_MAX, DnsZone, Unintelligible
 from tests.unit.fdn.services.around import catalog, instance
 
 WEB = instance(weight=5)
@@ -83,7 +83,7 @@ def test_health_decides() -> None:
         ("fdn", "A", "NOERROR"),
     ],
 )
-def test_what_is_not_there_is_denied_for_a_short_time(name: str, kind: str, rcode: str) -> None:
+def test_a_missing_name_gets_a_short_lived_negative_answer(name: str, kind: str, rcode: str) -> None:
     response = ask(name, kind, WEB, instance("api.orders"))
     assert dns.rcode.to_text(response.rcode()) == rcode
     assert not response.answer
@@ -112,7 +112,7 @@ def test_a_large_answer_is_cut_for_udp_and_whole_by_tcp() -> None:
     assert len(texts(ask("web.service.fdn", "SRV", *too_many, udp=False))) == 256
 
 
-def test_what_is_not_ours_is_refused() -> None:
+def test_a_name_outside_our_domain_is_refused() -> None:
     assert dns.rcode.to_text(ask("example.org", "A").rcode()) == "REFUSED"
     assert dns.rcode.to_text(ask("fdn", "A", rdclass="CH").rcode()) == "REFUSED"
     update = dns.message.make_query("web.service.fdn", "A")
@@ -121,14 +121,14 @@ def test_what_is_not_ours_is_refused() -> None:
     assert dns.message.from_wire(wire).rcode() == dns.rcode.NOTIMP
 
 
-def test_an_answer_gets_no_answer() -> None:
+def test_a_response_packet_gets_no_answer() -> None:
     query = dns.message.make_query("web.service.fdn", "A")
     with pytest.raises(Unintelligible):
         DnsZone(catalog(), random.Random(1)).answer(dns.message.make_response(query).to_wire(), udp=True)
 
 
 @given(st.binary(max_size=64), st.integers(0, 40), st.integers(0, 255))
-def test_whatever_comes_is_answered_or_dropped(tail: bytes, place: int, octet: int) -> None:
+def test_any_packet_is_answered_or_dropped(tail: bytes, place: int, octet: int) -> None:
     answers = DnsZone(catalog(WEB), random.Random(1))
     spoilt = bytearray(dns.message.make_query("web.service.fdn", "SRV", use_edns=0).to_wire())
     spoilt[min(place, len(spoilt) - 1)] = octet

@@ -11,8 +11,8 @@ import pytest
 
 from fdn.errors import Conflict
 from fdn.services.http.dns import service as service_module
-from fdn.services.http.dns.answers import DnsZone
 from fdn.services.http.dns.service import DnsService
+from fdn.services.http.dns.zone import DnsZone
 from fdn.transports.endpoint import Endpoint
 from tests.unit.fdn.services.around import catalog, instance
 
@@ -39,7 +39,7 @@ def run(main: Callable[[], Awaitable[Any]]) -> None:
     asyncio.run(bounded())
 
 
-def test_a_cut_answer_is_asked_for_again_by_tcp() -> None:
+def test_a_truncated_answer_is_requested_again_by_tcp() -> None:
     async def main() -> None:
         async with serving(200) as (service, port):
             cut = await dns.asyncquery.udp(QUERY, "127.0.0.1", port=port, timeout=5)
@@ -51,7 +51,7 @@ def test_a_cut_answer_is_asked_for_again_by_tcp() -> None:
     run(main)
 
 
-def test_what_is_no_question_is_dropped_and_the_next_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_query_is_dropped_and_the_next_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with serving() as (service, port):
             loop = asyncio.get_running_loop()
@@ -88,7 +88,7 @@ def test_a_port_that_is_taken_is_named() -> None:
     run(main)
 
 
-def test_host_names_are_resolved_without_holding_up_other_questions(monkeypatch):
+def test_host_names_are_resolved_without_holding_up_other_queries(monkeypatch):
     async def addresses_of(host):
         if host == "silent.test":
             await asyncio.Event().wait()

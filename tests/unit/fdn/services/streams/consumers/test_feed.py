@@ -40,7 +40,7 @@ async def test_keys_stay_in_order_and_nothing_runs_twice_when_the_leader_dies():
 async def test_a_consumer_makes_progress_with_a_leader_slower_than_its_first_timeout():
     async with ordering(events=[1]) as cluster:
         part, seen = await cluster[0]._parts.load("consumers"), []
-        ask = part.port.ask
+        ask = part.port.send_request
 
         async def ask_slowly(request, timeout_s=None):
             answer = await ask(request, timeout_s)
@@ -50,7 +50,7 @@ async def test_a_consumer_makes_progress_with_a_leader_slower_than_its_first_tim
                     raise fdn.DeadlineExceeded("overloaded")
             return answer
 
-        part.port.ask = ask_slowly
+        part.port.send_request = ask_slowly
         subscription = await cluster[0].subscribe("orders.>", collect(seen), durable="billing")
         await cluster.advance(11)
         assert subscription.problem == "overloaded"

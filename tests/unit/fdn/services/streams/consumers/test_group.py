@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from fdn.services.streams.consumers.group import DurableGroup, GroupPosition, UnackedEvent
+from fdn.services.streams.consumers.durable_group import DurableGroup, GroupPosition, UnackedEvent
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -20,7 +20,7 @@ async def puller(node):
 
 
 @virtual
-async def test_a_repeated_pull_takes_nothing_more_and_a_lost_answer_costs_no_attempt():
+async def test_a_repeated_pull_takes_nothing_more_and_a_lost_reply_costs_no_attempt():
     async with ordering(events=range(6)) as cluster:
         pull = await puller(cluster[0])
         assert await pull("a", 1) == await pull("a", 1) == await pull("a", 2) == [(1, 1), (2, 1)]

@@ -44,7 +44,7 @@ async def test_an_iterator_acknowledges_fails_or_returns_each_event():
 
 
 @virtual
-async def test_a_subscription_follows_its_streams_and_says_when_it_stops(caplog):
+async def test_a_subscription_follows_its_streams_and_reports_when_it_stops(caplog):
     async with ordering(events=[1]) as cluster:
         node, seen = cluster[0], []
         subscription = await node.subscribe("*.new", collect(seen), durable="audit")
@@ -66,13 +66,13 @@ async def test_a_subscription_follows_its_streams_and_says_when_it_stops(caplog)
 async def test_a_slow_link_does_not_shrink_the_batches():
     async with ordering(events=range(500)) as cluster:
         part = await cluster[0]._parts.load("consumers")
-        ask = part.port.ask
+        ask = part.port.send_request
 
         async def ask_slowly(*request):
             await asyncio.sleep(0.5)
             return await ask(*request)
 
-        part.port.ask = ask_slowly
+        part.port.send_request = ask_slowly
         subscription = await cluster[0].subscribe("orders.>", collect([]), durable="billing")
         await cluster.advance(6)
         assert subscription.handled == 500

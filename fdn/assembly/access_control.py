@@ -1,0 +1,203 @@
+"""Access control of a node with CURVE keys: authentication, authorisation and the audit log.
+
+This module connects the components of `fdn.keys` to the node's two planes. The *authorised set* is the list of public
+keys that may connect, with their permission rules. A node without a `key_file` does not import this module, and makes
+no access checks.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from fdn.coordination.key_value.metadata_store import MetadataStore
+from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+from fdn.errors import ConfigError, Denied
+from fdn.handlers.access_guard import AccessGuard
+from fdn.keys.audit import AuditLog
+from fdn.keys.authorized_replication import AuthorizedSetReplicator, changes_authorized_set
+from fdn.keys.keyring import Keyring, KeyWatch
+from fdn.keys.log_suppression import PeerLogSuppressor
+from fdn.keys.permissions import Permissions
+from fdn.keys.request_permissions import acts_of, is_audited, permission_of
+from fdn.parts import MEMBERS
+from fdn.runtime.control.control_plane import ControlPlane
+from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused
+from fdn.runtime.links.sessions import Session
+from fdn.settings import Settings
+from fdn.transports.offload import offload
+from fdn.transports.wire.handshake import RefusedCode, Role
+
+__all__ = ("AccessControl",)
+
+_log = logging.getLogger("fdn.access")
+
+
+class AccessControl:
+    """One node's keys, permissions and audit log.
+
+    It is created on the user's event loop. Facts and notifications of changed rules are delivered on that loop.
+
+    Args:
+        settings: The node's settings, which name the key file and the audit file.
+        loop: The user's event loop.
+        publish: Publishes a fact. It is called on `loop`.
+        wall: Returns the seconds since 1970.
+        on_keys: Called with a description of each change of the authorised set.
+
+    Attributes:
+        keyring: The node's keys, and the authorised set.
+        permissions: Checks peers' requests against the permission rules.
+
+    Raises:
+        ConfigError: The keys cannot be used, or belong to another node.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+        publish: Callable[[Fact], None],
+        wall: Callable[[], float],
+        on_keys: Callable[[str], None] = lambda difference: None,
+    ) -> None:
+        path, name = settings.key_file, settings.name
+        self._loop = loop
+        self._publish = publish
+        self.keyring = Keyring(path, self._on_connection_refused, wall, settings.data_dir)
+        if name not in ("", self.keyring.name):
+            raise ConfigError(
+                f'key_file = "{path}" is the key of {self.keyring.name!r}, and this node is {name!r}',
+                hint=f"give it a key of its own: `fdn keys issue {name}`",
+                key="key_file",
+            )
+        self._audit = AuditLog(settings.audit_file, self.keyring.name, wall) if settings.audit_file else None
+        self.permissions = Permissions(self.keyring, self.audit)
+        self._logged_refusals = PeerLogSuppressor()
+
+        def on_changed(difference: str) -> None:
+            self.audit("authorised set in force", self.keyring.name, difference, always=True)
+            on_keys(difference)
+
+        self.keyring.on_changed = on_changed
+
+    def check_key(self, key: bytes | None, node: str, role: Role, name: str) -> str:
+        """Return why a peer's key does not match the id, role or name that it claims; empty if it matches.
+
+        Either plane's loop may call this method.
+        """
+        reason = self.keyring.identity_refusal(key, node, role, name)
+        # deduplicate by the key's owner, because a peer chooses its own id
+        owner = self.keyring.authorized.owner(key) if key else None
+        if reason and self._logged_refusals.is_new(owner.name if owner else "", reason):
+            _log.warning("refused peer %s: %s", node[:100], reason, extra={"peer": node[:100]})
+            self.audit("peer denied", node, reason)
+        return reason
+
+    def guard(self, node: str) -> AccessGuard:
+        """Return the guard that checks incoming calls, casts, events and subscriptions."""
+        return AccessGuard(node, self.permissions.denial)
+
+    def attach(
+        self,
+        control: ControlPlane,
+        consensus: LazyConsensus,
+        loop: asyncio.AbstractEventLoop,
+        on_changed: Callable[[], None],
+    ) -> Callable[[], None]:
+        """Authorise the control plane's requests, and follow changes of the authorised set.
+
+        Changes come from the local file and from the cluster. Call this method on the control plane's loop.
+
+        Args:
+            control: The control plane whose requests are checked.
+            consensus: The node's access to the Raft group, which stores the cluster's authorised set.
+            loop: The control plane's loop.
+            on_changed: Called on the user's loop when a new authorised set is in force.
+
+        Returns:
+            A function that stops following the changes.
+        """
+
+        def recheck_keys() -> None:
+            control.links.recheck_keys()
+            with contextlib.suppress(RuntimeError):  # the user's loop is closed, so there is nothing to notify
+                self._loop.call_soon_threadsafe(on_changed)
+
+        watch = KeyWatch(self.keyring, loop, recheck_keys)
+        key_sync = AuthorizedSetReplicator(
+            self.keyring,
+            MetadataStore(consensus.request_store),
+            # The stored identity may hold a cluster id before `LazyConsensus` has started.
+            lambda: consensus in control.layers and bool(consensus.identity.cluster_id),
+            lambda: consensus.members,
+            loop,
+            recheck_keys,
+        )
+        control.requests.handlers |= {"fdn.keys.get": key_sync.get, "fdn.keys.put": key_sync.put}
+        control.requests.authorise = self._authorise
+        control.requests.authorise_reply = self._authorise_reply
+        consensus.restrict = self.permissions.checker_for_member
+
+        def detach() -> None:
+            watch.close()
+            key_sync.close()
+
+        return detach
+
+    async def close(self) -> None:
+        """Write the authorised set to disk, and close the audit log."""
+        await offload(self.keyring.persist)
+        if self._audit is not None:
+            await offload(self._audit.close)
+
+    def _authorise(self, session: Session, request: str, payload: Any) -> Denied | None:
+        """Return the error that denies a system request, or None to allow it. Write the audit entries."""
+        changes_keys = changes_authorized_set(request, payload)
+        if changes_keys and not self.keyring.may_change(session.key):
+            reason = f"the key of {session.peer} is a client's: only nodes change the authorised keys"
+            hint = ""
+            if request == "fdn.kv.txn":
+                reason = f"this key or prefix reaches into fdn/, and {reason}, which lie there"
+                hint = "nothing was changed; use a key or prefix that does not cover fdn/"
+            self.audit("request denied", session.peer, f"{request}: {reason}")
+            return Denied(reason, hint=hint)
+        if permission_of(request) == MEMBERS and not self.keyring.may_change(session.key):
+            reason = f"the key of {session.peer} is a client's: only members send {request}"
+            self.audit("request denied", session.peer, reason)
+            return Denied(reason)
+        denied = self.permissions.request_denial(session.peer, request, payload)
+        if changes_keys and denied is None:
+            self.audit("authorised set changed", session.peer, request, always=True)
+        # Members exchange secrets all the time, so these requests are audited only when a client sends them.
+        reveals_secrets = permission_of(request).subject.startswith("secrets.") and not self.keyring.may_change(
+            session.key
+        )
+        if denied is None and (reveals_secrets or is_audited(request)):
+            acts = ", ".join(" ".join(act) for act in acts_of(request, payload))
+            self.audit("request allowed", session.peer, f"{request}: {acts}", always=True)
+        return denied
+
+    def _authorise_reply(self, session: Session, request: str, payload: Any) -> Denied | None:
+        """Check a read's permission again before the reply, because a watch may outlast the permission.
+
+        The result of a write is always sent.
+        """
+        if permission_of(request).act != "read":
+            return None
+        if reason := self.keyring.identity_refusal(session.key, session.peer, session.hello.role):
+            return Denied(reason)
+        return self.permissions.request_denial(session.peer, request, payload)
+
+    def audit(self, event: str, peer: str, reason: str, *, always: bool = False) -> None:
+        """Write an entry to the audit log, if the node has one. Any thread may call this method."""
+        if self._audit is not None:
+            self._audit.write(event, peer, reason, always=always)
+
+    def _on_connection_refused(self, peer: str, reason: str) -> None:
+        """Audit a connection that the keyring has refused, and publish a fact. Either plane's loop calls it."""
+        self.audit("connection refused", peer, reason)
+        fact = HandshakeRefused(self._loop.time(), peer, RefusedCode.DENIED, reason, inbound=True)
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._publish, fact)

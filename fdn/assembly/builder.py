@@ -1,0 +1,849 @@
+"""The composition root of a node: builds the kernel's components and wires them together.
+
+The kernel is what every node has: two planes, messaging, the registry, and the host of the parts in `fdn.parts`. The
+*control plane* runs membership and system requests on its own thread, where user code cannot delay it. The *data plane*
+carries calls, casts and events on the user's event loop. `fdn.verbs` adds the methods that users call, and `fdn.node`
+adds the life cycle.
+
+Invariants:
+
+- A plane's components are used only on that plane's loop, because sockets are not thread-safe. Code on the user's loop
+  reaches the control plane through `_host`, and `LoopSide` carries the notifications back.
+- A component that needs closing is added to `_closers` when it is built. The node closes them in reverse order, also
+  after a failed start.
+- Large components are imported where they are built, so that a program which starts no node does not load them.
+"""
+
+import asyncio
+import contextvars
+import dataclasses
+import functools
+import logging
+import random
+import sys
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from fdn import __version__
+from fdn.blobs.blob_store import NodeBlobStore
+from fdn.blobs.held_blobs import blob_requests
+from fdn.calls.caller import Caller
+from fdn.calls.frame_router import FrameRouter, by_channel
+from fdn.calls.retry import Retry
+from fdn.calls.stream_calls import StreamCaller
+from fdn.errors import Error, Unreachable
+from fdn.events.delivery.wire_format import HANDLED
+from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.interceptors import Interceptor, sees_messages
+from fdn.messages.meters import Recorder
+from fdn.messages.observers import Observer, combined
+from fdn.messages.offers import Offer
+from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.spans import SpanRing
+from fdn.metrics.interpreter_pauses import GC
+from fdn.parts import PARTS
+from fdn.registry.directory import RegistryDirectory
+from fdn.registry.index import Change
+from fdn.registry.service import Registry
+from fdn.registry.system.change_recorder import ChangeRecorder
+from fdn.registry.system.topology import topology_handlers
+from fdn.runner.function_runner import Runner
+from fdn.runtime.clocks.cluster_clock import ClusterClock
+from fdn.runtime.control.data_side import LoopSide
+from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane, Origin, Ticket
+from fdn.runtime.data.flow_credit import ALLOWANCES
+from fdn.runtime.data.send_options import MATCH, NO_OPTIONS
+from fdn.runtime.data.shared_memory import SHM, NodeSharedMemory
+from fdn.runtime.diagnostics.call_site import call_site
+from fdn.runtime.diagnostics.facts import FactStream
+from fdn.runtime.diagnostics.journal import Journal
+from fdn.runtime.diagnostics.log_ring import LOG_RING
+from fdn.runtime.links.greeter import Greeter, fingerprint
+from fdn.runtime.links.plane_limits import control_limits, data_limits
+from fdn.runtime.links.sessions import Session
+from fdn.runtime.loops.fork import ForkGuard
+from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
+from fdn.runtime.membership.identity import NodeIdentity
+from fdn.runtime.membership.machine_load import is_overloaded
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
+from fdn.runtime.parts.part_host import PartHost
+from fdn.scopes.background import settle
+from fdn.scopes.context import get_scope
+from fdn.scopes.scope_blocks import warning_logs
+from fdn.settings import Settings
+from fdn.settings.journal import JournalSettings
+from fdn.transports.channel import Channel
+from fdn.transports.keys import Keys
+from fdn.transports.limits import Limits
+from fdn.transports.transport import Transport
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity
+from fdn.transports.wire.runs import EVENT_RUNS, HEADER_RUNS
+from fdn.warnings.log import WarningLog
+
+if TYPE_CHECKING:
+    from fdn.assembly.access_control import AccessControl
+    from fdn.assembly.kernel import KernelNode
+    from fdn.calls.client_workers import ClientWorkers
+    from fdn.warnings.problems import Problem
+
+__all__ = ("Assembly", "TransportFactory")
+
+_log = logging.getLogger("fdn.assembly")
+_HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
+TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Transport]
+
+
+class Assembly:
+    """The base class of `fdn.Node` that holds the kernel. Nothing runs until `_assemble` has built it.
+
+    Args:
+        settings: The node's settings.
+        interceptors: Middleware around every send and every handler, outermost first.
+        observer: Sees every message begin and end.
+        inline: Whether the control plane runs on the user's loop instead of its own thread.
+        make_transport: Creates each plane's transport. None uses ZeroMQ.
+        rng: The source of all randomness, except for identities.
+        wall: The machine's clock, in seconds since 1970.
+        injected: The values that handlers receive through their parameters' annotations, by type.
+    """
+
+    # Every message reads these attributes. Slots are faster than an instance dict with more than 30 entries.
+    __slots__ = ("__dict__", "__weakref__", "_call", "_cast", "_publish", "_thread")
+    _loop: asyncio.AbstractEventLoop  # the user's loop, on which the node starts
+
+    def __init__(
+        self,
+        settings: Settings,
+        interceptors: tuple[Interceptor, ...],
+        *,
+        observer: Observer | None = None,
+        inline: bool,
+        make_transport: TransportFactory | None,
+        rng: random.Random,
+        wall: Callable[[], float],
+        injected: Mapping[type, object],
+    ) -> None:
+        from fdn.registry.announcer import RecordAnnouncer
+
+        self.settings = settings
+        self._runner = Runner(interceptors)
+        self._interceptors = tuple(filter(sees_messages, interceptors))
+        self._observer = observer
+        self._has_seen_otel = False
+        self._attach_opentelemetry()
+        self._inline = inline
+        self._make_transport = make_transport or self._zmq_transport
+        self._access: AccessControl | None = None
+        self._rng = rng
+        self._clock = ClusterClock(wall)
+        self._wall = self._clock.now
+        self._warnings = WarningLog(is_strict=settings.strict, off=settings.warnings_off, clock=self._wall)
+        self._injected = injected
+        # With several lanes, even a message without options needs an options object, so that it gets a lane.
+        self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
+        self._guard = ForkGuard("this node")
+        self._state = "new"
+        # the id of the user's loop's thread; comparing it is cheaper than asking asyncio for the running loop
+        self._thread = 0
+        self._journal = Journal(settings.parts.get("journal", JournalSettings()).entries_per_kind, self._wall)
+        self._changes = ChangeRecorder(self._journal, lambda: self._loop.time())
+        self._facts = FactStream(settings.facts.queue_max, self._changes.on_fact)
+        self._view = EMPTY_VIEW
+        self._directory = RegistryDirectory()
+        self._registry: Registry | None = None  # None before the start
+        self._identity: NodeIdentity | None = None
+        self._endpoints: dict[str, str] = {}
+        self._draining = False
+        self._announcer = RecordAnnouncer(
+            compose=lambda: self._own_services.compose(self._dispatcher.offers().services),
+            compose_one=lambda service: self._own_services.compose_one(service),
+            interests=lambda: self._events.interests(),
+            of_clients=lambda: (self._client_services.names(), self._event_gateway.subscriptions.interests()),
+            send=self._send_offers,
+            apply_here=lambda *change: self._on_instances(self._directory.put_unpublished(self.id, *change)),
+        )
+        self._parts = PartHost(PARTS)
+        self._closers: list[Callable[[], Awaitable[object]]] = []  # in the order in which the components were opened
+
+    @property
+    def id(self) -> str:
+        """The unique node id: the name and 64 random bits."""
+        return "" if self._identity is None else self._identity.node
+
+    @property
+    def name(self) -> str:
+        """The human-readable node name."""
+        return self.settings.name if self._identity is None else self._identity.name
+
+    # -- the planes
+
+    async def _assemble(self, node_identity: NodeIdentity, stop_soon: Callable[[], None]) -> None:
+        """Build the kernel's components, from the lowest layer upwards.
+
+        Args:
+            node_identity: The identity under which the node runs.
+            stop_soon: Called on the control plane's loop when `fdn leave` requests a stop.
+        """
+        from fdn.messages.record_acks import KNOWS, RecordAcks
+        from fdn.registry.system.diagnostics import diagnostics
+        from fdn.registry.system.introspection import introspection_handlers
+        from fdn.runtime.control.control_plane import ControlPlane, features
+
+        settings = self.settings
+        contextvars.Context().run(self._attach_opentelemetry)  # the node's tasks must not adopt the current span
+        identity = Identity(node_identity.node, node_identity.name, (node_identity.generation, 0))
+        settings_digest = fingerprint(
+            {"cluster": settings.cluster, "pace": settings.pace, "body_bytes_max": settings.data.body_bytes_max}
+        )
+        limits = data_limits(settings)
+        self._host: PlaneHost = (
+            InlinePlane(self._loop) if self._inline else PlaneThread(f"fdn-control-{node_identity.name}")
+        )
+        self._closers.append(self._close_host)
+        data_side = LoopSide(
+            self._loop,
+            get_ident(),
+            self._on_view,
+            self._facts.publish,
+            self._on_beat,
+            lambda: self._data.links.has_periodic_work(),
+        )
+
+        self._loop_lag = data_side.lag
+        metrics = settings.section("metrics")
+        self._recorder = Recorder(
+            self._loop, metrics.targets_max if metrics.messages else 0, self._span_ring(), self._warnings
+        )
+        warning_logs.add(self._warnings)
+        LOG_RING.start(settings.section("debug").log_lines_max)
+        GC.start()
+        check_key, keys = (None, None) if self._access is None else (self._access.check_key, self._access.keyring)
+        created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
+
+        def make_control() -> ControlPlane:
+            control = ControlPlane(
+                transport=self._make_transport(self._host.loop, control_limits(limits, settings), keys),
+                settings=settings,
+                identity=identity,
+                greeter=Greeter(
+                    settings.cluster,
+                    identity,
+                    settings_digest,
+                    check_hello=lambda hello: self._control.check_hello(hello),
+                    features=features(settings),
+                    check_key=check_key,
+                    frame_bytes_max=limits.body_bytes_max,
+                ),
+                loop=self._host.loop,
+                rng=random.Random(self._rng.getrandbits(64)),
+                data_side=data_side,
+                is_overloaded=is_overloaded if self._make_transport == self._zmq_transport else bool,
+            )
+            created.append(control)
+            return control
+
+        async def close_control() -> None:
+            for control in created:
+                await control.close("leaving")
+
+        self._closers.append(lambda: self._host.run(close_control()))
+        self._control = await self._host.call(make_control)
+        self._control.requests.hooks = self._changes.request_hooks()
+        self._record_acks = RecordAcks(self._control, self._host.loop, self._wait_for_user_loop)
+        self._control.requests.handlers = introspection_handlers(
+            self._control, settings, __version__, lambda: self._endpoints, stop_soon, self._clock.describe
+        ) | {KNOWS: self._record_acks.on_request, **topology_handlers(self._control)}
+        self._control.requests.handlers |= diagnostics(
+            self._control, self._loop, lambda: self._endpoints, lambda: self._data.stats(), self._work_stats, self._ping
+        )
+        credit = (settings.data.credit_messages, settings.data.credit_bytes)
+        spin_s = settings.data.spin_s if settings.data.latency == "spin" else 0.0
+        self._shared_memory = NodeSharedMemory(node_identity.node, settings.shared, self._loop)
+        self._closers.append(self._shared_memory.close)
+        self._data_greeter = Greeter(
+            settings.cluster,
+            identity,
+            settings_digest,
+            credit,
+            features=(*DATA_FEATURES, HANDLED, MATCH, EVENT_RUNS, HEADER_RUNS, "subscription_end"),
+            probe=self._shared_memory.checked_probe,
+            sees=self._shared_memory.sees,
+            bulk=settings.data.bulk_window_bytes,
+            check_key=check_key,
+            frame_bytes_max=limits.body_bytes_max,
+            body_bytes_max=limits.transfer_bytes_max,
+        )
+        self._data = DataPlane(
+            transport=self._make_transport(
+                self._loop, dataclasses.replace(limits, spin_s=spin_s, io_nice=settings.data.io_nice), keys
+            ),
+            greeter=self._data_greeter,
+            settings=settings,
+            loop=self._loop,
+            rng=self._rng,
+            publish=self._facts.publish,
+            limits=limits,
+        )
+        links = self._data.links
+        links.is_starved = self._control.is_starved
+        links.on_reached = lambda node, relays: self._host.post(self._control.routes.on_reached, node, relays)
+        links.on_undeliverable = lambda node, relays: self._host.post(
+            self._control.routes.on_undeliverable, node, relays
+        )
+        self._closers.append(self._data.close)
+        self._data.map_shared = self._shared_memory.map_shared
+        links.lender, links.staging = self._shared_memory.lender, self._shared_memory.staging
+        self._data.protocols[SHM] = self._shared_memory.on_mapped
+        self._build_calls(node_identity)
+        self._build_blobs(node_identity)
+        self._build_events(node_identity)
+        self._build_registry(node_identity)
+        self._attach_parts(node_identity)
+        if self._access is not None:
+            on_rules_changed = self._install_access_checks(self._access, node_identity)
+            attach = functools.partial(
+                self._access.attach, self._control, self._consensus, self._host.loop, on_rules_changed
+            )
+            detach = await self._host.call(attach)
+            self._closers.append(lambda: self._host.call(detach))
+
+    def _attach_opentelemetry(self) -> None:
+        """Add the OpenTelemetry observer once, if the program has imported the SDK."""
+        if self._has_seen_otel or "opentelemetry.sdk.trace" not in sys.modules:
+            return
+        self._has_seen_otel = True
+        if _HAS_TRACES and self.settings.section("traces").opentelemetry:
+            try:
+                from fdn.services.traces.otel_spans import OtelObserver
+            except ImportError as error:
+                _log.warning("this version of OpenTelemetry gets no spans from fdn: %s", error)
+            else:
+                self._observer = combined([it for it in (OtelObserver(), self._observer) if it is not None])
+
+    def _span_ring(self) -> SpanRing:
+        """Create the ring buffer of recent spans. Its first symptom, such as a failed call, loads the traces part."""
+        if not _HAS_TRACES:
+            return SpanRing()
+        traces = self.settings.section("traces")
+        ring = SpanRing(traces.spans_max, traces.slow_min_s, traces.kept_per_method, traces.error_groups_max)
+        # A simulation's traffic must not depend on its symptoms, unless the test asks for traces.
+        if traces.kept_per_method and (not self._inline or "traces" in self.settings.parts):
+            ring.on_symptom = functools.partial(self._host.post, self._parts.begin_loading, "traces")
+        self._closers.append(ring.close)
+        return ring
+
+    def _load_credentials(self) -> str:
+        """Load the credentials in `key_file`, if it is set, and return the node's name.
+
+        With credentials, the key determines the name.
+
+        Raises:
+            ConfigError: The credentials cannot be used, or belong to another node.
+        """
+        if not self.settings.key_file:
+            return self.settings.name
+        from fdn.assembly.access_control import AccessControl
+
+        self._access = AccessControl(self.settings, self._loop, self._facts.publish, self._wall, self._changes.on_keys)
+        self._closers.append(self._access.close)
+        return self._access.keyring.name
+
+    def _install_access_checks(self, access: "AccessControl", node_identity: NodeIdentity) -> Callable[[], None]:
+        """Install the access checks in front of the handlers. Return the function to call when the rules change."""
+        guard, handlers = access.guard(node_identity.node), self._data.handlers
+        for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.EVENT, "publish")):
+            handlers[kind] = guard.wrap(act, handlers[kind])
+        handlers[Kind.RUN] = by_channel(
+            guard.wrap("call", self._dispatcher.on_run), guard.wrap("publish", self._event_gateway.on_run)
+        )
+        self._late_subscribers.subscribe = by_channel(
+            guard.wrap("serve", self._client_services.on_subscribe),
+            guard.wrap("subscribe", self._event_gateway.on_subscribe),
+        )
+        self._acked_delivery.intake.check_permission = guard.check_acked_message
+        self._events.check_permission = access.permissions.denial
+        self._dispatcher.check_access = functools.partial(access.permissions.denial, node_identity.node, "serve")
+        self._events.restrict(access.permissions.checker_for_member)
+
+        def recheck_permissions() -> None:
+            guard.clear_cache()
+            self._data.recheck_keys()
+            self._gateway.recheck_access(access.permissions.denial)
+            self._client_services.recheck_access(access.permissions.denial)
+            self._event_gateway.recheck_permissions(access.permissions.denial)
+            self._events.restrict(access.permissions.checker_for_member)
+
+        return recheck_permissions
+
+    def _zmq_transport(self, loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> Transport:
+        # imported lazily, so that tests on the in-memory transport need no ZeroMQ
+        from fdn.transports.zmq import ZmqTransport
+
+        return ZmqTransport(loop, limits, keys=keys)
+
+    # -- messaging
+
+    def _build_calls(self, node_identity: NodeIdentity) -> None:
+        """Build the components for calls and casts: the dispatcher, the callers and the gateway for clients."""
+        from fdn.calls.client_handover import CLIENT_MOVED, ClientHandover
+        from fdn.calls.client_probe import ClientProbe
+        from fdn.calls.client_services import ClientServices
+        from fdn.calls.flow_queues import FlowQueues
+        from fdn.calls.gateway import Gateway
+        from fdn.calls.stall_fence import StallFence
+        from fdn.registry.balancing.load_balancer import LoadBalancer
+        from fdn.registry.resilience.resilient_caller import ResilientCaller
+
+        settings = self.settings
+        self._dispatcher = Dispatcher(
+            node_identity.name,
+            node_identity.node,
+            settings.calls.timeout_s,
+            settings.data.body_bytes_max,
+            (settings.calls.stream_window_items, settings.calls.stream_window_bytes),
+            self._loop,
+            self._recorder,
+            self._interceptors,
+            self._observer,
+        )
+        self._closers.append(self._dispatcher.close)
+        self._caller = Caller(
+            node_identity.node, self._data.links, self._directory, self._dispatcher, settings, self._loop, self._rng
+        )
+        self._load_balancer = LoadBalancer(
+            node_identity.node, settings.services, self._directory, self._loop, self._rng, self._facts.publish
+        )
+        self._resilient_caller = ResilientCaller(
+            self._caller,
+            self._load_balancer,
+            self._directory,
+            settings.calls.timeout_s,
+            self._loop,
+            self._facts.publish,
+        )
+        self._streams = StreamCaller(self._caller, node_identity.node, settings, self._loop)
+        self._closers.append(self._close_streams)
+        self._client_probe = probe = ClientProbe(self._data.give_up, self._loop)
+        fence = StallFence(lambda: len(self._view.members) > 1, self._loop)
+        self._data.on_client_session_opened = fence.session_opened
+        self._flow_queues = queues = FlowQueues(fence, self._recorder, settings.links.sessions_max, self._loop)
+        handover = ClientHandover(node_identity.node, self._caller, self._data.links, queues)
+        self._data.delay_welcomes(handover.before_welcome)
+        self._data.protocols[CLIENT_MOVED] = handover.on_notice
+
+        async def close_flows() -> None:
+            has_clients = bool(fence.sessions)
+            await queues.close()
+            await handover.close()
+            if has_clients:  # the goodbye that follows makes the clients move to other nodes
+                await handover.arrived()
+
+        self._closers.append(close_flows)
+        self._gateway = Gateway(
+            self._caller,
+            self._streams,
+            queues,
+            handover,
+            probe,
+            node_identity.node,
+            settings,
+            self._loop,
+            self._parts.load,
+        )
+        self._closers.append(self._gateway.close)
+        self._dispatcher.client_forwarder = self._gateway
+        give_up = self._data.give_up
+
+        def connected(clients: Collection[str], probe: Envelope) -> Awaitable[set[str]]:
+            return self._host.call(lambda: self._control.links.probe_clients(clients, probe))
+
+        def is_offered_elsewhere(name: str) -> bool:
+            return any(it.node != node_identity.node for it in self._directory.index.serving(name))
+
+        def make_workers() -> "ClientWorkers":
+            from fdn.calls.client_workers import ClientWorkers
+
+            return ClientWorkers(self._streams, node_identity.node, settings, self._parts.load, connected, give_up)
+
+        self._client_services = ClientServices(
+            self._dispatcher,
+            self._streams,
+            probe,
+            node_identity.node,
+            settings,
+            self._loop,
+            self._announce,
+            give_up,
+            is_offered_elsewhere,
+            make_workers,
+        )
+        self._closers.append(self._client_services.close)
+        FrameRouter(self._caller, self._streams, self._dispatcher).attach(self._data)
+
+    def _build_blobs(self, node_identity: NodeIdentity) -> None:
+        """Build the blob store, and serve its requests."""
+        caller, no_retry = self._caller, Retry(0)
+        self._blobs = NodeBlobStore(
+            node_identity.node,
+            node_identity.name,
+            self.settings.blobs,
+            self._loop,
+            self._rng,
+            lambda node, to, payload, timeout_s, kind: caller.call(
+                f"{to}@{node}", payload, timeout_s, decoder_for(kind), no_retry
+            ),
+            lambda: sorted(member.node for member in self._view.members.values() if member.reachable and not member.me),
+            lambda node: node in self._view.members,
+            caller.sleep,
+        )
+        self._closers.append(self._blobs.close)
+        self._dispatcher.add(blob_requests(self._blobs.service))
+
+    def _build_events(self, node_identity: NodeIdentity) -> None:
+        """Build publish and subscribe, acknowledged delivery, and the event gateway for clients."""
+        from fdn.calls.client_liveness import BEGUN
+        from fdn.calls.late_subscribers import LateSubscribers
+        from fdn.events.delivery.acked_delivery import AckedDelivery
+        from fdn.events.gateway import EventGateway
+        from fdn.events.pubsub import Events
+
+        self._events = Events(
+            node_identity.node,
+            node_identity.name,
+            node_identity.generation,
+            self._data,
+            self.settings,
+            self._loop,
+            self._interceptors,
+            functools.partial(self._announce, only_interests=True),
+            self._recorder,
+            self._observer,
+        )
+        self._closers.append(self._events.close)
+        self._events.balance_groups(self._load_balancer.balance_group)
+        self._acked_delivery = AckedDelivery(
+            node_identity.node,
+            self._data.links,
+            self._directory,
+            self._dispatcher,
+            self._events,
+            self.settings,
+            self._loop,
+            self._rng,
+            self._facts.publish,
+            self._caller.loopback,
+            self._caller.allowances,
+        )
+        self._closers.append(self._acked_delivery.close)
+        self._events.on_acked_event = self._dispatcher.on_numbered = self._acked_delivery.intake.on_message
+
+        def on_ack(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+            if envelope.to == BEGUN:
+                self._client_services.on_begun(origin, envelope)
+            else:
+                self._acked_delivery.on_ack(origin, envelope, ticket)
+
+        self._data.handlers[Kind.ACK] = on_ack
+        self._event_gateway = EventGateway(
+            self._events,
+            self._acked_delivery,
+            self._flow_queues,
+            self._client_probe,
+            node_identity.node,
+            self.settings,
+            self._loop,
+        )
+        self._closers.append(self._event_gateway.close)
+        self._events.for_clients = self._event_gateway
+        self._data.handlers[Kind.HANDLED] = self._event_gateway.on_handled
+        self._data.handlers[Kind.EVENT] = self._events.on_event
+        self._data.handlers[Kind.RUN] = by_channel(self._dispatcher.on_run, self._event_gateway.on_run)
+        self._late_subscribers = LateSubscribers(
+            by_channel(self._client_services.on_subscribe, self._event_gateway.on_subscribe),
+            by_channel(self._client_services.on_unsubscribe, self._event_gateway.on_unsubscribe),
+            self._has_successor,
+            functools.partial(self._host.post, self._control.notify_clients_of_drain),
+            self._loop,
+        )
+        self._closers.append(self._late_subscribers.close)
+        self._data.handlers[Kind.SUBSCRIBE] = self._late_subscribers.on_subscribe
+        self._data.handlers[Kind.UNSUBSCRIBE] = self._late_subscribers.on_unsubscribe
+        self._data.protocols[ALLOWANCES] = by_channel(
+            self._caller.allowances.on_notice, self._events.publisher.allowances.on_notice
+        )
+        self._caller.allowances.publish = self._events.publisher.allowances.publish = self._facts.publish
+        self._data.flows.receiver_of = self._receiver_of
+        self._data.on_client_session_closed = self._on_client_session_closed
+        self._watch_holdups(node_identity)
+
+    def _watch_holdups(self, node_identity: NodeIdentity) -> None:
+        """Start reporting the slow handlers that hold up waiting messages, of this node and of its clients."""
+        from fdn.handlers.holdup_watch import HoldupWatch
+        from fdn.messages.holdups import HOLDUP, MARK
+
+        services, subscriptions = self._client_services, self._event_gateway.subscriptions
+        self._holdups = HoldupWatch(node_identity.name, self._loop)
+        self._holdups.sources += (self._dispatcher.holdups, self._events.holdups)
+        self._holdups.sources += (services.holdups, subscriptions.holdups)
+        self._closers.append(self._holdups.close)
+        self._data.protocols |= dict.fromkeys((MARK, HOLDUP), by_channel(services.on_notice, subscriptions.on_notice))
+
+    def _build_registry(self, node_identity: NodeIdentity) -> None:
+        """Build the registry of this node's services, and its request handlers."""
+        from fdn.registry.own_services import OwnServices
+        from fdn.registry.registry_handlers import registry_handlers
+
+        self._own_services = OwnServices(
+            self.settings.registry,
+            self._loop,
+            self._rng,
+            call=lambda target, timeout_s: self._caller.call(
+                f"{target}@{node_identity.node}", None, timeout_s, PLAIN, Retry(0)
+            ),
+            loads=self._dispatcher.loads,
+            announce=self._announcer.publish,
+            announce_one=self._announcer.service_changed,
+            declared=self._offer_of,
+            counts_cpu=not self._inline,
+        )
+        self._closers += (self._announcer.close, self._own_services.close)
+        self._registry = registry = Registry(self._directory, self._own_services, self._check_running)
+        self._control.requests.handlers |= registry_handlers(self._control, registry, self._own_services, self._loop)
+
+    def _attach_parts(self, node_identity: NodeIdentity) -> None:
+        """Give the parts their `Kernel`, and register their request handlers with the control plane."""
+        from fdn.assembly.kernel import Kernel
+        from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+        from fdn.events.receiver_counts import receiver_count_handlers
+        from fdn.workers.loop_state import loop_pool_state
+
+        parts = self._parts
+        workers = loop_pool_state(self._loop)
+        workers.settings = self.settings.workers
+
+        async def problems(plane: str) -> "list[Problem]":
+            found = await parts.problems(plane)
+            found += self._holdups.problems() if plane == "data" else ()
+            return [*found, *(workers.problems(node_identity.name) if plane == "data" else self._warnings.problems())]
+
+        self._clock.on_jump = parts.on_clock
+        self._closers.append(lambda: self._host.run(self._clock.close()))
+
+        self._consensus = LazyConsensus(self._control, self.settings, node_identity, self._host.loop, parts.load)
+        parts.attach(
+            Kernel(
+                settings=self.settings,
+                identity=node_identity,
+                loop=self._loop,
+                host=self._host,
+                rng=self._rng,
+                wall=self._wall,
+                clock=self._clock,
+                boottime=self._loop.time if self._inline else _boottime,
+                started_at=self._loop.time(),
+                recorder=self._recorder,
+                journal=self._journal,
+                warnings=self._warnings,
+                audit=None if self._access is None else self._access.audit,
+                loop_lag=self._loop_lag,
+                load=parts.load,
+                started=parts.get,
+                problems=problems,
+                access=self._access,
+                allows=None if self._access is None else self._access.permissions.allows,
+                control=self._control,
+                consensus=self._consensus,
+                node=cast("KernelNode", self),
+                parts=parts,
+                injected=self._injected,
+                runner=self._runner,
+                data=self._data,
+                caller=self._caller,
+                streams=self._streams,
+                dispatcher=self._dispatcher,
+                events=self._events,
+                directory=self._directory,
+                own_services=self._own_services,
+                blobs=self._blobs,
+                view=lambda: self._view,
+                is_ready=self._is_ready,
+                publish_fact=self._facts.publish,
+                publish_offers=self._announcer.publish,
+                offer_bytes_left=self._announcer.bytes_left,
+            )
+        )
+        self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
+        self._control.requests.handlers |= self._consensus.request_handlers() | parts.request_handlers()
+        self._control.requests.handlers |= receiver_count_handlers(self._events, self._directory, self._loop)
+        self._control.requests.find_handler = parts.find_handler
+        self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
+
+    def _start_control(self, identity: Identity, offers: bytes) -> None:
+        """Start the control plane, on its loop. The first HELLO already carries the cluster id."""
+        self._control.start(identity, offers)
+        self._clock.start(self._control, self._loop.time if self._inline else _boottime)
+        self._consensus.start()
+        self._control.layers.append(self._parts)
+
+    def _is_ready(self) -> bool:
+        return self._state == "running" and not self._draining
+
+    async def _start_discovery(self) -> None:
+        """Start discovery, and join the nodes that it finds first."""
+        from fdn.discovery.discovery_loop import (
+            DiscoveryLoop,  # imported lazily, because only nodes with discovery need it
+        )
+
+        discovery = await self._host.call(
+            lambda: DiscoveryLoop(
+                self.settings, self._endpoints, self._control, self._host.loop, self._rng.getrandbits(64)
+            )
+        )
+        self._closers.append(lambda: self._host.run(discovery.close()))
+        await self._host.run(discovery.start())
+
+    # -- input that several components receive
+
+    def _receiver_of(self, session: Session, target: str) -> str:
+        """Return the name of the receiver whose flow a message for `target` belongs to."""
+        return target if session.channel is Channel.DATA else self._event_gateway.receiver_of(session, target)
+
+    def _on_client_session_closed(self, session: Session) -> None:
+        self._flow_queues.session_closed(session)
+        self._late_subscribers.session_closed(session)
+        self._gateway.session_closed(session)
+        self._event_gateway.session_closed(session)
+        self._client_services.session_closed(session)
+
+    def _has_successor(self) -> bool:
+        """Return whether this node is draining, and another member could take over its clients."""
+        others = (it for it in self._view.members.values() if it.reachable and not it.me)
+        return self._draining and any(it.state is NodeState.SERVING for it in others)
+
+    async def _close_streams(self) -> None:
+        self._streams.close()
+        self._client_probe.close()
+
+    # -- the node's offers: its services and subscriptions
+
+    def _send_offers(self) -> None:
+        """Hand the encoded offers to the control plane for gossip, and apply them to the local view."""
+        self._host.post(self._control.offer, self._announcer.encoded, self._draining)
+        self._directory.forget_unpublished(self.id)
+        self._on_view(self._view)
+
+    def _offer_of(self, name: str) -> Offer | None:
+        """Return the offer of a local service, or None for an unknown name or a system service."""
+        service = self._dispatcher.service(name)
+        return None if service is None or service.system else service.offer
+
+    async def _announce(self, timeout_s: float | None, *, only_interests: bool = False) -> tuple[str, ...]:
+        """Publish the offers, and return the names of the members that have not confirmed them in time.
+
+        With a `timeout_s` of None, it does not wait for confirmations.
+        """
+        self._announcer.publish(only_interests=only_interests)
+        return () if timeout_s is None else await self._host.run(self._record_acks.wait_confirmed(timeout_s))
+
+    async def _wait_for_user_loop(self) -> None:
+        """Wait until the user's loop has run all callbacks posted to it so far. Runs on the control plane's loop."""
+        caught_up = self._host.loop.create_future()
+
+        def notify() -> None:
+            settle(caught_up)
+
+        self._loop.call_soon_threadsafe(self._host.post, notify)
+        await caught_up
+
+    # -- notifications from the control plane, which `LoopSide` delivers on the user's loop
+
+    def _on_view(self, view: View) -> None:
+        """Pass a new view of the membership to every component on the user's loop."""
+        if self._state == "stopped":
+            return
+        # the control plane's copy of this node's own offers may lag
+        if view.offers.get(self.id) != self._announcer.encoded:
+            view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._announcer.encoded})
+        self._view = view = view.after(self._view)
+        if self._identity is not None and (me := view.members.get(self.id)) is not None:
+            self._identity.catch_up(me.incarnation[0])
+        self._load_balancer.on_view(view)
+        self._on_instances(self._directory.on_view(view))
+        self._resilient_caller.on_view(view)
+        self._data.on_view(view)
+        self._events.on_view(view)
+        self._acked_delivery.on_view(view)
+        self._parts.on_data_view(view)
+        self._events.gate.on_view(view)  # last, because it asks the streams part whether this view shows newer streams
+
+    def _on_instances(self, changes: list[Change]) -> None:
+        self._load_balancer.on_changes(changes)
+        self._changes.on_instances(changes, self._view)
+
+    def _on_beat(self) -> None:
+        """Reply to the control plane's heartbeat of the user's loop, and report which links are in use."""
+        self._host.post(self._control.on_beat)
+        in_use = self._data.links.in_use()
+        if in_use is not None:
+            self._host.post(self._control.routes.on_in_use, in_use)
+
+    async def _work_stats(self) -> dict[str, Any]:
+        """Return the counters of everything above the planes, for `node.stats()` and `fdn.node.work`."""
+        return {
+            "calls": self._caller.stats(),
+            "dispatch": self._dispatcher.stats(),
+            "events": self._events.stats(),
+            "delivery": self._acked_delivery.stats(),
+            "blobs": self._blobs.stats(),
+            "shared": self._shared_memory.stats(),
+            "services": self._resilient_caller.stats(),
+            "parts": await self._parts.stats(),
+        }
+
+    def _ping(self, node: str, channel: Channel, timeout_s: float) -> Awaitable[None]:
+        return self._caller.ping(node, channel, timeout_s)
+
+    async def _close_host(self) -> None:
+        if not await self._host.close(self.settings.stop_timeout_s):
+            _log.error("the control plane of node %s does not end; its thread is left behind", self.name)
+
+    # -- checks against misuse
+
+    async def _refuse_send(self, *_: Any) -> Any:
+        """Raise the misuse error. It replaces `call`, `cast` and `publish` while the node is not running."""
+        self._check_running()
+        raise AssertionError("unreachable: a running node sends")
+
+    def _check_running(self) -> None:
+        """Raise unless the node is running, in this process and on the calling thread."""
+        self._guard.check()
+        if self._state != "running" or get_ident() != self._thread:
+            raise self._misuse_error()
+
+    def _misuse_error(self) -> Error:
+        """Return the error for a node that is not running, or that is used from another thread than its loop's.
+
+        Sockets must not be used from two threads.
+        """
+        self._guard.check()
+        if self._state == "stopping" and get_scope() is not None:  # a handler that is about to be cancelled
+            return Unreachable(f"this node is stopping{call_site()}", hint="call another node")
+        if self._state != "running":
+            return Error(
+                f"this node is {self._state}{call_site()}",
+                hint="use it inside `async with fdn.Node(...)`, or after start()",
+            )
+        return Error(
+            f"node {self.name} lives on the event loop of another thread",
+            hint="use `fdn.sync.Node` from threads, or `asyncio.run_coroutine_threadsafe(..., loop)` with its loop",
+        )
+
+
+def _boottime() -> float:
+    """Return monotonic seconds that include the time in which the machine slept, if the system has such a clock."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

@@ -1,0 +1,233 @@
+"""The blob store of one node: it creates and holds blobs, and fetches them from other nodes.
+
+It implements the operations of `fdn.Blob`. `fdn.blobs.held_blobs` serves held blobs to other nodes,
+`fdn.blobs.download` downloads chunks, and `fdn.blobs.partial_file` writes them to a file.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import os
+import random
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from threading import get_ident
+from typing import Any
+
+import blake3
+
+from fdn._dataclass import dataclass
+from fdn.blobs.content import BlobContent, FileContent, MemoryContent, Spool
+from fdn.blobs.disk_threads import BlobThreadPool
+from fdn.blobs.download import BlobFetch, BlobFetcher, FetchStats, SendBlobRequest
+from fdn.blobs.held_blobs import BlobService, HeldBlobs, HoldingStats
+from fdn.blobs.partial_file import PartFile, wrong_reference
+from fdn.errors import BadRequest
+from fdn.messages.blob import Blob, Progress, backends_of
+from fdn.messages.blob_outline import BlobOutline, Buffer
+from fdn.messages.blob_reference import Reference
+from fdn.settings import BlobSettings
+
+__all__ = ("BlobSource", "BlobsStats", "NodeBlobStore")
+
+BlobSource = (
+    str
+    | os.PathLike[str]
+    | bytes
+    | bytearray
+    | memoryview
+    | Iterable[bytes | bytearray | memoryview]
+    | AsyncIterable[bytes | bytearray | memoryview]
+)
+_PATH_TYPES = (str, os.PathLike)
+
+
+@dataclass(frozen=True, slots=True)
+class BlobsStats:
+    """Blob counters since the start, and current sizes."""
+
+    holdings: HoldingStats
+    fetched: FetchStats
+
+
+class NodeBlobStore:
+    """Holds and fetches one node's blobs.
+
+    Call all methods but `release` on the data plane's loop; disk I/O uses threads.
+
+    Args:
+        node: This node's id.
+        name: This node's name, for error messages.
+        send_request: Sends a `fdn.blob.*` request to a node.
+        others: Returns the ids of the members that can be reached now.
+        knows_holder: Returns whether a node id belongs to a member.
+        sleep: Sleeps for the given seconds.
+
+    Attributes:
+        service: The handler of `fdn.blob.*` requests.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        name: str,
+        settings: BlobSettings,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        send_request: SendBlobRequest,
+        others: Callable[[], Sequence[str]],
+        is_member: Callable[[str], bool],
+        sleep: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._node = node
+        self._settings = settings
+        self._loop = loop
+        self._thread = get_ident()
+        self._is_member = is_member
+        self._threads = BlobThreadPool()
+        self._holdings = HeldBlobs(settings.held_max, settings.memory_bytes_max)
+        self._fetcher = BlobFetcher(send_request, others, settings, loop, rng, sleep)
+        self.service = BlobService(self._holdings, name, self._threads)
+        backends_of(loop).append(self)
+
+    async def make(self, source: BlobSource) -> Blob:
+        """Create a blob from a path, a buffer or an iterable of buffers, and hold it on this node.
+
+        Raises:
+            OSError: The file cannot be read, or the iterable cannot be spooled to disk.
+            Conflict: The file changed while it was read.
+            Overloaded: The node holds too many blobs, or too many bytes in memory.
+            BadRequest: The source has an unsupported type, or too many chunks.
+        """
+        self._holdings.check_capacity()
+        try:
+            content, outline = await self._open_and_hash(source)
+        except ValueError as error:
+            raise BadRequest(f"cannot create a blob: {error}", hint="raise blobs.piece_bytes") from error
+        self._holdings.add(outline, content)
+        reference = Reference(outline.id, outline.size, outline.chunk_bytes, outline.digest, (self._node,))
+        return Blob(reference, self, times=1)
+
+    def knows_holder(self, reference: Reference) -> bool:
+        return any(self._is_member(node) for node in reference.holders)
+
+    async def chunks(self, reference: Reference) -> AsyncGenerator[Buffer, None]:
+        transfer = BlobFetch(self._fetcher, reference)
+        whole = blake3.blake3()
+        async with contextlib.aclosing(transfer.chunks(await transfer.outline())) as chunks:
+            async for chunk in chunks:
+                whole.update(chunk)
+                yield chunk
+        if whole.digest() != reference.id:
+            raise wrong_reference(reference.id, whole.digest())
+
+    async def read(self, reference: Reference, progress: Progress | None) -> memoryview:
+        if reference.size > self._settings.read_bytes_max:
+            raise BadRequest(
+                f"a blob of {reference.size} bytes exceeds blobs.read_bytes_max={self._settings.read_bytes_max}",
+                hint="save it to a file, or take it piece by piece",
+            )
+        received = 0
+        buffer = memoryview(b"")
+        async for chunk in self.chunks(reference):
+            if not received:  # allocate only now: a size that a peer merely claims must reserve no memory
+                buffer = memoryview(bytearray(reference.size))
+            buffer[received : received + len(chunk)] = chunk
+            received += len(chunk)
+            if progress is not None:
+                progress(received, reference.size)
+        return buffer.toreadonly()
+
+    async def save(
+        self, reference: Reference, path: str | os.PathLike[str], progress: Progress | None, hold: bool
+    ) -> None:
+        if hold:
+            self._holdings.check_capacity()
+        transfer = BlobFetch(self._fetcher, reference)
+        outline = await transfer.outline()
+        part = await self._threads.run(PartFile, path, outline)
+        try:
+            if progress is not None:
+                progress(part.size, reference.size)
+            async with contextlib.aclosing(transfer.chunks(outline, part.chunks)) as chunks:
+                async for chunk in chunks:
+                    await self._threads.run(part.append, chunk)
+                    if progress is not None:
+                        progress(part.size, reference.size)
+            await self._threads.run(part.finish)
+        finally:
+            part.close()
+        if hold:
+            self._holdings.add(outline, await self._threads.run(FileContent.open, path))
+
+    def release(self, reference: Reference) -> None:
+        if get_ident() == self._thread:
+            self._holdings.release(reference.id)
+        else:  # the caller's thread, in a program that uses `fdn.sync`
+            self._loop.call_soon_threadsafe(self._holdings.release, reference.id)
+
+    async def close(self) -> None:
+        """Release all blobs, and stop the disk threads. Idempotent."""
+        backends = backends_of(self._loop)
+        if self in backends:
+            backends.remove(self)
+        self._holdings.clear()
+        self._threads.close()
+
+    def stats(self) -> BlobsStats:
+        return BlobsStats(self._holdings.stats(), self._fetcher.stats())
+
+    async def _open_and_hash(self, source: Any) -> tuple[BlobContent, BlobOutline]:
+        """Open or spool a source, and hash it. Return its content and its outline."""
+        chunk_bytes = self._settings.piece_bytes
+        if isinstance(source, _PATH_TYPES):
+            file = await self._threads.run(FileContent.open, source)
+            try:
+                return file, await self._threads.run(file.outline, chunk_bytes)
+            except BaseException:
+                file.close()
+                raise
+        if isinstance(source, AsyncIterable) or (isinstance(source, Iterable) and not _is_buffer(source)):
+            return await self._spooled(source)
+        try:
+            memory = MemoryContent(source)
+        except (TypeError, ValueError) as error:
+            raise BadRequest(
+                f"cannot create a blob from a {type(source).__name__}: {error}",
+                hint="expected a path, a contiguous buffer, or an iterable of buffers",
+            ) from error
+        self._holdings.check_capacity(memory.memory)
+        return memory, await self._threads.run(memory.outline, chunk_bytes)
+
+    async def _spooled(self, source: Any) -> tuple[BlobContent, BlobOutline]:
+        spool = await self._threads.run(Spool, self._settings.spool_dir, self._settings.piece_bytes)
+        try:
+            async for part in _each(source):
+                await self._threads.run(spool.write, part)
+            return await self._threads.run(spool.finish)
+        except BaseException:
+            spool.close()
+            raise
+
+
+async def _each(source: Any) -> AsyncIterator[Buffer]:
+    """Yield the buffers of a sync or async iterable. Close the iterable at the end if it is a generator."""
+    try:
+        if isinstance(source, AsyncIterable):
+            async for part in source:
+                yield part
+        else:
+            for part in source:
+                yield part
+    finally:
+        if inspect.isasyncgen(source):
+            await source.aclose()
+        elif inspect.isgenerator(source):
+            source.close()
+
+
+def _is_buffer(source: object) -> bool:
+    try:
+        memoryview(source)  # type: ignore[arg-type]
+    except TypeError:
+        return False
+    return True

@@ -1,0 +1,53 @@
+"""Relays the reply of an open call to the original caller, without decoding it."""
+
+from collections.abc import Callable
+from typing import Any
+
+from fdn.calls.stream_calls import OpenCall
+from fdn.errors import Error
+from fdn.handlers.jobs import STREAMED
+from fdn.handlers.stream_flow_control import StreamSender
+
+__all__ = ("relay",)
+
+
+async def relay(
+    call: OpenCall, sender: StreamSender, timeout_s: float, error_body: Callable[[BaseException], Any]
+) -> object:
+    """Relay a streamed reply through `sender`, or return a single reply for the caller to send.
+
+    Args:
+        call: The call to the callee. It is always closed afterwards.
+        sender: Sends the items of a streamed reply to the original caller.
+        timeout_s: The longest wait for each item. The call's deadline also applies.
+        error_body: Encodes an error that ends a stream after its first item.
+
+    Returns:
+        The body of a single reply, or `STREAMED`.
+
+    Raises:
+        Error: The handler raised it before the first item.
+        DeadlineExceeded: Neither a reply nor a first item arrived in time.
+    """
+    try:
+        try:
+            body = await call.next_body(timeout_s)
+            if call.received.is_single_reply:
+                return body
+            while body is not None:
+                if not sender.try_send(body):
+                    await sender.send(body)
+                body = await call.next_body(timeout_s)
+        except TimeoutError as late:
+            if isinstance(late, Error):
+                raise
+            raise call.time_out(timeout_s) from None
+    except Error as error:
+        if not sender.items:
+            raise
+        await sender.end(error_body(error))
+    else:
+        await sender.end()
+    finally:
+        call.close()
+    return STREAMED

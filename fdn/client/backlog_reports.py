@@ -1,0 +1,80 @@
+"""A client's reports to its node about the local queue of one subscription or service.
+
+There are two kinds (`docs/spec/0001-wire.md`, section 6.3):
+
+- A *mark* is a byte count that the node sends between messages. The client returns it when all earlier messages have
+  left the queue. The node limits the bytes beyond the last returned mark, which gives back-pressure.
+- A *holdup* is a handler's run for which other messages wait. The node polls for it, to detect a stuck handler.
+"""
+
+import collections
+from collections.abc import Callable
+from typing import Any
+
+from fdn.messages.holdups import LASTING_S, Holdup, HoldupClock, describe
+
+__all__ = ("BacklogReports", "locator")
+
+
+class BacklogReports(collections.deque[tuple[int, int]]):
+    """The marks that wait behind queued messages, each as (position, value). It is falsy while no mark waits.
+
+    Attributes:
+        return_mark: Queues a mark for sending back to the node.
+        on_returned: Makes the driver send at once, because the next handler may block the event loop.
+        find_holdup: Returns the run that blocks the receiver, given the number of messages that wait at the node.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.return_mark: Callable[[int], object] = lambda mark: None
+        self.on_returned: Callable[[], object] = lambda: None
+        self.find_holdup: Callable[[int], Holdup | None] = lambda waiting_at_node: None
+        self._taken = 0  # dequeued messages; counted only while marks wait, because their positions are relative
+        self._clock = HoldupClock()
+
+    def add_mark(self, mark: int, queued: int) -> None:
+        """Send `mark` back to the node as soon as the `queued` messages before it have left the queue."""
+        if queued:
+            self.append((self._taken + queued, mark))
+        else:
+            self.return_mark(mark)
+
+    def on_taken(self) -> None:
+        """Note that the oldest message has left the queue, and send back the newest mark that is due."""
+        self._taken += 1
+        mark = None
+        while self and self[0][0] <= self._taken:
+            mark = self.popleft()[1]
+        if mark is not None:
+            self.return_mark(mark)
+            self.on_returned()
+
+    def report_holdup(
+        self, receiver: str, at_node: int, now: float, warn: Callable[[str], object]
+    ) -> tuple[int, float, str]:
+        """Build the reply to the node's holdup request, and log a holdup that lasts.
+
+        Returns:
+            The number of waiting messages, the holdup's duration in seconds, and the source line at which the handler
+            waits. The source line is empty until the holdup has lasted `LASTING_S`.
+        """
+        holdup = self.find_holdup(at_node)
+        held_s = self._clock.measure(holdup, now)
+        if holdup is None:
+            return 0, 0.0, ""
+        line = holdup.locate() if held_s >= LASTING_S else ""
+        if self._clock.should_log(held_s):
+            warn(describe(receiver, holdup.waiting, held_s, line))
+        return holdup.waiting, held_s, line
+
+
+def locator(runner: Any) -> Callable[[], str]:
+    """Return a function that finds the source line at which `runner`, a task or a thread, is waiting."""
+
+    def locate() -> str:
+        from fdn.runner.wait_location import wait_location  # imported late, because it imports asyncio
+
+        return wait_location(runner)
+
+    return locate

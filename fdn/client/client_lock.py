@@ -1,0 +1,266 @@
+"""`client.lock` and `client.claim`: the API in which one object is both a lock and its hold.
+
+A node's `fdn.Lock` returns a separate `Hold`. The clients' released API does not, so this module adapts the shared
+implementation. It adds no rule of its own: `ClaimService` waits for the claim and holds it, and `Queue` counts the
+delivery attempts of an item.
+"""
+
+import functools
+import math
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+
+from fdn.client.claim_service import ClientClaimService
+from fdn.client.client_operations import Steps
+from fdn.client.client_ticket import ClientTicket
+from fdn.client.port import ClientPort
+from fdn.client.signals import Signal
+from fdn.coordination.locks.claim_ticket import ClaimSpec
+from fdn.coordination.locks.claims import Hold
+from fdn.coordination.locks.lease import LeaseState
+from fdn.coordination.locks.with_blocks import BlockPlace, OpenBlocks, block_place
+from fdn.errors import BadRequest, Conflict, Error
+from fdn.values.durations import TTL_S_MAX, Duration, to_seconds
+
+if TYPE_CHECKING:
+    from fdn.coordination.requests.messages import LineShown
+
+__all__ = ("Acquisition", "BaseClaim", "ClientClaim")
+
+
+class _Fence(NamedTuple):
+    """The fencing condition of a held lock, as a guarded write sends it."""
+
+    kind: str
+    name: str
+    token: int
+
+
+class Acquisition(ClientClaimService):
+    """One acquisition of a `ClientClaim`: a claim service that remembers its latest ticket.
+
+    Args:
+        fields: The fields of `fdn.line.enter`, `ttl` and `delay`. A queue also takes `tries` and `objection`.
+    """
+
+    ticket: ClientTicket | None = None
+    in_use = False  # true from `BaseClaim._reserve` until the release, or until the acquisition fails
+
+    def __init__(self, port: ClientPort, **fields: Any) -> None:
+        super().__init__(port)
+        self.clone = functools.partial(Acquisition, port, **fields)
+        self.changed = Signal()
+        # only the blocking client goes on renewing after `close`, as in earlier releases
+        self.outlives_close = port.blocks
+        self._ttl = to_seconds("ttl", fields.pop("ttl"), longest=TTL_S_MAX)
+        self._delay = to_seconds("delay", fields.pop("delay", 0.0), longest=TTL_S_MAX, required=True)
+        self._queue = None
+        if fields["kind"] == "queue":
+            from fdn.coordination.job_queue.queue import Queue
+
+            options = {key: fields.pop(key) for key in ("tries", "objection") if key in fields}
+            self._queue = Queue(self, fields["name"], ttl=self._ttl, **options)
+        if unknown := [key for key in fields if key not in ClaimSpec._fields]:
+            raise BadRequest(f"a claim has no field `{unknown[0]}`", hint=f"expected {', '.join(ClaimSpec._fields)}")
+        self.wanted = ClaimSpec(**fields)
+
+    async def acquire(self, timeout: float | None, waits: bool = True) -> bool:
+        """Wait until the claim is granted. Return False if it is not granted at once and must not wait."""
+        wanted = self.wanted if waits else self.wanted._replace(waits=False)
+        take = functools.partial(self.acquire_claim, wanted, self._ttl, self._delay, timeout and max(timeout, 0.0))
+        hold: Any = None
+        try:
+            hold = await (take() if self._queue is None else self._queue._next_item(take))
+        finally:
+            self.in_use = hold is not None
+        if hold is not None:
+            # a queue may return to an item that it has skipped, so this need not be the latest ticket
+            self.ticket = hold._ticket
+        return self.in_use
+
+    async def release(self, done: bool, timeout: float | None) -> bool:
+        """Release the claim, or end its wait. Return whether this call has ended a hold."""
+        ticket, self.in_use = self.ticket, False
+        if ticket is None or ticket._was_held is not None or (not ticket.token and ticket.lease.lease.is_over):
+            return False
+        try:
+            if self._queue is not None and not done:
+                await self._queue._fail(Hold(ticket))
+        finally:
+            was_held = await ticket.release(done, timeout)
+        return was_held
+
+    def wait_lost_steps(self, timeout: Duration | None) -> Steps[bool]:
+        """Wait until the claim is lost or released, and return True. Return False after `timeout`."""
+        ends_at = math.inf if timeout is None else self.port.steady() + to_seconds("timeout", timeout)
+        while self.ticket is None or self.ticket.state is not LeaseState.EXPIRED:
+            if (left_s := ends_at - self.port.steady()) <= 0:
+                return False
+            change_s = math.inf if self.ticket is None else self.ticket.lease.next_change_s() or 0.0
+            yield from self.port.client._operations.sleep(min(left_s, change_s), self.changed)
+        return True
+
+    async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
+        self.ticket = await super()._new_ticket(spec, ttl, delay, ends_at)
+        return self.ticket
+
+
+class BaseClaim:
+    """The state and logic that the locks of `fdn.Client` and `fdn.sync.Client` share."""
+
+    def __init__(self, acquisition: Acquisition, timeout: Duration | None) -> None:
+        self._acquisition = acquisition
+        self._timeout = to_seconds("timeout", timeout)
+        self._is_preacquired = False  # whether `try_acquire` has already taken the lock for the next `with` block
+        self._blocks = OpenBlocks[Acquisition]()
+
+    def __repr__(self) -> str:
+        state = f"token={self.token} {self.state}" if self._acquisition.in_use and self.token else "not held"
+        return f"<{self._acquisition.wanted} {state}>"
+
+    @property
+    def name(self) -> str:
+        """The name of the lock."""
+        return self._acquisition.wanted.name
+
+    @property
+    def token(self) -> int:
+        """The fencing token. It exceeds the token of every earlier holder that this holder excludes."""
+        return (self._acquisition.ticket or ClientTicket).token
+
+    @property
+    def guard(self) -> Any:
+        """The fencing condition that `kv.put(..., guard=lock)` sends with a write."""
+        return _Fence(self._acquisition.wanted.kind, self.name, self.token)
+
+    @property
+    def value(self) -> Any:
+        """The queue item, or the value that the holder has published."""
+        return (self._acquisition.ticket or ClientTicket).value
+
+    @property
+    def attempt(self) -> int:
+        """The number of deliveries of a queue item, including this delivery."""
+        return (self._acquisition.ticket or ClientTicket).attempt
+
+    @property
+    def state(self) -> LeaseState:
+        """`safe`, `jeopardy` (renewals get no answer) or `expired` (lost or released)."""
+        return self._acquisition.ticket.state if self._acquisition.ticket else LeaseState.EXPIRED
+
+    @property
+    def heard_at(self) -> float:
+        """The send time of the last confirmed renewal, in seconds since this machine started."""
+        return self._acquisition.ticket.lease.lease.sent_at if self._acquisition.ticket else 0.0
+
+    def _reserve(self) -> Self:
+        """Return this object for one acquisition, or a copy if another acquisition uses it."""
+        is_busy = self._acquisition.in_use
+        acquisition = self._acquisition.clone() if is_busy or self._acquisition.ticket else self._acquisition
+        acquisition.in_use = True
+        if is_busy:
+            return type(self)(acquisition, self._timeout)
+        self._acquisition, self._is_preacquired = acquisition, False
+        return self
+
+    async def _acquire(self, timeout: Duration | None) -> bool:
+        limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
+        acquisition = self._reserve()._acquisition
+        if got := await acquisition.acquire(limit):
+            self._acquisition = acquisition
+        return got
+
+    async def _try_acquire(self) -> Self | None:
+        claim = type(self)(self._reserve()._acquisition, self._timeout)
+        claim._is_preacquired = await claim._acquisition.acquire(None, waits=False)
+        return claim if claim._is_preacquired else None
+
+    async def _enter(self, place: BlockPlace) -> Self:
+        """Acquire the lock for a `with` block, and remember which acquisition belongs to that block."""
+        claim = self
+        if not (self._is_preacquired and self._acquisition.in_use):
+            claim = self._reserve()
+            await claim._acquisition.acquire(self._timeout)
+        self._is_preacquired = False
+        self._blocks.add(place, claim._acquisition)
+        return claim
+
+    async def _exit(self, place: BlockPlace, error: BaseException | None) -> None:
+        """Release the hold of a `with` block.
+
+        Raise if the lock was lost or the release fails. If the block has raised `error`, add a note to that error
+        instead.
+        """
+        acquisition = self._blocks.pop(place) or self._acquisition
+        # known locally, so also without a quorum
+        was_lost = acquisition.ticket is not None and acquisition.ticket.state is LeaseState.EXPIRED
+        problem: Error = Conflict(
+            "the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost"
+        )
+        try:
+            if await acquisition.release(error is None, self._timeout):
+                return
+        except Error as release_error:
+            problem = problem if was_lost else release_error
+        if error is None:
+            raise problem
+        error.add_note(str(problem))
+
+    async def _inspect(self) -> "LineShown | None":
+        return next(iter(await self._acquisition.inspect(self._acquisition.wanted.kind, self.name)), None)
+
+
+class ClientClaim(BaseClaim):
+    """A lock of `fdn.Client`: `async with client.lock("nightly-job") as lock`.
+
+    A background task renews the lease. `fdn.Lock` describes the guarantees. This object is both the lock and its hold.
+    """
+
+    async def __aenter__(self) -> "ClientClaim":
+        return await self._enter(block_place(_task()))
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._exit(block_place(_task()), error)
+
+    async def acquire(self, timeout: Duration | None = None) -> bool:
+        """Wait for the lock, and return True. A claim with `waits=False` returns False instead of waiting.
+
+        Raises:
+            DeadlineExceeded: The lock did not become free within `timeout`. The request is withdrawn.
+            Conflict: Other users give this name different parameters.
+            NoQuorum: No majority of the voters is reachable.
+        """
+        return await self._acquire(timeout)
+
+    async def try_acquire(self) -> "ClientClaim | None":
+        """Take the lock without waiting, or return None. Use the result in `async with`, or release it."""
+        return await self._try_acquire()
+
+    async def look(self) -> "LineShown | None":
+        """Return the holders and waiters, or None if the lock is unused."""
+        return await self._inspect()
+
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Return True as soon as the lock is lost or released, or False after `timeout`."""
+        return await self._acquisition.port.client._await_steps(self._acquisition.wait_lost_steps(timeout))
+
+    async def release(self, *, done: bool = True) -> bool:
+        """Release the lock. Return False if it was already lost. `done=False` returns an item to its queue.
+
+        Raises:
+            Error: The cluster did not answer. The client repeats the release in the background.
+        """
+        return await self._acquisition.release(done, self._timeout)
+
+    async def aclose(self) -> None:
+        """Release the lock if it is held. An unreleased item returns to its queue."""
+        if self._acquisition.in_use:
+            await self.release(done=False)
+
+
+def _task() -> object:
+    import asyncio
+
+    return asyncio.current_task()

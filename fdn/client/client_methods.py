@@ -1,0 +1,351 @@
+"""The public methods that `fdn.Client` and `fdn.sync.Client` share: locks, streams, subscriptions and more.
+
+Each client implements `call`, `cast` and `publish` itself, for speed.
+"""
+
+from __future__ import annotations  # evaluating annotations would slow the start of a script
+
+import functools
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
+
+from fdn.client.client_operations import node_timeout_s, resolved
+from fdn.client.decoded import Decoded
+from fdn.client.driver import Driver, converter
+from fdn.client.scopes import meta_of, remaining_s
+from fdn.coordination.shared_methods import SharedCoordinationMethods
+from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
+from fdn.messages.retries_argument import subscription_retries
+from fdn.system_requests.api_variants import add_handles
+from fdn.values.durations import Duration, to_seconds
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+    from fdn.calls.retry import Retry
+    from fdn.client.claim_service import ClientClaimService
+    from fdn.client.client_lock import (
+        Acquisition,
+        ClientClaim,  # noqa: F401  # a base class names it
+    )
+    from fdn.client.inbox import ClientEvent
+    from fdn.client.kv import ClientKv
+    from fdn.client.port import ClientPort
+    from fdn.client.streams import ClientStream, ClientSubscription
+    from fdn.face_types import ClientHandles
+    from fdn.runtime.membership.view import Member
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.moments import Moment
+    from fdn.services.streams.consumers.subscription import DurableSubscription
+else:
+    ClientHandles = object
+
+__all__ = ("ClientMethods", "CoordinationDriver")
+
+_Claim = TypeVar("_Claim")
+_T = TypeVar("_T")
+
+
+class CoordinationDriver(Driver, Generic[_Claim]):
+    """The base of both clients: their locks and claims, and the port through which handles send requests.
+
+    On `fdn.sync.Client`, the coroutines of this class never suspend.
+    """
+
+    _BLOCKS = True
+
+    if TYPE_CHECKING:
+        _in_background: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
+
+        def call(
+            self, target: str, payload: Any = None, *, timeout: Duration | None = None, channel: str = "data"
+        ) -> Any:
+            """Call a service. Each client implements this method."""
+
+    def _wrap_claim(self, acquisition: Acquisition, timeout: Duration | None) -> _Claim:
+        """Wrap an acquisition in this client's claim class, which is asynchronous or blocking."""
+        raise NotImplementedError
+
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: Duration = 15.0,
+        timeout: Duration | None = None,
+        shared: bool = False,
+        delay: Duration = 0.0,
+    ) -> _Claim:
+        """Return a cluster-wide lock for `with` or `async with`. `fdn.Lock` describes the guarantees.
+
+        Args:
+            name: The cluster-wide name.
+            ttl: The length of the lease. The client loses the lock after this much silence.
+            timeout: The longest wait for the lock. None uses the client's timeout.
+            shared: Take a read lock, which other readers may hold too.
+            delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
+        """
+        return self.claim("lock", name, ttl=ttl, timeout=timeout, shared=shared, delay=delay)
+
+    def claim(
+        self, kind: str, name: str, *, ttl: Duration = 15.0, timeout: Duration | None = None, **fields: Any
+    ) -> _Claim:
+        """Return a low-level claim. Prefer `lock`, `semaphore`, `election`, `barrier` and `queue`.
+
+        Args:
+            kind: `lock`, `semaphore`, `election`, `barrier` or `queue`.
+            name: The cluster-wide name.
+            ttl: The length of the lease. The client loses the lock after this much silence.
+            timeout: The longest wait for the lock. None uses the client's timeout.
+            **fields: The fields of the system request `fdn.line.enter`. A queue also takes `tries`.
+        """
+        from fdn.client.client_lock import Acquisition
+
+        return self._wrap_claim(Acquisition(self._port, kind=kind, name=name, ttl=ttl, **fields), timeout)
+
+    @functools.cached_property
+    def _port(self) -> ClientPort:
+        from fdn.client.port import ClientPort
+
+        return ClientPort(self)
+
+    @functools.cached_property
+    def _durable_subscriptions(self) -> set[Any]:
+        """The open durable subscriptions."""
+        return set()
+
+    def _proxy(self, protocol: Any, name: str, retry: Any, timeout: Duration | None, match: str | None) -> Any:
+        from fdn.client.typed import make_proxy, parse_match
+
+        if match is not None:
+            parse_match(match)
+        return make_proxy(self, protocol, name, retry, to_seconds("timeout", timeout), None, match, self._BLOCKS)  # type: ignore[arg-type]
+
+    async def _send_to_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
+        """Send a system request to the connected node. Only a request whose name ends in `.read` is retried."""
+        payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)
+        return await self._port.send_untyped(
+            request, payload, "read" if request.endswith(".read") else "never", timeout
+        )
+
+    async def _members(self, only: str = "") -> Any:
+        """Fetch the members from the connected node. `only` names a boolean field that each must have set."""
+        from fdn.client.typed import members_of
+
+        rows = await self._port.send_untyped("fdn.node.members", None, "read")
+        return members_of([row for row in rows if not only or row[only]])
+
+    @functools.cached_property
+    def _claim_service(self) -> ClientClaimService:
+        from fdn.client.claim_service import ClientClaimService
+
+        return ClientClaimService(self._port)
+
+    @functools.cached_property
+    def _store(self) -> Any:
+        """The key-value store with coroutine methods, also on the blocking client. Counters and latches use it."""
+        from fdn.client.kv import ClientKv
+
+        return ClientKv(self._port)
+
+
+class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods, ClientHandles):
+    """The shared methods of `fdn.Client`. `fdn.sync.Client` generates its blocking forms from this class."""
+
+    if TYPE_CHECKING:
+        _STREAM: Callable[..., ClientStream[Any]]
+        _SUBSCRIPTION: Callable[..., ClientSubscription[Any]]
+
+        def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any: ...
+
+    def stream(
+        self,
+        target: str,
+        payload: Any = None,
+        *,
+        items: Iterable[Any] | AsyncIterable[Any] | None = None,
+        timeout: Duration | None = None,
+        headers: Mapping[str, str] | None = None,
+        key: str | bytes | None = None,
+        priority: int = 0,
+        match: str | None = None,
+        returns: TypeForm[Decoded] | None = None,
+    ) -> ClientStream[Decoded]:
+        """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
+
+        Args:
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
+            items: A request stream, which a task or thread sends while the reply is read.
+            timeout: The longest wait for each item. None uses the client's timeout.
+            headers: Baggage for the handler and for every message that the handler sends.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            returns: The type of each item. None yields plain values.
+        """
+        opening = self._operations.open(
+            target,
+            payload,
+            timeout=timeout,
+            headers=headers,
+            streams_reply=True,
+            streams_request=items is not None,
+            send_options=meta_of(self, target, headers, key, priority, match),
+            total_timeout_s=remaining_s(target),
+        )
+        return self._STREAM(self, opening, items, timeout, None if returns is None else converter(returns), target)
+
+    async def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
+        """Cast each payload in order, as a loop over `cast` would. A list or tuple leaves in batches.
+
+        Raises:
+            Error: As `cast` raises it. The payloads before the failed one were sent.
+        """
+        # Any other iterable runs user code, which may block or use this client. So its payloads go one at a time.
+        for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
+            await self._await_steps(self._operations.cast_each(target, batch, meta_of(self, target, None, None, 0)))
+
+    async def flush(self, timeout: Duration | None = None) -> None:
+        """Wait until the node has received every event that this client has published.
+
+        Raises:
+            Unreachable: The connection was lost since the last flush, so events may be missing.
+            Denied: The node has refused an event or cast since the last flush.
+        """
+        await resolved(self._run_steps(self._operations.flush(timeout)))
+
+    @overload
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
+        *,
+        payload: TypeForm[Decoded] | None = None,
+        **options: Unpack[SubscribeOptions],
+    ) -> ClientSubscription[Decoded]: ...
+
+    @overload
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[DurableEvent[Decoded]], Any] | None = None,
+        *,
+        payload: TypeForm[Decoded] | None = None,
+        durable: str,
+        since: Moment | None = None,
+        backoff: Duration | None = None,
+        **options: Unpack[SubscribeOptions],
+    ) -> DurableSubscription[Decoded]: ...
+
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[Any], Any] | None = None,
+        *,
+        payload: Any = None,
+        queue: str = "",
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
+        retries: int | None = None,
+        timeout: Duration | None = None,
+        durable: str = "",
+        since: Moment | None = None,
+        backoff: Duration | None = None,
+        handler_timeout: Duration | None = None,
+    ) -> ClientSubscription | DurableSubscription[Any]:
+        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
+
+        A slow reader loses the oldest events. The next event's `missed` counts them.
+
+        Args:
+            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
+            handler: A `def` or `async def` that receives each event in turn. Its exceptions are logged. On
+                `fdn.sync.Client`, it is a `def`, and runs on its own thread.
+            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
+                dropped.
+            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
+            concurrency: The number of concurrent runs of the handler, in tasks or on threads. Above 1, events start in
+                order and may finish in any order.
+            ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field, or
+                a function of the event.
+            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+                None is 0, or 5 with `durable`.
+            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
+                does not wait.
+            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
+            since: Where a new durable group starts. None is the oldest stored event.
+            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
+            handler_timeout: The time limit of one run. A run beyond it fails with `WorkerTimeout`. `fdn.Client` cancels
+                its `async def`; on `fdn.sync.Client`, the thread goes on beside the next run.
+
+        Raises:
+            ConfigError: The pattern, the handler or an option is invalid.
+            Overloaded: The node has too many subscriptions, or their names exceed its record.
+        """
+        handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
+        concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
+        if durable or since is not None or backoff is not None:
+            options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}
+            opening = self._subscribe_durably(
+                pattern, handler, payload=payload, timeout=timeout, **options, **concurrency_options
+            )
+            return cast("DurableSubscription[Any]", await resolved(opening))
+        check_concurrency(handler, concurrency, ordered_by)
+        retries = subscription_retries(retries, handler)
+        convert = None if payload is None else converter(payload)
+        inbox = await resolved(self._run_steps(self._operations.subscribe(pattern, queue, timeout)))
+        inbox.has_handler = handler is not None
+        return self._SUBSCRIPTION(self, inbox, handler, retries, convert, **concurrency_options)
+
+    async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
+        """Return the round-trip time to the connected node on one channel, in seconds."""
+        return float(await resolved(self._run_steps(self._operations.ping(channel, timeout))))
+
+    @functools.cached_property
+    def kv(self) -> ClientKv:
+        """The cluster's key-value store: `client.kv.put("color", "red")`."""
+        return cast("ClientKv", self._store)
+
+    def once(
+        self,
+        name: str,
+        work: Callable[[], Awaitable[bytes | str] | bytes | str],
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration = 60.0,
+    ) -> Coroutine[object, None, bytes]:
+        """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
+        from fdn.coordination.locks.lock import Lock
+        from fdn.coordination.locks.run_once import once
+
+        lock = Lock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout)
+        return once(self._store, lock, name, lambda: resolved(work()))
+
+    def members(self) -> Coroutine[object, None, tuple[Member, ...]]:
+        """Ask the connected node for all members that it remembers. Return `fdn.Member` objects, sorted by name."""
+        return self._members()
+
+    def reachable(self) -> Coroutine[object, None, tuple[Member, ...]]:
+        """Ask the connected node for the members that it can reach."""
+        return self._members("reachable")
+
+    def neighbours(self) -> Coroutine[object, None, tuple[Member, ...]]:
+        """Ask the connected node for the members to which it has direct links."""
+        return self._members("neighbour")
+
+    def proxy(
+        self,
+        protocol: Callable[..., _T],
+        name: str,
+        *,
+        retry: Retry | int | None = None,
+        timeout: Duration | None = None,
+        match: str | None = None,
+    ) -> _T:
+        """Return a typed proxy of the service `name`. See `fdn.Node.proxy`."""
+        proxy: _T = self._proxy(protocol, name, retry, timeout, match)
+        return proxy
+
+
+add_handles(ClientMethods, functools.cached_property)

@@ -1,0 +1,406 @@
+"""A client's send queue for one channel, with credit-based flow control, batching and chunking.
+
+The queue outlives connections: a call, cast or event that was not sent on one connection is sent on the next.
+
+Consecutive casts or events to one target without meta share one entry. They are sent as one RUN envelope if the node
+accepts those (section 4.16). So are consecutive events whose meta holds only the same headers.
+
+A body above the node's frame limit is sent in chunks. It stays first in the queue until its last chunk is sent.
+
+Senders that find the queue full wait in FIFO order. Free space wakes only as many senders as it can hold, because
+waking all would make a burst's cost quadratic in its size. A woken sender keeps its turn until the queue is full again.
+Otherwise several busy senders would need one turn, and one batch, for each message.
+
+Wire format: `docs/spec/0001-wire.md`, section 6.
+"""
+
+import collections
+import itertools
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgpack
+
+from fdn.client.chunks import ChunkWriter, Frames, SizeLimits
+from fdn.client.codec import Kind, Meta, array, batch, envelope
+from fdn.client.signals import Signal
+from fdn.errors import Error, Overloaded
+from fdn.messages.conflation import Series, series_of
+
+__all__ = ("ClientSendQueue", "ConnectionCredit", "QueuedEnvelope")
+
+_NEEDS_CREDIT: Final = frozenset({Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT})
+_OPENING_KINDS: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT})
+_ENVELOPES_MAX: Final = 512  # the most messages in one batch
+_BATCH_BYTES_MAX: Final = 64 * 1024
+_RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
+_WAITING_MAX: Final = 1024  # the queue is full at this many messages, or at `_WAITING_BYTES_MAX`
+_WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
+_NO_SERIES: Final = ("", "", "")
+# finished transfers are remembered, because a refusal may arrive after the last chunk was sent
+_TRANSFERS_KEPT: Final = 256
+
+
+class ConnectionCredit:
+    """The credit that the node has granted on one connection, as cumulative totals since the HELLO.
+
+    Args:
+        granted: The messages and bytes that the WELCOME grants; (0, 0) is no limit.
+        epoch: The epoch of the HELLO. Credit for another epoch is ignored.
+    """
+
+    def __init__(self, granted: tuple[int, int], epoch: int) -> None:
+        self._granted = granted
+        self._epoch = epoch
+        self._sent = (0, 0)
+
+    @property
+    def spent(self) -> bool:
+        """Whether the credit is used up."""
+        if self._granted == (0, 0):
+            return False
+        return self._sent[0] >= self._granted[0] or self._sent[1] >= self._granted[1]
+
+    def spend(self, messages: int, size: int) -> None:
+        """Count a sent frame with `messages` messages and `size` bytes."""
+        self._sent = (self._sent[0] + messages, self._sent[1] + size)
+
+    def on_credit(self, body: Any) -> None:
+        """Raise the totals to those in a received CREDIT."""
+        match body:
+            case [int(epoch), int(messages), int(size)] if epoch == self._epoch:
+                self._granted = (max(self._granted[0], messages), max(self._granted[1], size))
+
+
+class QueuedEnvelope:
+    """One entry of the send queue: an envelope, or several messages that differ only in their bodies.
+
+    Args:
+        deadline_at: The time after which the envelope is dropped unsent; 0.0 for never.
+        body: The encoded body.
+        on_sent: Called when the envelope goes into a frame.
+
+    Attributes:
+        dropped: Set it to cancel the envelope before it is sent.
+        run: The bodies of all messages that the entry stands for, beginning with `body`.
+    """
+
+    __slots__ = ("body", "deadline_at", "dropped", "kind", "meta", "number", "on_sent", "run", "to")
+
+    def __init__(
+        self,
+        kind: int,
+        to: str,
+        number: int,
+        body: bytes = b"\xc0",
+        deadline_at: float = 0.0,
+        meta: Mapping[int, Any] | None = None,
+        on_sent: Callable[[], object] | None = None,
+    ) -> None:
+        self.kind = kind
+        self.to = to
+        self.number = number
+        self.body = body
+        self.deadline_at = deadline_at
+        self.meta = meta or None
+        self.on_sent = on_sent
+        self.dropped = False
+        self.run = [body]
+
+    def left_ms(self, now: float) -> int:
+        """Return the milliseconds until the deadline, or 0 without one."""
+        return int((self.deadline_at - now) * 1000) or 1 if self.deadline_at else 0
+
+
+class ClientSendQueue:
+    """The send queue of one channel.
+
+    Data messages need credit, and wait in one queue. Control messages and single replies need none, and overtake them
+    in a second queue. A chunked message always needs credit.
+
+    Attributes:
+        space_freed: Fires when the queue has free space again, and when it has become empty.
+        waiters: The signals of the senders that wait for free space, oldest first.
+        last_served: The task or thread whose turn came last. It may go on sending although other senders wait.
+        has_one_way: Whether a cast or an event was ever queued.
+        is_throttled: Whether the overload throttle stalls the messages that need credit.
+        takes_runs: Whether the connected node accepts RUN envelopes on this channel.
+        takes_header_runs: Whether the node also accepts a RUN of events with headers.
+        superseded: The number of queued casts and events that a newer value with `latest=` has replaced.
+        limits: The body sizes that the connected node accepts on this channel.
+    """
+
+    def __init__(self) -> None:
+        self._data: collections.deque[QueuedEnvelope] = collections.deque()
+        self._held_back: collections.deque[QueuedEnvelope] = collections.deque()
+        self._is_paused = False
+        self._control: collections.deque[QueuedEnvelope] = collections.deque()
+        self._data_count = self._data_bytes = 0  # the messages in `_data` and `_held_back`, and their bytes
+        self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
+        self._open_free_bytes = 0  # the bytes that may still join `_open`
+        self._open_headers_bytes = 0  # the size of its headers, which each event repeats if the RUN is split
+        self.space_freed = Signal()
+        self.waiters: collections.OrderedDict[Signal, None] = collections.OrderedDict()
+        self.last_served: object = None
+        self.has_one_way = False
+        self.takes_runs = self.takes_header_runs = False
+        self.is_throttled = False
+        self.superseded = 0
+        # by series, the queued message that a newer value would replace
+        self._latest: dict[Series, QueuedEnvelope] = {}
+        self.limits = SizeLimits({})
+        self._chunks = ChunkWriter({})
+        self._transfers: dict[int, QueuedEnvelope] = {}  # the newest transfers by number, without their bodies
+
+    def __len__(self) -> int:
+        return self._data_count + len(self._control)
+
+    @property
+    def full(self) -> bool:
+        """Whether a sender must wait for free space."""
+        return self._data_count >= _WAITING_MAX or self._data_bytes >= _WAITING_BYTES_MAX
+
+    def admits(self, sender: Callable[[], object]) -> bool:
+        """Return whether the current task or thread, which `sender` identifies, may queue a message now."""
+        if self._data_count >= _WAITING_MAX or self._data_bytes >= _WAITING_BYTES_MAX:
+            return False
+        return not self.waiters or sender() == self.last_served
+
+    def remove_waiter(self, waiter: Signal) -> None:
+        """Remove a waiting sender. It may leave its space unused, so wake the next sender too."""
+        del self.waiters[waiter]
+        if self.waiters and not self.full:
+            next(iter(self.waiters)).fire()
+
+    def put(self, outgoing: QueuedEnvelope) -> None:
+        """Queue an envelope.
+
+        Raises:
+            BadRequest: The body is larger than the node accepts.
+        """
+        if is_chunked := len(outgoing.body) > self.limits.frame_bytes_max:
+            self.check_size(outgoing.body)
+        elif outgoing.meta is not None and not outgoing.number and self._replaces(outgoing):
+            return
+        if is_chunked and self._latest:
+            self._latest.pop(series_of("", outgoing.to, outgoing.meta) or _NO_SERIES, None)
+        if outgoing.kind in _NEEDS_CREDIT or is_chunked:
+            self.has_one_way |= not outgoing.number
+            (self._held_back if self._is_paused and outgoing.kind in _OPENING_KINDS else self._data).append(outgoing)
+            self._data_count += 1
+            self._data_bytes += len(outgoing.body)
+            self._open = None
+        else:
+            self._control.append(outgoing)
+
+    def _replaces(self, newer: QueuedEnvelope) -> bool:
+        """Let a message with `latest=` replace the queued message of its series. Return False if there is none."""
+        series = series_of("", newer.to, newer.meta)
+        if series is None or (older := self._latest.setdefault(series, newer)) is newer:
+            return False
+        self.superseded += 1
+        self._data_bytes += len(newer.body) - len(older.body)
+        older.body = newer.body
+        older.run = newer.run
+        older.meta = newer.meta
+        older.deadline_at = newer.deadline_at
+        return True
+
+    def check_size(self, body: bytes) -> None:
+        """Raise `BadRequest` if a body is larger than the node accepts."""
+        if len(body) > self.limits.body_bytes_max:
+            raise self.limits.refusal(len(body))
+
+    def on_welcome(self, welcome: Mapping[str, Any]) -> list[tuple[QueuedEnvelope, Error]]:
+        """Adopt the size limits of a new connection. Drop the queued messages that exceed them, and return those."""
+        self.limits = limits = SizeLimits(welcome)
+        self._chunks = ChunkWriter(welcome)
+        self._transfers.clear()
+        self._latest.clear()  # under the new limits, a value may need chunks, and can then not be replaced
+        too_large = [each for each in (*self._data, *self._held_back) if len(each.body) > limits.body_bytes_max]
+        for each in too_large:
+            each.dropped = True
+        return [(each, limits.refusal(len(each.body))) for each in too_large]
+
+    def on_bulk_credit(self, number: int, grant_or_reason: object) -> list[tuple[QueuedEnvelope, Error]]:
+        """Handle a CREDIT about transfers, and return the message that it refuses, if any.
+
+        `grant_or_reason` is the new total of credit as an integer, or the reason for refusing the transfer `number` as
+        text.
+        """
+        if isinstance(grant_or_reason, int):
+            self._chunks.grant(grant_or_reason)
+        if not isinstance(grant_or_reason, str) or (refused := self._transfers.pop(number, None)) is None:
+            return []
+        if self._chunks.offset and self._chunks.number == number:
+            self._data[0].dropped = True
+        hint = "send fewer at once, or try again later"
+        return [(refused, Overloaded(f"the node took no more large messages: {grant_or_reason}", hint=hint))]
+
+    def put_plain(self, kind: int, to: str, body: bytes, on_sent: Callable[[], object] | None = None) -> None:
+        """Queue a cast or event without meta. A channel carries only one of the two kinds."""
+        last, size = self._open, len(body)
+        if (
+            last
+            and last.to == to
+            and size <= self._open_free_bytes
+            and len(last.run) < _ENVELOPES_MAX
+            and not last.meta
+        ):
+            last.run.append(body)
+            self._open_free_bytes -= size
+            self._data_count += 1
+            self._data_bytes += size
+        else:
+            self.put(last := QueuedEnvelope(kind, to, 0, body, on_sent=on_sent))
+            self._open, self._open_free_bytes = last, _RUN_BYTES_MAX - size
+
+    def put_with_headers(self, to: str, body: bytes, headers: Mapping[str, str], on_sent: Callable[[], object]) -> None:
+        """Queue an event whose meta holds only headers."""
+        last = self._open
+        size = len(body) + self._open_headers_bytes
+        if (
+            last
+            and last.to == to
+            and size <= self._open_free_bytes
+            and last.meta
+            and last.meta[Meta.HEADERS] == headers
+        ):
+            last.run.append(body)
+            self._open_free_bytes = self._open_free_bytes - size if len(last.run) < _ENVELOPES_MAX else 0
+            self._data_count += 1
+            self._data_bytes += len(body)
+        else:
+            self.put(last := QueuedEnvelope(Kind.EVENT, to, 0, body, meta={Meta.HEADERS: {**headers}}, on_sent=on_sent))
+            self._open = last
+            self._open_free_bytes = _RUN_BYTES_MAX - len(body)
+            self._open_headers_bytes = sum(map(len, (*headers, *headers.values())))
+
+    def pause(self) -> None:
+        """Hold back new calls, casts and events until `resume` or the next connection. Open streams go on."""
+        self._is_paused = True
+        self._open = None
+
+    def resume(self) -> None:
+        """Release the messages that `pause` has held back. Idempotent."""
+        self._is_paused = False
+        self._data.extend(self._held_back)
+        self._held_back.clear()
+
+    def ready(self, credit: ConnectionCredit) -> bool:
+        """Return whether a frame may be sent now."""
+        return bool(self._control) or (bool(self._data) and not credit.spent and not self._is_stalled())
+
+    def next_batch(self, credit: ConnectionCredit, now: float) -> bytes | Frames | None:
+        """Return the next frame to send, or None. Charge the frame to `credit` if its messages need credit."""
+        frame: bytes | Frames | None
+        if self._control:
+            frame = self._batch(self._control, now)
+            if self.space_freed and not self:
+                self.space_freed.fire()
+            return frame or self.next_batch(credit, now)
+        if not self._data or credit.spent or self._is_stalled():
+            return None
+        is_chunked = len(self._data[0].body) > self.limits.frame_bytes_max
+        frame = self._next_chunk(credit, now) if is_chunked else self._batch(self._data, now, credit)
+        if not self._data or not self.full:
+            self._wake(max(0, _WAITING_MAX - self._data_count))
+        return frame or self.next_batch(credit, now)
+
+    def on_lost(self) -> None:
+        """Keep only the unsent calls, casts and events. All other messages belong to the lost connection."""
+        self.resume()
+        self._control.clear()
+        self._data = collections.deque(each for each in self._data if each.kind in _OPENING_KINDS)
+        self._data_count = sum(len(each.run) for each in self._data)
+        self._data_bytes = sum(len(body) for each in self._data for body in each.run)
+        self._wake(len(self.waiters))
+
+    def clear(self) -> list[QueuedEnvelope]:
+        """Empty both queues. Return the envelopes that have waited for credit."""
+        self.resume()
+        unsent = list(self._data)
+        self._data.clear()
+        self._control.clear()
+        self._latest.clear()
+        self._chunks.offset = 0
+        self._data_count = self._data_bytes = 0
+        self._open = None
+        self._wake(len(self.waiters))
+        return unsent
+
+    def _is_stalled(self) -> bool:
+        return self.is_throttled or (
+            len(self._data[0].body) > self.limits.frame_bytes_max and not self._chunks.may_write
+        )
+
+    def _next_chunk(self, credit: ConnectionCredit, now: float) -> bytes | Frames | None:
+        """Return the next chunk of the first message, or the frame that ends or aborts its transfer.
+
+        Return None if the message was cancelled or has expired before its first chunk.
+        """
+        first, chunks = self._data[0], self._chunks
+        is_given_up = first.dropped or 0.0 < first.deadline_at <= now
+        if not is_given_up and chunks.offset < len(first.body):
+            frames = chunks.next_chunk(first.body)
+            credit.spend(1, sum(map(len, frames)))
+            self._transfers[chunks.number] = QueuedEnvelope(first.kind, first.to, first.number)
+            self._transfers.pop(chunks.number - _TRANSFERS_KEPT, None)
+            return frames
+        self._data.popleft()
+        self._data_count -= 1
+        self._data_bytes -= len(first.body)
+        if not chunks.offset:
+            return None
+        if is_given_up:
+            frame = chunks.abort()
+        else:
+            frame = chunks.end(first.kind, first.to, first.number, first.left_ms(now), first.meta)
+            if first.on_sent is not None:
+                first.on_sent()
+        credit.spend(1, len(frame))
+        return frame
+
+    def _wake(self, senders: int) -> None:
+        self.space_freed.fire()
+        if self.waiters:
+            for waiter in itertools.islice(self.waiters, senders):
+                waiter.fire()
+
+    def _batch(
+        self, queue: "collections.deque[QueuedEnvelope]", now: float, credit: ConnectionCredit | None = None
+    ) -> bytes | None:
+        """Build one frame from the head of a queue. Return None if all entries taken were cancelled or have expired."""
+        envelopes: list[bytes] = []
+        count = size = 0
+        pack = msgpack.Packer().pack
+        self._open = None
+        while queue and size < _BATCH_BYTES_MAX and count + len(run := queue[0].run) <= _ENVELOPES_MAX:
+            if credit is not None and len(queue[0].body) > self.limits.frame_bytes_max:
+                break
+            each = queue.popleft()
+            if self._latest and self._latest.get(series := series_of("", each.to, each.meta) or _NO_SERIES) is each:
+                del self._latest[series]
+            if credit is not None:
+                self._data_count -= len(run)
+                self._data_bytes -= len(each.body) if len(run) == 1 else sum(map(len, run))
+            if each.dropped or (each.deadline_at and each.deadline_at <= now):
+                continue
+            # The remaining time is computed only now, so that the wait for credit counts against the deadline.
+            left_ms = each.left_ms(now)
+            count += len(run)
+            kind = each.kind
+            if len(run) > 1 and self.takes_runs and (each.meta is None or self.takes_header_runs):
+                kind, run = Kind.RUN, [array(run)]
+            for body in run:
+                packed = envelope(kind, each.to, each.number, left_ms, each.meta, body, pack)
+                envelopes.append(packed)
+                size += len(packed)
+            if each.on_sent is not None:
+                each.on_sent()
+        if not envelopes:
+            return None
+        frame = batch(envelopes)
+        if credit is not None:
+            credit.spend(count, len(frame))
+        return frame

@@ -1,0 +1,454 @@
+"""A client's ZeroMQ sockets: they carry out the core's effects, and pass received frames to the core.
+
+Both drivers use this module, and do the waiting themselves. Only `close`, and the probe that explains a failed CURVE
+handshake, block for a moment.
+
+A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read again after every drain and every send.
+Each such reading is a system call, so a wake-up checks only the socket whose descriptor has caused it.
+"""
+
+import contextlib
+import os
+import struct
+from collections.abc import Callable, Container
+from typing import TYPE_CHECKING, Final, cast
+
+import zmq
+
+from fdn.client.addresses import host_name
+from fdn.client.connection import PROBE, ClientConnection, ClientLink, CloseSocket, DrainSockets, LogNotice, OpenSocket
+from fdn.client.core import CancelJob, Core, StartJob
+from fdn.errors import Denied, Error, Unreachable
+
+if TYPE_CHECKING:
+    from fdn.client.client_keys import ClientKeys
+    from fdn.client.name_lookup import NameLookup
+
+__all__ = ("ClientSockets",)
+
+_MESSAGES_MAX: Final = 256  # read from one socket in one `pump`, so that a flood cannot starve other work
+# Plain integers, because an operation on pyzmq's flags costs as much as a system call.
+_POLLIN: Final = int(zmq.POLLIN)
+_POLLOUT: Final = int(zmq.POLLOUT)
+# events before calls: a task waits for its call, so its events were queued first
+_SEND_ORDER: Final = ("coordination", "events", "data", PROBE)
+_PROBE_MS: Final = 500
+_LINGER_MS: Final = 250
+# The reconnect interval that means "never". libzmq's own value, -1, closes the whole endpoint with its connection. That
+# would discard the unread messages, such as the last reply of a stopping node.
+_NEVER_MS: Final = 60 * 60 * 1000
+# Without reconnects, libzmq reports a refused connection as CLOSED, and a lost one as DISCONNECTED.
+_LOST: Final = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
+_MONITOR_EVENT: Final = struct.Struct("=Hi")  # the first frame of a monitor's message: the event and its value
+_HEARTBEAT_MS: Final = 1000
+_SILENCE_MS: Final = 5000
+_KEEPALIVE_S: Final = 5
+_UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
+# Keeps each context alive, so that the collector cannot finalise it before `ClientSockets.__del__` has closed its
+# sockets.
+_contexts: "set[zmq.Context[zmq.Socket[bytes]] | None]" = set()
+
+
+class _ChannelSocket:
+    """One channel's DEALER socket, and the monitor that reports the events of its connection."""
+
+    def __init__(
+        self, context: "zmq.Context[zmq.Socket[bytes]]", channel: str, endpoint: str, keys: "ClientKeys | None"
+    ) -> None:
+        self.socket = context.socket(zmq.DEALER)
+        self.socket.before_race_decision = 0
+        # the core must learn of a lost connection, so libzmq must not redial silently
+        self.socket.reconnect_ivl = _NEVER_MS
+        # libzmq 4.3.5 aborts the process if a connection breaks while its local queue is full and a heartbeat is due or
+        # queued. So `coordination` has heartbeats and an unbounded receive queue. The other channels, whose queues a
+        # slow reader may fill, have no heartbeats. The kernel watches them, with keep-alive probes and a limit on
+        # retransmission.
+        if channel == "coordination":
+            self.socket.rcvhwm = 0
+            self.socket.heartbeat_ivl = _HEARTBEAT_MS
+            self.socket.heartbeat_timeout = _SILENCE_MS
+        else:
+            self.socket.tcp_keepalive = 1
+            self.socket.tcp_keepalive_idle = self.socket.tcp_keepalive_intvl = _KEEPALIVE_S
+            self.socket.tcp_keepalive_cnt = _UNACKNOWLEDGED_S // _KEEPALIVE_S - 1
+            self.socket.tcp_maxrt = _UNACKNOWLEDGED_S * 1000
+        self.socket.ipv6 = "[" in endpoint
+        self.monitor = self.socket.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_CONNECTED)
+        self.endpoint = endpoint
+        self.key: bytes | None = None  # the public key that the node must have in this attempt
+        self.other_keys: list[bytes] = []  # the authorised node keys that are still untried
+        self.first_frame: bytes | None = None  # the first sent frame, the HELLO, which is sent again for each key
+        if keys is not None:
+            self.socket.curve_publickey, self.socket.curve_secretkey = keys.public, keys.secret
+        self.is_full = False
+        self._connection = -1  # libzmq's descriptor of the TCP connection
+        self.descriptors = (int(self.socket.getsockopt(zmq.FD)), int(self.monitor.getsockopt(zmq.FD)))
+
+    def connect(self) -> None:
+        """Connect, with the next untried node key if the client uses CURVE.
+
+        Raises:
+            zmq.ZMQError: The address is invalid.
+        """
+        if self.other_keys:
+            self.key = self.other_keys.pop(0)
+            self.socket.curve_serverkey = self.key
+        self.socket.connect(self.endpoint)
+
+    def events(self) -> int:
+        """Return the socket's `zmq.EVENTS`: whether it is readable and writable."""
+        return _events(self.socket)
+
+    def receive(self) -> list[bytes]:
+        """Return the frames of the next message; there must be one."""
+        frame = self.socket.recv(zmq.NOBLOCK, copy=False)
+        return [frame.bytes, *self.socket.recv_multipart(zmq.NOBLOCK)] if frame.more else [frame.bytes]
+
+    @property
+    def has_monitor_event(self) -> bool:
+        """Whether the monitor has an event: the connection was accepted, refused or lost.
+
+        `next_monitor_event` reads it.
+        """
+        return bool(_events(self.monitor) & _POLLIN)
+
+    def next_monitor_event(self) -> int:
+        """Take the monitor's next event, and return it. There must be one."""
+        event, value = _MONITOR_EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
+        self._connection = value if event == zmq.EVENT_CONNECTED else -1
+        return int(event)
+
+    def discard_unsent(self) -> None:
+        """Make `close` reset the TCP connection, which discards its unsent bytes.
+
+        Otherwise the kernel would deliver them when a partition heals, after newer messages of the next connection.
+        """
+        if self._connection < 0 or self.has_monitor_event or not self.endpoint.startswith("tcp:"):
+            return
+        import socket
+
+        with contextlib.suppress(OSError):
+            connection = socket.socket(fileno=self._connection)
+            try:
+                # libzmq may just have closed the descriptor, and another socket may have it
+                if self.endpoint.endswith(f":{connection.getpeername()[1]}"):
+                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            finally:
+                connection.detach()
+
+    def close(self, linger_ms: int = 0) -> None:
+        self.socket.disable_monitor()
+        self.monitor.close(0)
+        self.socket.close(linger_ms)
+
+
+class ClientSockets:
+    """The sockets of one client.
+
+    Args:
+        core: The protocol core, whose effects this object carries out.
+        clock: Returns monotonic seconds.
+        watch: Makes the driver poll a descriptor for reading.
+        unwatch: Makes the driver stop polling a descriptor.
+        start_job: Starts a job's handler.
+        cancel_job: Cancels a job's handler.
+        keys: The CURVE credentials, or None for no encryption.
+        blocks: Whether the client is the blocking one.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        clock: Callable[[], float],
+        *,
+        watch: Callable[[int], object],
+        unwatch: Callable[[int], object],
+        start_job: Callable[[StartJob], object],
+        cancel_job: Callable[[CancelJob], object],
+        keys: "ClientKeys | None" = None,
+        blocks: bool = False,
+    ) -> None:
+        self._core = core
+        self._clock = clock
+        self._watch = watch
+        self._unwatch = unwatch
+        self._start_job = start_job
+        self._cancel_job = cancel_job
+        self._keys = keys
+        self._blocks = blocks
+        self._context: zmq.Context[zmq.Socket[bytes]] | None = None
+        connection, probe = core.connection, core.failover.probe_connection
+        self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {PROBE: probe}
+        self._links = connection.links | {PROBE: probe.links["coordination"]}
+        self._open: dict[str, _ChannelSocket] = {}
+        self._unread: set[str] = set()  # the sockets that must be read again, although their edge is consumed
+        self._lookups: dict[str, NameLookup] = {}
+        self._pid = os.getpid()
+
+    def __del__(self) -> None:
+        # The client was dropped without `close`. libzmq would wait for its open sockets for ever.
+        self._unwatch = lambda descriptor: None
+        self.close()
+
+    def pump(self, readable: Container[int] | None = None) -> bool:
+        """Read the sockets, carry out the effects, and send, all without waiting.
+
+        Return True if there is more to read, and the driver must call `pump` again soon.
+
+        Args:
+            readable: The descriptors that have woken the driver. None checks all sockets.
+        """
+        if self._lookups:
+            self._finish_lookups()
+        for name, channel_socket in tuple(self._open.items()):
+            # A new socket raises no edge before its first reading. The last descriptor is the monitor's.
+            may_be_lost = readable is None or channel_socket.descriptors[-1] in readable or not self._links[name].ready
+            if may_be_lost or name in self._unread or channel_socket.descriptors[0] in (readable or ()):
+                self._read(channel_socket, name)
+            if may_be_lost:
+                self._check_lost(channel_socket, name)
+        return self.push()
+
+    def push(self) -> bool:
+        """Run the core's timers and effects, and send the queued frames. Return True if a `pump` is due."""
+        now = self._clock()
+        self._core.tick(now)
+        self._run_effects()
+        for name in _SEND_ORDER:
+            if (
+                (channel_socket := self._open.get(name)) is not None
+                and not channel_socket.is_full
+                and self._links[name].has_frame
+            ):
+                self._send_all(channel_socket, name, now)
+        return bool(self._unread) and not self._core.reads_paused_until
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether only `release` is left to do, because no node was reached, or the node is gone for good."""
+        return self._context is not None and not self._open and self._core.next_deadline() is None
+
+    def release(self) -> "zmq.Context[zmq.Socket[bytes]] | None":
+        """Close all sockets, and return the context, if there is one.
+
+        The caller must call the context's `term`, which waits a moment for unsent messages.
+        """
+        for name in (*self._open, *self._lookups):
+            self._close_socket(name, None, _LINGER_MS)
+        context, self._context = self._context, None
+        _contexts.discard(context)
+        return context
+
+    def close(self) -> None:
+        """Close all sockets and the context. Wait at most `_LINGER_MS` for unsent messages."""
+        if self._pid != os.getpid():
+            return  # a forked child owns neither the sockets nor the threads behind them
+        context = self.release()
+        if context is not None:
+            context.term()
+
+    def _read(self, channel_socket: _ChannelSocket, name: str) -> None:
+        core, budget = self._core, _MESSAGES_MAX
+        while not channel_socket.socket.closed:
+            self._unread.add(name)  # stays set if a handler's exception ends this loop
+            events = channel_socket.events()
+            if events & _POLLOUT:
+                channel_socket.is_full = False
+            if not events & _POLLIN:
+                self._unread.discard(name)
+                return
+            if not budget or core.reads_paused_until:
+                return
+            budget -= 1
+            self._receive_one(channel_socket, name)
+
+    def _check_lost(self, channel_socket: _ChannelSocket, name: str) -> None:
+        """Handle the events of a socket's monitor: an accepted connection, a wrong node key, or a loss."""
+        link = self._links[name]
+        while not channel_socket.socket.closed and channel_socket.has_monitor_event:
+            if (event := channel_socket.next_monitor_event()) == zmq.EVENT_CONNECTED:
+                link.accepted = True
+            elif (
+                channel_socket.key is not None
+                and not link.ready
+                and event == zmq.EVENT_DISCONNECTED
+                and channel_socket.other_keys
+            ):
+                self._try_next_key(channel_socket, link)
+                self._unread.add(name)
+                return
+            else:
+                self._receive_all(channel_socket, name)
+                self._connections[name].on_lost(link.name, self._clock(), _explain(channel_socket, event))
+                return
+
+    def _send_all(self, channel_socket: _ChannelSocket, name: str, now: float) -> None:
+        link = self._links[name]
+        while (frame := link.next_frame(now)) is not None:
+            try:
+                if isinstance(frame, bytes):
+                    channel_socket.socket.send(frame, zmq.NOBLOCK)
+                else:
+                    channel_socket.socket.send_multipart(frame, zmq.NOBLOCK, copy=False)
+            except zmq.Again:
+                link.put_back(frame)
+                channel_socket.is_full = True
+                break
+            if channel_socket.first_frame is None and isinstance(frame, bytes):
+                channel_socket.first_frame = frame
+        if channel_socket.events() & (_POLLIN | _POLLOUT if channel_socket.is_full else _POLLIN):
+            self._unread.add(name)
+
+    def _try_next_key(self, channel_socket: _ChannelSocket, link: ClientLink) -> None:
+        """Retry with the next node key. A node hangs up when dialled with a key that it does not hold."""
+        channel_socket.socket.disconnect(channel_socket.endpoint)
+        channel_socket.connect()
+        if channel_socket.first_frame is not None:
+            link.put_back(channel_socket.first_frame)
+
+    def _receive_all(self, channel_socket: _ChannelSocket, name: str) -> None:
+        """Read all received messages of a socket. This precedes the report of its loss, so that no reply is missed."""
+        while not channel_socket.socket.closed and channel_socket.events() & _POLLIN:
+            self._receive_one(channel_socket, name)
+
+    def _receive_one(self, channel_socket: _ChannelSocket, name: str) -> None:
+        frame, *attachments = channel_socket.receive()
+        self._connections[name].on_frame(self._links[name].name, frame, self._clock(), attachments)
+        self._run_effects()
+
+    def _finish_lookups(self) -> None:
+        self._run_effects()  # a lookup may have been abandoned meanwhile
+        while name := next((name for name, lookup in self._lookups.items() if lookup.done), ""):
+            lookup, connection, channel = self._lookups[name], self._connections[name], self._links[name].name
+            self._close_socket(name, None, 0)
+            try:
+                connection.on_resolved(channel, lookup.hosts(), self._clock())
+            except OSError as error:
+                connection.on_unresolved(channel, error.strerror or str(error), self._clock())
+            self._run_effects()
+
+    def _drain_sockets(self) -> None:
+        now = self._clock()
+        for name, channel_socket in tuple(self._open.items()):
+            self._receive_all(channel_socket, name)
+        self._core.connection.on_sockets_drained(now)
+
+    def _run_effects(self) -> None:
+        """Carry out the core's effects until none is left."""
+        while self._core.has_effects:
+            for effect in self._core.take_effects():
+                match effect:
+                    case StartJob():
+                        self._start_job(effect)
+                    case OpenSocket(channel, endpoint):
+                        self._dial(channel, endpoint)
+                    case CloseSocket(channel, bye_frame):
+                        if (
+                            self._links[channel].former
+                            and type(channel_socket := self._open.get(channel)) is _ChannelSocket
+                        ):
+                            channel_socket.discard_unsent()
+                        self._close_socket(channel, bye_frame, _LINGER_MS if bye_frame else 0)
+                    case DrainSockets():
+                        self._drain_sockets()
+                    case LogNotice():
+                        _log_notice(effect)
+                    case CancelJob():
+                        self._cancel_job(effect)
+
+    def _dial(self, channel: str, endpoint: str) -> None:
+        if self._context is None:
+            self._context = zmq.Context(io_threads=1)
+            _contexts.add(self._context)
+        if host := host_name(endpoint):
+            from fdn.client.name_lookup import NameLookup  # a client that dials addresses needs no resolver
+
+            self._links[channel].resolving = True
+            self._lookups[channel] = NameLookup(host)
+            self._watch(self._lookups[channel].descriptor)
+            return
+        if endpoint.startswith("memory://"):
+            from fdn.client.memory_socket import MemoryClientSocket
+
+            key = self._keys.public if self._keys else None
+            channel_socket = cast("_ChannelSocket", MemoryClientSocket(endpoint, key, self._blocks, self._core.node))
+        else:
+            channel_socket = _ChannelSocket(self._context, self._links[channel].name, endpoint, self._keys)
+            if self._keys is not None:
+                channel_socket.other_keys = self._keys.nodes(
+                    [each.key for each in self._open.values() if each.key is not None]
+                )
+        try:
+            channel_socket.connect()
+        except zmq.ZMQError as error:
+            channel_socket.close()
+            self._connections[channel].on_invalid_address(self._links[channel].name, str(error), self._clock())
+            return
+        self._open[channel] = channel_socket
+        self._unread.add(channel)
+        for descriptor in channel_socket.descriptors:
+            self._watch(descriptor)
+
+    def _close_socket(self, channel: str, bye_frame: bytes | None, linger_ms: int) -> None:
+        if lookup := self._lookups.pop(channel, None):
+            self._unwatch(lookup.descriptor)
+            lookup.close()
+        self._unread.discard(channel)
+        channel_socket = self._open.pop(channel, None)
+        if channel_socket is None:
+            return
+        for descriptor in channel_socket.descriptors:
+            self._unwatch(descriptor)
+        if bye_frame is not None:
+            try:
+                channel_socket.socket.send(bye_frame, zmq.NOBLOCK)
+            except zmq.ZMQError:
+                pass  # the peer is gone or its queue is full, so it gets no BYE
+        channel_socket.close(linger_ms)
+
+
+def _log_notice(effect: LogNotice) -> None:
+    import logging  # imported late, because it would take a fifth of the client's import-time budget
+
+    log = logging.getLogger("fdn.client")
+    log.log(logging.WARNING if effect.is_warning else logging.INFO, "%s", effect.text)
+
+
+def _explain(channel_socket: _ChannelSocket, event: int) -> Error | None:
+    """Return the error for a connection that ended in its handshake, if keys may be the cause, or else None."""
+    if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+        return Denied(
+            f"{channel_socket.endpoint} does not let our key in: it is revoked, expired or unknown",
+            hint="`fdn keys ls` lists the authorised keys",
+        )
+    if event != zmq.EVENT_DISCONNECTED:
+        return None
+    if channel_socket.key is None:
+        return Unreachable(
+            f"{channel_socket.endpoint} hung up", hint="does it want a key? Name one with key_file or FDN_KEY_FILE"
+        )
+    if _lacks_keys(channel_socket):
+        hint = "this client has a key, and the cluster uses none: omit key_file and FDN_KEY_FILE"
+        return Unreachable(f"{channel_socket.endpoint} runs without keys", hint=hint)
+    return Unreachable(
+        f"{channel_socket.endpoint} hung up on every key that nodes are authorised to listen with",
+        hint="is `authorized`, beside our key, that of the cluster?",
+    )
+
+
+def _lacks_keys(channel_socket: _ChannelSocket) -> bool:
+    """Return whether a handshake without keys succeeds.
+
+    This blocks, but only for a few round trips, because the node has just responded.
+    """
+    with channel_socket.socket.context.socket(zmq.DEALER) as plain:
+        plain.before_race_decision, plain.ipv6 = 0, "[" in channel_socket.endpoint
+        with plain.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_SUCCEEDED) as monitor:
+            plain.connect(channel_socket.endpoint)
+            event = _MONITOR_EVENT.unpack(monitor.recv_multipart()[0])[0] if monitor.poll(_PROBE_MS) else 0
+            plain.disable_monitor()
+    return event == zmq.EVENT_HANDSHAKE_SUCCEEDED
+
+
+def _events(socket: "zmq.Socket[bytes]") -> int:
+    return int(socket.getsockopt(zmq.EVENTS))

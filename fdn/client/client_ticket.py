@@ -1,0 +1,230 @@
+"""The client's implementation of `ClaimTicket`: one claim on a lock or queue, driven by system requests.
+
+`fdn.coordination.locks.claims` holds the logic that nodes and clients share: waiting for the claim, and holding it.
+
+Invariants:
+
+- Each claim has a session of its own. So closing that session ends the claim, even if the outcome of a request is
+  unknown.
+- The requests that enter and leave the wait queue have fixed sequence numbers in that session. Consensus deduplicates
+  them, so the port may retry them at another node.
+"""
+
+import contextlib
+import functools
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.client.claim_cleanup import ClaimCleanup
+from fdn.client.client_operations import Steps
+from fdn.client.session_lease import ClientLease
+from fdn.coordination.job_queue.dead_letter_queue import CONFIRMS_ITEMS
+from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, InterruptibleSleep, lost_hold_error
+from fdn.coordination.locks.lease import Lease, LeaseState
+from fdn.errors import Conflict, Error, Overloaded, Unreachable
+from fdn.system_requests.retry import with_retries
+
+if TYPE_CHECKING:
+    from fdn.client.claim_service import ClientClaimService
+
+__all__ = ("ClientTicket",)
+
+_ENTER: Final = 1  # the sequence numbers of a session's requests
+_LEAVE: Final = 2
+_WITHDRAW: Final = 3
+
+
+class ClientTicket(ClaimTicket):
+    """One claim of a client, with the lease of its session.
+
+    Args:
+        limit_s: The time limit for entering the wait queue.
+        has_delay: Whether the lease has a lock delay, during which the claim outlives its session.
+    """
+
+    lease: ClientLease
+    _was_held: bool | None = None
+    _may_exist = False  # whether the cluster may have this claim in its wait queue
+    _done: bool | None = None  # the `done` argument of the first release; None before it
+    _left_as_holder = False
+    _is_abandoned = False  # whether the client was closed while the claim waited
+
+    def __init__(
+        self, service: "ClientClaimService", wanted: ClaimSpec, lease: ClientLease, limit_s: float, has_delay: bool
+    ) -> None:
+        super().__init__(wanted, lease)
+        self._service = service
+        self._client = service.port.client
+        self._limit_s = limit_s
+        self._has_delay = has_delay
+        self._send_request = functools.partial(service.send_request, kind=wanted.kind, name=wanted.name)
+        lease.keep_alive(self._should_renew, self._wait_between_renewals)
+
+    async def enqueue(self, ends_at: float) -> bool:
+        wanted = self.spec
+        limit_s = await ClaimCleanup.wait_for_pending(self._service.port, wanted, self._limit_s)
+        if wanted.kind == "queue":  # `close` must withdraw the claim, so that no item goes to a closed client
+            self._client._operations.close_hooks[self] = self._abandon
+            if not wanted.party and not wanted.value:
+                wanted = wanted._replace(party=CONFIRMS_ITEMS)
+        self._may_exist = True
+        exists = self._may_exist = self._update(
+            await self._send_deduplicated("enter", _ENTER, limit_s, **wanted._asdict())
+        )
+        self.is_unseen = exists and not self.token and wanted.party == CONFIRMS_ITEMS
+        return exists
+
+    async def poll(self, until: str, wait_s: float) -> bool:
+        limit_s = wait_s + self._client.timeout
+        return self._update(
+            await self._send_request("wait", "read", limit_s, claim=self.number, until=until, wait_s=wait_s)
+        )
+
+    async def set_value(self, value: bytes) -> bool:
+        if not (exists := await self._send_request("tell", "idempotent", claim=self.number, value=value)):
+            self.lease.change(Lease.ended)
+        return bool(exists)
+
+    def hand_over(self, hold: object) -> bool:
+        self._client._operations.close_hooks.pop(self, None)
+        self.lease.change()
+        return not self._is_abandoned
+
+    async def withdraw(self) -> None:
+        self._client._operations.close_hooks.pop(self, None)
+        if self._is_abandoned or (self.spec.kind == "queue" and self._service.is_ending()):
+            self.lease.change(Lease.ended)  # only locally, because a request would reopen the client
+            if self._may_exist:
+                self._new_cleanup().register()
+            raise Unreachable(f"this client was closed while it waited for {self.spec}", closed=True)
+        if self.is_released:  # another task or thread has released it through a `ClientClaim`
+            raise lost_hold_error(self.spec)
+        timeout_s = min(self._limit_s, self._client.timeout)
+        if self._may_exist:
+            await self._new_cleanup().clean_up(timeout_s)
+        else:
+            await self._close_session(timeout_s)
+
+    async def release(self, done: bool, timeout: float | None = None) -> bool:
+        if self._was_held is None:
+            self.is_released = True
+            self._done = done if self._done is None else self._done
+            self.lease.change(Lease.ended)
+            try:
+                was_held = await with_retries(
+                    lambda: self._leave_queue(done, timeout),
+                    # a release lowers the load, so it must get through
+                    when=lambda error: isinstance(error, Overloaded),
+                    limit_s=timeout or self._client.timeout,
+                    clock=self._service.port,
+                )
+            except BaseException:
+                self._clean_up_later()
+                raise
+            self._was_held = was_held or self._left_as_holder
+            await self._close_session(timeout or self._client.timeout)
+        return self._was_held
+
+    def release_in_background(self) -> None:
+        if not self.is_released:
+            self.is_released = self.is_over = True
+            self._done = False
+            self._clean_up_later()
+
+    def watched(self) -> contextlib.AbstractContextManager[InterruptibleSleep]:
+        # `_wait_between_renewals` already watches for the claim's end all the time
+        return contextlib.nullcontext(self.lease.sleep)
+
+    def _update(self, claim: dict[str, Any] | None) -> bool:
+        """Copy the claim's state from a reply. Return whether the claim exists."""
+        if claim is not None:
+            self.number = claim["claim"]
+            self.value = claim["value"]
+            self.attempt = claim.get("attempt", 0)
+            self.token = claim["token"]
+        return claim is not None
+
+    async def _send_deduplicated(self, verb: str, sequence: int, timeout: float | None, **fields: Any) -> Any:
+        """Send a deduplicated request in the claim's session.
+
+        Return None if the session has ended, and the claim with it.
+        """
+        try:
+            return await self._send_request(
+                verb, "deduplicated", timeout, session=self.lease.session, sequence=sequence, **fields
+            )
+        except Conflict as conflict:
+            # the wait queue has refused the request; any other conflict means that the session has ended
+            if "reason" in conflict.facts:
+                raise
+        self.lease.change(Lease.ended)
+        return None
+
+    async def _leave_queue(self, done: bool, timeout: float | None) -> bool:
+        """Leave the wait queue, and return whether the claim was still held."""
+        was_held = await self._send_deduplicated("leave", _LEAVE, timeout, claim=self.number, done=done)
+        if was_held is None:
+            await self._client._await_steps(self._end_lock_delay(timeout or self._client.timeout))
+        return bool(was_held)
+
+    async def _close_session(self, timeout_s: float) -> None:
+        """Close a session that has no claim. After a failure, it expires by itself."""
+        with contextlib.suppress(Error):
+            await self._client._await_steps(self.lease.send_end_request("fdn.session.close", timeout_s))
+
+    def _new_cleanup(self) -> ClaimCleanup:
+        return ClaimCleanup(self._service.port, self.spec, self._end_claim)
+
+    def _clean_up_later(self) -> None:
+        """Hand the claim to the background cleanup, which retries until the cluster confirms the claim's end."""
+        cleanup = self._new_cleanup()
+        cleanup.register()
+        cleanup.retry_in_background()
+
+    def _end_claim(self, timeout_s: float) -> Steps[None]:
+        """End the claim and its session.
+
+        The requests carry the session's sequence numbers, so they cannot affect a claim in a cluster that was
+        bootstrapped anew.
+        """
+        send = functools.partial(self._send_end_request, timeout_s)
+        if self._done is not None:
+            self._left_as_holder |= bool((yield from send("leave", sequence=_LEAVE, done=self._done)))
+        elif self.spec.kind == "queue":
+            yield from send("withdraw", sequence=_WITHDRAW)  # this does not count as a delivery attempt of the item
+        yield from self.lease.send_end_request("fdn.session.close", timeout_s)
+        yield from self._end_lock_delay(timeout_s)
+        self._may_exist = False
+
+    def _end_lock_delay(self, timeout_s: float) -> Steps[None]:
+        """End the lock delay of a claim whose session has ended.
+
+        The delay protects an owner that may still be working under the lock, and this owner is not.
+        """
+        send = functools.partial(self._send_end_request, timeout_s)
+        # A live claim with this number would belong to another owner, in a cluster that was bootstrapped anew.
+        if self._has_delay and self.number and (yield from send("wait", wait_s=0.0)) is None:
+            yield from send("leave")
+
+    def _send_end_request(self, timeout_s: float, method: str, **fields: Any) -> Steps[Any]:
+        claim_fields = {"kind": self.spec.kind, "name": self.spec.name, "claim": self.number}
+        return self.lease.send_end_request(f"fdn.line.{method}", timeout_s, **claim_fields, **fields)
+
+    def _abandon(self) -> Steps[None]:
+        """Return the steps that end a claim that still waits when its client is closed."""
+        self._is_abandoned = True
+        return self._end_claim(min(self._limit_s, self._client.timeout))
+
+    def _should_renew(self) -> bool:
+        """Return whether the lease should still be renewed."""
+        is_closed = self._service.is_ending() and not self._service.outlives_close
+        return self.state is not LeaseState.EXPIRED and not is_closed
+
+    async def _wait_between_renewals(self, seconds: float) -> bool:
+        """Wait between two renewals, and return whether the claim still exists.
+
+        A holder uses that time to long-poll for its revocation.
+        """
+        if self.token:
+            return await self.poll("gone", seconds)
+        await self.lease.sleep(seconds, lambda: self.token)
+        return True

@@ -1,0 +1,160 @@
+"""The lease of a client's claim: a consensus session that a task or thread renews through any node.
+
+The blocking client uses a lease from several threads. So each wait and each change is written as `Steps`, which run
+under that client's lock.
+"""
+
+import contextlib
+import contextvars
+import os
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from fdn.client.client_operations import Steps
+from fdn.client.port import ClientPort
+from fdn.client.request_limiter import ConsensusRequestLimiter
+from fdn.client.sessions import call_with_retries
+from fdn.client.signals import Signal
+from fdn.coordination.locks.lease import HeldLease, Lease
+from fdn.errors import Error, is_outage
+from fdn.system_requests.retry import RetryClock, with_retries
+
+if TYPE_CHECKING:
+    from fdn.system_requests.typed import RetrySafety
+
+__all__ = ("TTL_S", "ClientLease", "send_consensus_request")
+
+TTL_S: Final = 15.0
+_RENEWALS: Final = 3  # renewals within one TTL
+_FRESH_FRACTION: Final = 0.1  # a lease younger than this fraction of the renewal interval is not renewed
+_BACKOFF_S: Final = 0.1  # the backoff after a failed renewal; also the shortest timeout of a request
+_CLOSE_RETRIES: Final = 4
+_OPENINGS_MAX: Final = 256  # concurrent requests to open a session; about as many claims and releases follow them
+
+
+async def send_consensus_request(
+    port: ClientPort, request: str, repetition: "RetrySafety", timeout: float | None, **fields: Any
+) -> Any:
+    """Send a request about a session or a claim."""
+    limit_s = port.timeout_s if timeout is None else max(timeout, _BACKOFF_S)
+    return await port.send_untyped(request, fields | {"timeout_s": port.node_timeout_s(limit_s)}, repetition, limit_s)
+
+
+@contextlib.asynccontextmanager
+async def _opening_slot(port: ClientPort, timeout: float | None) -> AsyncIterator[float | None]:
+    """Wait for a slot in which to open a session, and yield the remaining timeout.
+
+    A blocking client needs no slot, because its number of threads bounds its requests.
+    """
+    if port.blocks:
+        yield timeout
+        return
+    limiter = port.cached_handle(
+        ConsensusRequestLimiter,
+        lambda port: ConsensusRequestLimiter(port.client._operations, port.steady, _OPENINGS_MAX),
+    )
+    limit_s = port.timeout_s if timeout is None else max(timeout, _BACKOFF_S)
+    left_s = await port.client._await_steps(limiter.acquire("fdn.session.open", limit_s))
+    try:
+        yield left_s
+    finally:
+        limiter.release()
+
+
+class ClientLease(HeldLease, RetryClock):
+    """One session of a client, with its lease. It is also the `RetryClock` of its own renewal loop."""
+
+    _port: ClientPort
+    _changed: Signal
+
+    @classmethod
+    async def open(
+        cls, port: ClientPort, ttl_s: float, delay_s: float, timeout: float | None, changed: Signal | None = None
+    ) -> Self:
+        """Open a session. If the reply is lost, the session that it names stays empty, and expires."""
+        clock = port.steady if port.client._in_memory else _since_boot
+        fields = {"owner": f"{os.uname().nodename} pid {os.getpid()}", "ttl_s": ttl_s, "delay_s": delay_s}
+        async with _opening_slot(port, timeout) as left_s:
+            lease = Lease(ttl_s, clock())
+            opened = cls(
+                await send_consensus_request(port, "fdn.session.open", "idempotent", left_s, **fields), lease, clock
+            )
+        opened._port = port
+        opened._changed = Signal() if changed is None else changed
+        return opened
+
+    def keep_alive(self, is_wanted: Callable[[], bool], wait: Callable[[float], Awaitable[bool]]) -> None:
+        """Renew the session in the background, until it is lost or a callback returns False.
+
+        Args:
+            is_wanted: Returns whether the renewals should go on.
+            wait: Waits for the given seconds between two renewals, and returns whether they should go on.
+        """
+        interval_s = self.lease.ttl_s / _RENEWALS
+
+        async def renew() -> bool:
+            sent_at = self._clock()
+            if is_wanted() and sent_at - self.lease.sent_at >= _FRESH_FRACTION * interval_s:
+                if not await send_consensus_request(
+                    self._port, "fdn.session.renew", "idempotent", interval_s, session=self.session
+                ):
+                    return False
+                self.change(lambda lease: lease.renewed(sent_at, self._clock()))
+            return is_wanted() and await wait(interval_s)
+
+        async def run() -> None:
+            with contextlib.suppress(Error):
+                while await with_retries(renew, _BACKOFF_S, when=lambda _: is_wanted(), clock=self):
+                    pass
+            self.change(Lease.ended)
+
+        # in an empty context, because the renewals outlive their caller's deadline and trace
+        contextvars.Context().run(self._port.spawn, run)
+
+    def change(self, function: Callable[[Lease], Lease] = lambda lease: lease) -> None:
+        """Replace the lease with `function(lease)`, and wake its waiters. Without `function`, only wake them."""
+        if self._port.blocks:
+            self._port.client._run_steps(self._change_steps(function))
+        else:  # asyncio needs no lock, and `_run_steps` would rebind a closed client to this loop
+            next(self._change_steps(function), None)
+
+    async def sleep(self, seconds: float, is_due: Callable[[], object] = bool) -> None:
+        """Wait up to `seconds` for the next `change`, unless the lease has ended or `is_due` returns true."""
+
+        def waiting() -> Steps[None]:
+            if not self.lease.is_over and not is_due():
+                yield from self._port.client._operations.sleep(seconds, self._changed)
+
+        await self._port.client._await_steps(waiting())
+
+    def steady(self) -> float:
+        """Return the time of the lease's clock. This `RetryClock` never closes: only `is_wanted` ends the renewals."""
+        return self._clock()
+
+    def send_end_request(self, request: str, timeout_s: float, **fields: Any) -> Steps[Any]:
+        """End the lease locally, and send a request that ends the session or its claim.
+
+        Return the reply, or None after a refusal. Raise the error of an outage or of a closed client.
+        """
+        yield from self._change_steps(Lease.ended)
+        try:
+            return (
+                yield from call_with_retries(
+                    self._port, request, fields | {"session": self.session}, timeout_s, _CLOSE_RETRIES
+                )
+            )
+        except Error as error:
+            if is_outage(error) or self._port.is_closed():
+                raise
+        return None
+
+    def _change_steps(self, function: Callable[[Lease], Lease]) -> Steps[None]:
+        self.lease = function(self.lease)
+        self._changed.fire()
+        yield from ()
+
+
+def _since_boot() -> float:
+    """Return the seconds of a monotonic clock that also counts suspended time, where the system has one."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

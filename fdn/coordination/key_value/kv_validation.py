@@ -1,0 +1,182 @@
+"""The validation and encoding of keys, values and transactions, shared by nodes and clients.
+
+A stored value is bytes. Text is stored as UTF-8, and a typed value as JSON, which any language can read.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias
+
+from fdn.errors import BadRequest
+from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
+from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, valid_text
+
+if TYPE_CHECKING:
+    from fdn.warnings.log import WarningLog
+
+__all__ = (
+    "EXPIRY_PREFIX",
+    "Storable",
+    "cas_condition",
+    "condition_maps",
+    "encode_value",
+    "guard_of",
+    "is_shown",
+    "operation_maps",
+    "ttl_seconds",
+    "warn_of_ignored_fields",
+)
+
+_TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
+_PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
+_OPERATORS: Final = ("equal", "unequal", "less", "greater")  # indexed by the values of `fdn.Operator`
+_COMPARED: Final = ("value", "modified", "version", "created")  # a condition compares the first of these that it has
+_IGNORED: Final = {
+    "put": ("prefix", "start", "limit"),
+    "add": ("value", "ephemeral", "prefix", "start", "limit"),
+    "delete": ("value", "start", "limit"),
+}
+
+
+class _Struct(Protocol):
+    __struct_fields__: ClassVar[tuple[str, ...]]
+
+
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class _Model(Protocol):
+    def model_dump_json(self) -> str: ...
+
+
+Storable: TypeAlias = bytes | bytearray | memoryview | str | _Struct | _Dataclass | _Model
+
+
+def encode_value(value: Any, warnings: "Callable[[], WarningLog] | None" = None) -> bytes:
+    """Encode a value for the store. A write passes `warnings`, and a comparison does not.
+
+    Raises:
+        BadRequest: The value is not `Storable`, or does not match its own annotations.
+    """
+    kind = type(value)
+    if kind not in (bytes, str) and not hasattr(kind, "__bytes__") and any(hasattr(kind, mark) for mark in _TYPED):
+        from fdn.messages.kv_codec import encode_kv_value  # a script with plain values does not load msgspec
+
+        return encode_kv_value(value, kind, None if warnings is None else warnings().warn)
+    return bytes_of(
+        value, "expected bytes, a string, a dataclass, a msgspec.Struct or a pydantic model; or pass json.dumps(value)"
+    )
+
+
+def ttl_seconds(ttl: Duration | None) -> float | None:
+    """Return a key's `ttl` in seconds, or None for a permanent key."""
+    refuse_months("ttl", ttl)
+    seconds = to_seconds("ttl", ttl, longest=None)
+    if seconds is not None and (seconds <= 0 or isinstance(ttl, bool)):
+        raise BadRequest(f"ttl={ttl!r}", hint="expected a duration above 0, or None for a permanent key")
+    return None if seconds is None or seconds > 100 * NO_LIMIT_S else seconds
+
+
+def is_shown(key: str, prefix: str) -> bool:
+    """Return whether a listing or watch of `prefix` shows `key`. Expiry records show only under their own prefix."""
+    return not key.startswith(EXPIRY_PREFIX) or prefix.startswith(EXPIRY_PREFIX)
+
+
+def guard_of(hold: Any) -> Any:
+    """Return the fencing condition of a `guard=` argument."""
+    if not hasattr(type(hold), "guard") and not hasattr(hold, "guard"):
+        raise BadRequest(
+            f"guard={hold!r:.80} is not a hold", hint="pass the result of `async with lock` or `acquire()`"
+        )
+    return hold.guard
+
+
+def cas_condition(key: str, revision: Any, expected: Any) -> dict[str, Any]:
+    """Return the condition of `kv.cas` as a map."""
+    if (revision is None) == (expected is None):
+        raise BadRequest(f"cas({key!r}) needs either revision= or expected=")
+    if revision is not None and not (isinstance(revision, int) and revision >= 0):
+        raise BadRequest(f"revision={revision!r}", hint="expected a row's revision, or 0 for a key that does not exist")
+    return {"key": key, "value": expected} if revision is None else {"key": key, "modified": int(revision)}
+
+
+def condition_maps(given: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return `fdn.Compare` objects and maps as the maps of `fdn.kv.txn`."""
+    return [_checked(it if isinstance(it, Mapping) else _condition(it)) for it in _steps("when", given)]
+
+
+def operation_maps(given: Iterable[Any], warnings: "Callable[[], WarningLog]") -> list[dict[str, Any]]:
+    """Return `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add` and maps as the maps of `fdn.kv.txn`."""
+    steps = _steps("then or otherwise", given)
+    return [_checked(it if isinstance(it, Mapping) else _operation(it), warnings) for it in steps]
+
+
+def warn_of_ignored_fields(branches: Iterable[Any], warnings: "Callable[[], WarningLog]") -> None:
+    """Warn of conditions and operations that are maps, and have fields without effect. `strict` raises `BadRequest`.
+
+    Args:
+        branches: The lists `when`, `then` and `otherwise`. Other values are skipped.
+        warnings: Returns the warning log, which a client loads lazily.
+    """
+    for step in [it for branch in branches if isinstance(branch, list | tuple) for it in branch]:
+        if not isinstance(step, dict):
+            continue
+        if step.get("op") == "put" and "value" not in step:
+            from fdn.warnings.values import PUT_WITHOUT_VALUE
+
+            warnings().warn_or_refuse(
+                PUT_WITHOUT_VALUE, "a transaction's put", "it has no value, and stores empty text"
+            )
+        if "op" in step:
+            ignored = [it for it in _IGNORED.get(str(step["op"]), ()) if step.get(it)]
+        else:
+            ignored = [it for it in _COMPARED if it in step and step[it] is not None][1:]
+        if ignored:
+            from fdn.warnings.state import TXN_IGNORES_FIELD
+
+            place = f"{ignored[0]} in a transaction's {step.get('op', 'condition')}"
+            warnings().warn_or_refuse(TXN_IGNORES_FIELD, place, f"the store ignores {', '.join(ignored)}")
+
+
+def _steps(name: str, given: Any) -> Iterable[Any]:
+    if isinstance(given, Mapping | str | bytes) or not isinstance(given, Iterable):
+        raise BadRequest(f"{name} is {given!r:.80}", hint="expected a list")
+    return given
+
+
+def _checked(step: Mapping[str, Any], warnings: "Callable[[], WarningLog] | None" = None) -> dict[str, Any]:
+    fields = dict(step)
+    if "key" in fields:
+        valid_text("the key", fields["key"])
+    if "value" in fields and ("op" in fields or fields["value"] is not None):
+        fields["value"] = encode_value(fields["value"], warnings)
+    return fields
+
+
+def _condition(compare: Any) -> dict[str, Any]:
+    """Convert an `fdn.Compare` to a map. Defaults are left out, because older nodes lack some fields."""
+    if not hasattr(compare, "operator"):
+        raise BadRequest(f"{compare!r:.80} is not a condition", hint="expected fdn.Compare, or a map")
+    if compare.property not in range(len(_PROPERTIES)) or compare.operator not in range(len(_OPERATORS)):
+        raise BadRequest(
+            f"{compare!r:.200} names no property or no operator",
+            hint='such as fdn.Compare("k", fdn.Property.VERSION, fdn.Operator.EQUAL, 1)',
+        )
+    name, operator = _PROPERTIES[int(compare.property)], _OPERATORS[int(compare.operator)]
+    used, unused = (compare.value, compare.number) if name == "value" else (compare.number, compare.value)
+    if unused or used is None:
+        raise BadRequest(
+            f"{compare!r:.200} has the wrong operand", hint="pass value= for Property.VALUE, and else number="
+        )
+    return {"key": compare.key, name: used} | ({} if operator == "equal" else {"operator": operator})
+
+
+def _operation(operation: Any) -> dict[str, Any]:
+    tag = getattr(getattr(operation, "__struct_config__", None), "tag", None)
+    name = str(tag).partition("/")[0].lower()
+    if name not in ("put", "delete", "get", "add"):
+        raise BadRequest(
+            f"{operation!r:.80} is not an operation", hint="expected fdn.Put, fdn.Delete, fdn.Get, fdn.Add, or a map"
+        )
+    fields = {field: getattr(operation, field) for field in operation.__struct_fields__}
+    return {"op": name} | {field: it for field, it in fields.items() if it or field not in ("start", "limit")}

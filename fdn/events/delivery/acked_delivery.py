@@ -1,0 +1,646 @@
+"""The driver of acknowledged delivery: it connects the pure cores to links, timers, subscriptions and services.
+
+`Node.publish` and `Node.cast` come here for every guarantee above at-most-once. A message passes these stages:
+
+1. `Sender` numbers one copy in the stream to each receiving node, and keeps it until the ACK arrives.
+2. `DeliveryTransmitter` writes the copy to the link, and retransmits it.
+3. On the receiving node, `DeliveryIntake` queues the message for its handler, and sends the ACK.
+4. `Redelivery` keeps the acknowledged copy until the receiver reports it as HANDLED. If the receiver is lost first, the
+   copy goes to another member of its group.
+
+A *stream* here is the sequence numbering from one sender to one receiver, not a durable stream. Messages for this node
+itself need no stream: see `LocalDelivery`.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from fdn._dataclass import dataclass
+from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unreachable
+from fdn.events.delivery.backoff import RetransmitBackoff
+from fdn.events.delivery.causal import CausalPast
+from fdn.events.delivery.dedup_windows import DedupWindow
+from fdn.events.delivery.guarantees import DeliveryGuarantees
+from fdn.events.delivery.intake import DeliveryIntake
+from fdn.events.delivery.local_delivery import LocalDelivery
+from fdn.events.delivery.receiver import DispatchOutcome, Receiver, ReceiverStats
+from fdn.events.delivery.redelivery import Redelivery, RedeliveryStats
+from fdn.events.delivery.sender import (
+    Destination,
+    Message,
+    Sender,
+    SenderStats,
+)
+from fdn.events.delivery.transmitter import DeliveryTransmitter
+from fdn.events.delivery.wire_format import (
+    HANDLED,
+    QUERY,
+    Dependency,
+    MessageId,
+    pack_causal,
+    read_ack,
+    read_handled,
+    read_query,
+)
+from fdn.events.interests import QueueGroup
+from fdn.events.pubsub import Events
+from fdn.handlers.dispatch import Dispatcher
+from fdn.handlers.worker_tasks import yield_to_loop
+from fdn.messages.node_allowances import NodeAllowances
+from fdn.messages.payloads import encode
+from fdn.messages.published import Published
+from fdn.messages.route_directory import Directory
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.send_options import node_of_key
+from fdn.runtime.diagnostics.facts import Fact
+from fdn.runtime.links.sessions import Session
+from fdn.runtime.loops.loop_sleep import sleep_on
+from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.scopes.background import cancel, done_within
+from fdn.scopes.context import inherited_meta, scope_var
+from fdn.settings import Settings
+from fdn.transports.channel import Channel
+from fdn.transports.parcel import Parcel
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("AckedDelivery", "AckedDeliveryStats")
+
+_log = logging.getLogger("fdn.messaging.delivery.courier")
+_EVENTS, _DATA = Channel.EVENTS.value, Channel.DATA.value
+_SEQUENCE_BITS: Final = 62
+_HAND_OVER_S: Final = 1.0  # how long a draining node waits for the ACKs of the messages that it passes on
+_LIVING: Final = ("alive", "suspect")
+
+
+@dataclass(frozen=True, slots=True)
+class AckedDeliveryStats:
+    """Counters of acknowledged delivery since the start."""
+
+    sender: SenderStats
+    receiver: ReceiverStats
+    expired: int  # messages received after their deadline
+    malformed: int  # messages and ACKs that could not be read
+    causal_past: int  # causal predecessors tracked, over all labels
+    causal_forgotten: int  # causal predecessors dropped at a limit
+    redelivery: RedeliveryStats
+
+
+class AckedDelivery:
+    """Drives acknowledged delivery for one node. All methods belong to the data plane's loop.
+
+    Args:
+        node: This node's id.
+        publish_fact: Publishes a `DeliveryGivenUp` fact when copies are given up.
+        here: This node, as the origin of its own casts.
+        allowances: The send limits that full services on other nodes have set.
+
+    Attributes:
+        intake: The receiving side.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        links: DataLinks,
+        directory: Directory,
+        dispatcher: Dispatcher,
+        events: Events,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        publish_fact: Callable[[Fact], None],
+        here: Origin,
+        allowances: NodeAllowances,
+    ) -> None:
+        bounds = settings.delivery
+        self._node = node
+        self._directory = directory
+        self._allowances = allowances
+        self._events = events
+        self._loop = loop
+        self._receivers_max = bounds.receivers_max
+        self._timeout_s = settings.calls.timeout_s
+        self._body_bytes_max = settings.data.body_bytes_max
+        self._sends_per_pass_max = min(settings.data.sends_per_pass_max, bounds.buffer_max)
+        self._sends = 0  # messages sent since this driver last yielded to the event loop
+        self._backoff = RetransmitBackoff(bounds.retransmit_min_s, bounds.retransmit_max_s, rng)
+        self._sender = Sender(
+            copies_max=bounds.buffer_max,
+            bytes_max=bounds.buffer_bytes_max,
+            window_max=bounds.window_max,
+            backoff=self._backoff,
+            rng=rng,
+        )
+        self._transmitter = DeliveryTransmitter(self._sender, links, self._backoff, bounds.retransmit_min_s, loop)
+        self._receiver = Receiver(
+            node,
+            lambda other: other in self._living,
+            window_max=bounds.window_max,
+            held_max=bounds.held_max,
+            hold_max_s=bounds.held_max_s,
+            streams_max=bounds.streams_max,
+            dedup=DedupWindow(bounds.dedup_window, bounds.dedup_origins_max),
+        )
+        self._past_max = bounds.causal_past_max
+        self._past = CausalPast(node, bounds.causal_labels_max, bounds.causal_past_max)
+        self._living: dict[str, int] = {}  # the boot generation of each alive or suspect member, by node id
+        self._view = EMPTY_VIEW
+        self._sequence = rng.getrandbits(_SEQUENCE_BITS)
+        self._timer: asyncio.TimerHandle | None = None
+        self._redelivery = Redelivery(
+            node,
+            self._sender,
+            self._transmitter,
+            self._backoff,
+            bounds,
+            loop,
+            members=self._members,
+            take_here=lambda copy: self._local.take(copy),
+            publish_fact=publish_fact,
+            on_change=self._on_change,
+        )
+        self.intake = DeliveryIntake(
+            self._receiver, self._past, dispatcher, events, loop, self._set_timer, self._redelivery.adopt, bounds
+        )
+        self._receipts = self.intake.receipts
+        self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
+        self._space_waiters: list[asyncio.Future[None]] = []
+        self._drain_waiters: list[asyncio.Future[None]] = []
+        self._n_malformed = 0  # malformed ACK and HANDLED messages
+        self._closed = self._stopping = False
+
+    # -- sending
+
+    async def publish(
+        self, subject: str, payload: Any, guarantees: DeliveryGuarantees, identity: MessageId | None = None
+    ) -> int:
+        """Submit an event for every node that subscribes to `subject`; see `fdn.Node.publish`.
+
+        Args:
+            identity: The id of an event that a client has published. With None, an id is generated if `guarantees`
+                needs one.
+
+        Returns:
+            The number of receivers: the nodes with plain subscribers, plus one for each queue group.
+
+        Raises:
+            BadRequest: The subject is invalid, or the payload cannot be sent.
+            Overloaded: The retransmit buffer is full, and the caller has chosen not to wait.
+            DeadlineExceeded: The buffer stayed full. Or, with `confirm`, a receiver did not acknowledge in time.
+            Unreachable: With `confirm`, a receiver is gone without having acknowledged. Or this node stopped while the
+                caller waited for buffer space.
+        """
+        is_new = None
+        # an invalid subject raises first
+        if self._events.publisher.route(subject).is_stored or guarantees.id is not None:
+            is_new = await self._events.gate.store(
+                subject, payload := encode(payload), guarantees.key or None, guarantees.id
+            )
+            # at-least-once sends a duplicate again: the first attempt may have been stored and not delivered
+            if is_new is False and guarantees.identified:
+                return Published(0, duplicate=True)
+        message, ends_at = await self._build_message(Kind.EVENT, subject, payload, guarantees, identity)
+        copies: list[tuple[Destination, str]] = []
+        route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
+        plain_here = self._node in route.nodes
+        copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
+        groups_here = []
+        for group in route.groups:
+            pinned = self._redelivery.pinned_destination(group.name, guarantees.key) if guarantees.key else None
+            if pinned is not None:
+                copies.append((pinned, group.name))
+                continue
+            node = (
+                node_of_key(guarantees.key, group.nodes)
+                if guarantees.key
+                else self._events.publisher.pick(group, subject)
+            )
+            if node == self._node:
+                groups_here.append(group)
+            else:
+                copies.append(((node, _EVENTS), group.name))
+        if (allowances := self._events.publisher.allowances).by_node:
+            for node in dict.fromkeys(destination[0] for destination, _ in copies):
+                await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
+        self._submit(message, copies, guarantees.label)
+        self._events.publisher.savings.on_other_event(len(copies))
+        self._sends += 1
+        if self._sends >= self._sends_per_pass_max:
+            self._sends = 0
+            await yield_to_loop()
+        members = len(copies) + plain_here + len(groups_here)
+        plain_here = plain_here and self._local.is_new(message, "")
+        groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
+        if plain_here:
+            await self._events.publisher.send_local(_event(message), True, (), message.deadline_at)
+        passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
+        if guarantees.confirm:
+            for each in (message, *filter(None, passed_on)):
+                await self._wait_confirmed(each, ends_at)
+        return members if guarantees.id is None else Published(members, duplicate=not is_new)
+
+    async def cast(self, target: str, payload: Any, guarantees: DeliveryGuarantees) -> None:
+        """Submit a cast for one of the nodes that offer `target`; see `fdn.Node.cast`.
+
+        It also raises the errors of `publish`.
+
+        Raises:
+            NotFound: No node offers `target`.
+        """
+        if guarantees.label:
+            raise BadRequest(
+                f"causal={guarantees.label!r} for a cast", hint="only events have a causal order: publish it"
+            )
+        self._directory.route(target)
+        message, ends_at = await self._build_message(Kind.CAST, target, payload, guarantees, None)
+        route = self._directory.route(target)
+        message.to = route.to
+        pinned = self._redelivery.pinned_destination(target, guarantees.key) if guarantees.key else None
+        node = (
+            pinned[0]
+            if pinned is not None
+            else node_of_key(guarantees.key, route.nodes)
+            if guarantees.key
+            else route.next()
+        )
+        if self._allowances.by_node:
+            if not guarantees.key:
+                node = self._allowances.choose(route, node, ())
+            await self._allowances.spend(node, route.to, ends_at, refuses=guarantees.refuse)
+        if node == self._node:
+            if await self._cast_locally(message, target, guarantees, ends_at):
+                return
+            others = tuple(each for each in self._directory.route(target).nodes if each != self._node)
+            if not others:
+                raise NotFound(
+                    f"this node does not serve {target!r} any more",
+                    hint="`fdn service ls` lists the nodes that serve it",
+                )
+            node = node_of_key(guarantees.key, others) if guarantees.key else others[0]
+        self._submit(message, [((node, _DATA), target)], "")
+        self._sends += 1
+        if self._sends >= self._sends_per_pass_max:
+            self._sends = 0
+            await yield_to_loop()
+        if guarantees.confirm:
+            await self._wait_confirmed(message, ends_at)
+
+    async def flush(self, timeout_s: float | None = None) -> int:
+        """Wait until every copy is acknowledged or given up.
+
+        Returns:
+            The number of copies given up since the last flush.
+
+        Raises:
+            DeadlineExceeded: Some nodes have not acknowledged in time; the message names them.
+        """
+        ends_at = self.ends_at(self._timeout_s if timeout_s is None else timeout_s)
+        try:
+            async with asyncio.timeout_at(ends_at):
+                await self.drain()
+        except TimeoutError:
+            raise self._unacked_error(self._sender.unacked_by()) from None
+        given_up, self._redelivery.unflushed = self._redelivery.unflushed, 0
+        return given_up
+
+    # -- called by the data plane and the node
+
+    def on_ack(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Handle an ACK from another node. An ACK for an unknown stream is ignored."""
+        ack = None if origin.is_client else read_ack(envelope.id, envelope.body)
+        if ack is None:
+            self._n_malformed += 1
+            return
+        destination = self._sender.destination_of(origin.peer, ack.stream)
+        if destination is not None:
+            assert isinstance(origin, Session)
+            hello = origin.hello
+            self._redelivery.on_ack(
+                destination, ack, hello.identity.incarnation[0] if HANDLED in hello.features else None
+            )
+
+    def on_handled(self, session: Session, envelope: Envelope) -> None:
+        """Handle a HANDLED from another node: a receiver's report, or a sender's query."""
+        if envelope.to == QUERY and HANDLED in session.hello.features and (numbers := read_query(envelope.body)):
+            self._receipts.on_query(session, envelope.id, numbers)
+        elif not envelope.to and (report := read_handled(envelope.body)):
+            destination = self._sender.destination_of(session.peer, envelope.id)
+            if destination is not None:
+                self._redelivery.on_handled(destination, *report)
+        else:
+            self._n_malformed += 1
+
+    def on_view(self, view: View) -> None:
+        """Apply a membership change: redeliver the copies of members that have died, left or restarted."""
+        former, self._view, ended = self._view, view, []
+        for node in view.changed_since(former):
+            member, generation = view.members.get(node), self._living.get(node)
+            if member is not None and member.status in _LIVING:
+                self._living[node] = member.incarnation[0]
+            else:
+                self._living.pop(node, None)
+            if generation is not None and generation != self._living.get(node):
+                ended.append((node, generation))
+        for node, generation in sorted(ended):
+            self._receipts.on_gone(node, generation)
+            if node in self._living:
+                self._redelivery.on_restart(node, self._living[node])
+                continue
+            member = view.members.get(node)
+            reason = "it is forgotten" if member is None else f"{member.name} is {member.status}: {member.reason}"
+            self._on_gone(node, reason)
+        self._redelivery.unpark()
+
+    @property
+    def unacked(self) -> int:
+        """The number of copies that wait for their acknowledgement."""
+        return self._sender.unacked
+
+    async def drain(self) -> None:
+        """Wait until no copy is unacknowledged. The caller must apply a timeout."""
+        while self._sender.unacked:
+            await self._wait(self._drain_waiters)
+
+    async def hand_over(self, *, stopping: bool) -> None:
+        """End a drain: give back the unhandled messages that another node can take.
+
+        Args:
+            stopping: Also give back the messages that are being handled, and every message that its sender keeps.
+        """
+        self._stopping |= stopping
+        count, unacked = 0, self._sender.unacked
+        for receipt in self._receipts.open_receipts():
+            if receipt.group and (stopping or not receipt.begun):
+                members = self._members(receipt.envelope.kind, receipt.envelope.to, receipt.group)
+                receipt.revoked = any(node != self._node for node in members)
+                if receipt.revoked or (stopping and self._receipts.has_sender(receipt)):
+                    receipt.give_back()
+                    count += 1
+        if count:
+            _log.warning("the drain has ended: %d unhandled message(s) are given back", count, extra={"left": count})
+        self.intake.send_acks()
+        if self._sender.unacked > unacked:
+            await done_within(_HAND_OVER_S, self.drain())
+
+    async def close(self) -> None:
+        """Give up all unacknowledged copies, and stop."""
+        self._closed = True
+        self.intake.close()
+        self._redelivery.close()
+        if left := sum(not self._receipts.has_sender(receipt) for receipt in self._receipts.open_receipts()):
+            _log.warning(
+                "this node stops with %d unhandled message(s) that no other node keeps", left, extra={"left": left}
+            )
+        cancel(self._timer)
+        await self._transmitter.close()
+
+    def stats(self) -> AckedDeliveryStats:
+        return AckedDeliveryStats(
+            sender=self._sender.stats(),
+            receiver=self._receiver.stats(),
+            expired=self.intake.expired,
+            malformed=self.intake.malformed + self._n_malformed,
+            causal_past=len(self._past),
+            causal_forgotten=self._past.forgotten,
+            redelivery=self._redelivery.stats(),
+        )
+
+    # -- submitting
+
+    async def _build_message(
+        self, kind: Kind, to: str, payload: Any, guarantees: DeliveryGuarantees, identity: MessageId | None
+    ) -> tuple[Message, float]:
+        """Wait for buffer space, and build the message.
+
+        Return it with the loop time at which the caller's wait ends.
+        """
+        body = encode(payload)
+        if body is not None and len(body) > self._body_bytes_max:
+            raise BadRequest(
+                f"payload of {len(body)} bytes for {to!r} exceeds data.body_bytes_max={self._body_bytes_max}",
+                hint="send less at once, or raise data.body_bytes_max on every node",
+            )
+        if type(body) is Parcel:
+            body = body.copy()  # a retransmission must not see later changes to the caller's buffers
+        scope = scope_var.get()
+        deadline_at = 0.0 if scope is None else scope.expires_at
+        ends_at = (0.0 if scope is None else scope.deadline_at) or self._loop.time() + self._timeout_s
+        if self._sender.full:
+            await self._wait_for_space(guarantees.refuse, ends_at)
+        if guarantees.identified and identity is None:
+            self._sequence += 1
+            identity = MessageId(self._node, self._sequence)
+        meta = (None if scope is None else inherited_meta(scope)) or {}
+        if guarantees.key:
+            meta[int(MetaKey.PARTITION_KEY)] = guarantees.key
+        if identity is not None:
+            meta[int(MetaKey.ORIGIN)], meta[int(MetaKey.SEQUENCE)], _ = identity
+        if guarantees.priority:
+            meta[int(MetaKey.PRIORITY)] = guarantees.priority
+        message = Message(
+            kind,
+            to,
+            meta,
+            body,
+            deadline_at=deadline_at,
+            key=guarantees.key,
+            identity=identity,
+            priority=guarantees.priority,
+        )
+        return message, ends_at
+
+    def _submit(self, message: Message, copies: Sequence[tuple[Destination, str]], label: str) -> None:
+        """Put the copies into the retransmit buffer, attach the causal dependencies, and start sending."""
+        if not copies:
+            return
+        if self._closed:  # the node has stopped while the caller waited for buffer space
+            raise Unreachable("this node has stopped, and has not taken the message over", hint="create a new Node")
+        predecessors = self._past.predecessors(label, self._is_open) if label else []
+        numbered = self._sender.submit(message, copies)
+        if label:
+            own = [
+                Dependency(self._node, each.destination[0], self._sender.stream_of(each.destination), each.number)
+                for each in numbered
+            ]
+            message.meta[int(MetaKey.CAUSAL)] = pack_causal(label, (*predecessors, *own)[-self._past_max :])
+            self._past.on_sent(label, own)
+        for destination in dict.fromkeys(destination for destination, _ in copies):
+            was_blocked = self._transmitter.is_blocked(destination)
+            self._transmitter.send(destination)
+            if self._transmitter.is_blocked(destination) and not was_blocked:
+                self._sends = self._sends_per_pass_max  # yield, so that the pump waits ahead of the task's next message
+        if message.deadline_at:
+            self._set_timer()
+
+    def _is_open(self, dependency: Dependency) -> bool:
+        return self._sender.is_open((dependency.dest, _EVENTS), dependency.stream, dependency.sequence)
+
+    async def _wait_for_space(self, refuse: bool, ends_at: float) -> None:
+        """Wait for space in the full retransmit buffer, or raise `Overloaded` at once if `refuse` is set."""
+        self._sender.count_full()
+        stats = self._sender.stats()
+        held = f"{stats.unacked} messages of {stats.unacked_bytes} bytes wait for their acknowledgement"
+        if refuse:
+            raise Overloaded(
+                f"{held} (delivery.buffer_max, delivery.buffer_bytes_max)",
+                hint="publish less, wait (when_full='wait'), or see `fdn.node.work` for the nodes that do not "
+                "acknowledge",
+            )
+        try:
+            async with asyncio.timeout_at(ends_at):
+                while self._sender.full:
+                    await self._wait(self._space_waiters)
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"{held}, and none was acknowledged in time", hint="the receivers cannot keep up; publish more slowly"
+            ) from None
+
+    async def _wait_confirmed(self, message: Message, ends_at: float) -> None:
+        """Wait until every copy of `message` is settled, and raise unless all were acknowledged."""
+        if message.open:
+            message.waiter = self._loop.create_future()
+            try:
+                async with asyncio.timeout_at(ends_at):
+                    await message.waiter
+            except TimeoutError:
+                if message.open:
+                    raise self._unacked_error(self._sender.unacked_by(message)) from None
+        if not message.unconfirmed:
+            return
+        nodes = [node for node, _ in message.unconfirmed]
+        if message.deadline_at and self._loop.time() >= message.deadline_at:
+            raise DeadlineExceeded(
+                f"{message.to} was not acknowledged before its deadline by {', '.join(nodes)}",
+                hint="delivery to these nodes has stopped; the other receivers have the message",
+                nodes=nodes,
+            )
+        lost = ", ".join(f"{node or 'a group'} ({reason})" for node, reason in message.unconfirmed)
+        raise Unreachable(
+            f"{message.to} was not acknowledged by {len(nodes)} of {message.copies}: {lost}",
+            hint="the other receivers have the message",
+            maybe_carried_out=True,
+            nodes=nodes,
+        )
+
+    def _unacked_error(self, by: dict[str, int]) -> DeadlineExceeded:
+        listing = ", ".join(f"{node} ({count})" for node, count in sorted(by.items()))
+        return DeadlineExceeded(
+            f"not acknowledged in time by {listing}",
+            hint="the messages are still kept and retransmitted; allow more time, or see `fdn members` for a "
+            "stalled node",
+            nodes=sorted(by),
+        )
+
+    def ends_at(self, timeout_s: float) -> float:
+        """Return the loop time at which a wait with this timeout ends, within the deadline of the running code."""
+        scope = scope_var.get()
+        ends_at = self._loop.time() + timeout_s
+        return min(ends_at, scope.deadline_at) if scope is not None and scope.deadline_at else ends_at
+
+    async def _wait(self, waiters: list[asyncio.Future[None]]) -> None:
+        waiter = self._loop.create_future()
+        waiters.append(waiter)
+        try:
+            await waiter
+        finally:
+            if waiter in waiters:
+                waiters.remove(waiter)
+
+    def _set_timer(self) -> None:
+        """Set the timer for the next message expiry, or the next timeout of a wait for causal predecessors."""
+        ends = [at for at in (self._sender.next_expiry(), self._receiver.next_deadline()) if at is not None]
+        if self._timer is not None:
+            if not ends or self._timer.when() <= min(ends):
+                return
+            self._timer.cancel()
+        self._timer = self._loop.call_at(min(ends), self._on_timer) if ends and not self._closed else None
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        now = self._loop.time()
+        self._redelivery.carry_out(self._sender.on_time(now))
+        self.intake.on_time(now)
+        self._set_timer()
+
+    # -- outcomes and local delivery
+
+    def _on_change(self) -> None:
+        """Reset the timer, and wake the callers that wait for buffer space or for an empty buffer."""
+        self._set_timer()
+        if self._space_waiters and not self._sender.full:
+            _wake(self._space_waiters)
+        if self._drain_waiters and not self._sender.unacked:
+            _wake(self._drain_waiters)
+
+    def _members(self, kind: int, to: str, group: str) -> Sequence[str]:
+        """Return the living nodes that serve the target of a cast, or that belong to the queue group of an event."""
+        try:
+            if kind == Kind.CAST:
+                nodes: Sequence[str] = self._directory.route(group).nodes
+            else:
+                nodes = next((each.nodes for each in self._events.publisher.route(to).groups if each.name == group), ())
+        except (BadRequest, NotFound, Unreachable):
+            return ()
+        return [node for node in nodes if (not self._stopping if node == self._node else node in self._living)]
+
+    async def _deliver_to_local_group(
+        self, message: Message, group: QueueGroup, guarantees: DeliveryGuarantees
+    ) -> Message | None:
+        """Deliver an event to a local member of a queue group, or to another node if the local member closes first.
+
+        Returns:
+            The message that was submitted to another node and awaits its ACK, or None.
+        """
+        publisher = self._events.publisher
+        for _ in range(self._receivers_max):
+            if await publisher.send_local(
+                _event(message), False, (group,), message.deadline_at, self._receipts.issue_local
+            ):
+                return None
+            left = next((each for each in publisher.route(message.to).groups if each.name == group.name), None)
+            if left is None:
+                return None  # the queue group has no members any more
+            node = node_of_key(guarantees.key, left.nodes) if guarantees.key else left.next()
+            if node != self._node:
+                copy = message.copy()
+                self._submit(copy, [((node, _EVENTS), group.name)], "")
+                return copy
+        return None
+
+    async def _cast_locally(
+        self, message: Message, target: str, guarantees: DeliveryGuarantees, ends_at: float
+    ) -> bool:
+        """Queue a cast at the local service, retrying while its mailbox is full. Return False if it is refused."""
+        tries = 0
+        while (outcome := self._local.take_cast(message, target, message.meta)) is DispatchOutcome.FULL:
+            backoff_s = self._backoff.delay_s(tries := tries + 1)
+            if guarantees.refuse or self._loop.time() + backoff_s >= ends_at:
+                raise Overloaded(
+                    f"{message.to} on this node has too many calls waiting",
+                    hint="slow down, add nodes that serve it, or raise its concurrency or calls.mailbox_max",
+                )
+            await sleep_on(self._loop, backoff_s)
+        return outcome is DispatchOutcome.ACCEPTED
+
+    def _on_gone(self, node: str, reason: str) -> None:
+        self._past.on_gone(node)
+        for channel in (_EVENTS, _DATA):
+            self._transmitter.forget((node, channel))
+        self._redelivery.on_gone(node, reason)
+        self.intake.on_gone(node)
+
+
+def _event(message: Message) -> Envelope:
+    return Envelope(Kind.EVENT, message.to, 0, 0, message.meta or None, message.body)
+
+
+def _wake(waiters: list[asyncio.Future[None]]) -> None:
+    woken = waiters[:]
+    waiters.clear()
+    for waiter in woken:
+        if not waiter.done():
+            waiter.set_result(None)

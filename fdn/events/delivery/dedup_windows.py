@@ -1,0 +1,132 @@
+"""Deduplication windows: the settled message numbers of each stream, and the recent message ids of each origin.
+
+A stream has no gaps, so a cumulative number and a few numbers above it describe it exactly, and nothing is forgotten.
+An origin's messages arrive over several routes and with gaps, so only a bounded number of the latest are remembered.
+"""
+
+import bisect
+import collections
+from typing import Final
+
+from fdn.events.delivery.wire_format import ACK_RANGES_MAX, MessageId
+
+__all__ = ("DedupWindow", "NumberRanges", "SettledNumbers")
+
+_FIRST: Final = 1
+
+
+class SettledNumbers:
+    """The settled numbers of one stream: those that were accepted or refused here, or skipped by the sender.
+
+    Attributes:
+        upto: This number and all lower numbers are settled.
+    """
+
+    __slots__ = ("_above", "upto")
+
+    def __init__(self, floor: int = _FIRST) -> None:
+        self.upto = floor - 1
+        self._above: set[int] = set()
+
+    def has(self, number: int) -> bool:
+        """Return whether a number is settled."""
+        return number <= self.upto or number in self._above
+
+    def settle(self, number: int) -> None:
+        """Record that the message with this number was accepted, or finally refused."""
+        if number > self.upto:
+            self._above.add(number)
+            self._advance()
+
+    def raise_floor(self, floor: int) -> bool:
+        """Settle all numbers below `floor`, which the sender will not send again.
+
+        Return whether `upto` has advanced.
+        """
+        if floor - 1 <= self.upto:
+            return False
+        self.upto = floor - 1
+        self._above = {number for number in self._above if number > self.upto}
+        self._advance()
+        return True
+
+    def ranges(self) -> list[tuple[int, int]]:
+        """Return the settled ranges above `upto` as (first, last), the lowest first; at most `ACK_RANGES_MAX`."""
+        found: list[tuple[int, int]] = []
+        for number in sorted(self._above):
+            if found and found[-1][1] == number - 1:
+                found[-1] = found[-1][0], number
+            elif len(found) == ACK_RANGES_MAX:
+                break
+            else:
+                found.append((number, number))
+        return found
+
+    def _advance(self) -> None:
+        above = self._above
+        while self.upto + 1 in above:
+            self.upto += 1
+            above.remove(self.upto)
+
+
+class NumberRanges:
+    """A set of numbers, stored as at most `ranges_max` ranges. The lowest range is forgotten first."""
+
+    __slots__ = ("_bounds", "_ranges_max")
+
+    def __init__(self, ranges_max: int) -> None:
+        self._ranges_max = ranges_max
+        self._bounds: list[int] = []  # start and stop of each half-open range, ascending
+
+    def __contains__(self, number: int) -> bool:
+        return bisect.bisect_right(self._bounds, number) % 2 == 1
+
+    def add(self, number: int) -> None:
+        """Add a number, and merge the ranges that it joins."""
+        bounds = self._bounds
+        if bounds and bounds[-1] == number:
+            bounds[-1] += 1
+        elif number not in self:
+            for bound in (number, number + 1):
+                index = bisect.bisect_left(bounds, bound)
+                if bounds[index : index + 1] == [bound]:
+                    del bounds[index]
+                else:
+                    bounds.insert(index, bound)
+            del bounds[: -2 * self._ranges_max]
+
+
+class DedupWindow:
+    """The ids of recently accepted messages, for effectively-once delivery.
+
+    Args:
+        messages_max: The number of ids remembered for one origin.
+        origins_max: The number of origins remembered. The origin that has been silent for longest is forgotten first.
+    """
+
+    def __init__(self, messages_max: int, origins_max: int) -> None:
+        self._messages_max = messages_max
+        self._origins_max = origins_max
+        self._seen: collections.OrderedDict[str, collections.OrderedDict[MessageId, None]] = collections.OrderedDict()
+
+    def has(self, message: MessageId) -> bool:
+        """Return whether the window holds this id."""
+        return message in self._seen.get(message.origin, ())
+
+    def add(self, message: MessageId) -> None:
+        """Remember the id of an accepted message, and evict the oldest entries beyond the limits."""
+        seen = self._seen.setdefault(message.origin, collections.OrderedDict())
+        self._seen.move_to_end(message.origin)
+        if len(self._seen) > self._origins_max:
+            self._seen.popitem(last=False)
+        seen[message] = None
+        if len(seen) > self._messages_max:
+            seen.popitem(last=False)
+
+    def discard(self, message: MessageId) -> None:
+        """Forget a message, so that it can be accepted again."""
+        if self.has(message):
+            del self._seen[message.origin][message]
+
+    def __len__(self) -> int:
+        return sum(len(seen) for seen in self._seen.values())

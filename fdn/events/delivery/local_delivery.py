@@ -1,0 +1,84 @@
+"""Acknowledged delivery from a node to itself: no stream and no ACK, but deduplication and a receipt."""
+
+import asyncio
+from typing import Any, Final
+
+from fdn.events.delivery.receipt_tracker import ReceiptTracker
+from fdn.events.delivery.receiver import DispatchOutcome, Receiver
+from fdn.events.delivery.sender import (
+    Message,
+    MessageCopy,
+)
+from fdn.events.pubsub import Events
+from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.payloads import prepare_local_delivery
+from fdn.runtime.data.data_plane import NoTicket, Origin
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("LocalDelivery",)
+
+_NO_TICKET: Final = NoTicket()
+
+
+class _UnlimitedTicket:
+    """A ticket without credit that lets a message enter a full queue. The retransmit buffer has bounded it."""
+
+    __slots__ = ("held",)
+
+    def __init__(self) -> None:
+        self.held = 0
+
+    def release(self) -> None:
+        """Do nothing: a local message holds no credit."""
+
+
+class LocalDelivery:
+    """Delivers this node's own messages to its subscriptions and services. `here` is this node as their origin."""
+
+    def __init__(
+        self,
+        here: Origin,
+        receiver: Receiver,
+        ledger: ReceiptTracker,
+        dispatcher: Dispatcher,
+        events: Events,
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._here = here
+        self._receiver = receiver
+        self._ledger = ledger
+        self._dispatcher = dispatcher
+        self._events = events
+        self._loop = loop
+
+    def is_new(self, message: Message, group: str) -> bool:
+        """Return whether the message is not a duplicate for `group`, and add it to the dedup window."""
+        return message.identity is None or self._receiver.accept_local(message.identity._replace(group=group))
+
+    def take(self, copy: MessageCopy) -> DispatchOutcome:
+        """Queue a copy that lost its receiver, and is rerouted to this node."""
+        message = copy.message
+        meta = {**message.meta, int(MetaKey.ATTEMPT): copy.sends} if copy.sends else message.meta
+        if message.kind == Kind.CAST:
+            return self.take_cast(message, copy.group, meta)
+        if not self.is_new(message, copy.group):
+            return DispatchOutcome.ACCEPTED
+        event = Envelope(Kind.EVENT, message.to, 0, 0, {**meta, int(MetaKey.GROUPS): [copy.group]}, message.body)
+        prepare_local_delivery(event)
+        receipt = self._ledger.issue_local(event, copy.group, message.deadline_at)
+        outcome = self._events.take(event, self._here.peer, _UnlimitedTicket(), message.deadline_at, receipt)
+        if outcome is not DispatchOutcome.ACCEPTED:
+            self._ledger.discard(receipt)
+        return outcome
+
+    def take_cast(self, message: Message, target: str, meta: dict[int, Any]) -> DispatchOutcome:
+        """Put a cast into the mailbox of its service."""
+        left_ms = max(1, int((message.deadline_at - self._loop.time()) * 1000)) if message.deadline_at else 0
+        # any meta, even an empty one, avoids the dispatcher's fast path
+        envelope = Envelope(Kind.CAST, message.to, 0, left_ms, meta, message.body)
+        prepare_local_delivery(envelope)
+        receipt = self._ledger.issue_local(envelope, target, message.deadline_at)
+        outcome = self._dispatcher.accept_acked_cast(self._here, envelope, _NO_TICKET, receipt)
+        if outcome is not DispatchOutcome.ACCEPTED:
+            self._ledger.discard(receipt)
+        return outcome

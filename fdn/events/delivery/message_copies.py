@@ -1,0 +1,137 @@
+"""The sender's records of acknowledged delivery: a message, and one copy for each receiving node or queue group."""
+
+from typing import Any, Final, TypeAlias
+
+from fdn.events.delivery.wire_format import MessageId
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Kind
+
+__all__ = ("CHANNELS", "Destination", "Message", "MessageCopy", "destination_of")
+
+Destination: TypeAlias = tuple[str, str]  # a receiver's node id, and the name of the channel to it
+CHANNELS: Final = {channel.value: channel for channel in (Channel.EVENTS, Channel.DATA)}
+_ENVELOPE_BYTES: Final = 64  # estimated overhead of a message beside its payload; used only for the buffer limits
+
+
+class Message:
+    """An outgoing event or cast, with the state that all its copies share.
+
+    Attributes:
+        kind: The envelope kind: EVENT or CAST.
+        to: The subject of an event, or the target of a cast.
+        meta: The meta that the envelopes of all copies share.
+        body: The encoded payload.
+        size: The bytes that each copy counts towards the buffer limits.
+        deadline_at: The loop time at which the message expires, or 0.0.
+        key: The ordering key: messages with one key stay in order. Empty for none.
+        identity: The id for deduplication under effectively-once delivery, or None.
+        priority: Messages with a higher priority are sent first.
+        copies: The number of copies submitted. A redelivery does not add to it.
+        open: The number of copies that are neither acknowledged nor given up.
+        unconfirmed: For each copy that was given up, the receiver's node id (empty if unknown) and the reason.
+        waiter: The future on which a sender with `confirm` waits, or None. The pure cores do not use it.
+    """
+
+    __slots__ = (
+        "body",
+        "copies",
+        "deadline_at",
+        "identity",
+        "key",
+        "kind",
+        "meta",
+        "open",
+        "priority",
+        "size",
+        "to",
+        "unconfirmed",
+        "waiter",
+    )
+
+    def __init__(
+        self,
+        kind: int,
+        to: str,
+        meta: dict[int, Any],
+        body: Any,
+        *,
+        deadline_at: float = 0.0,
+        key: str | bytes = "",
+        identity: MessageId | None = None,
+        priority: int = 0,
+    ) -> None:
+        self.kind = kind
+        self.to = to
+        self.meta = meta
+        self.body = body
+        self.size = _ENVELOPE_BYTES + (0 if body is None else len(body))
+        self.deadline_at = deadline_at
+        self.key = key
+        self.identity = identity
+        self.priority = priority
+        self.copies = self.open = 0
+        self.unconfirmed: list[tuple[str, str]] = []
+        self.waiter: Any = None
+
+    def copy(self) -> "Message":
+        """Return a new message with the same content and no copies, to be submitted separately."""
+        return Message(
+            self.kind,
+            self.to,
+            self.meta,
+            self.body,
+            deadline_at=self.deadline_at,
+            key=self.key,
+            identity=self.identity,
+            priority=self.priority,
+        )
+
+
+class MessageCopy:
+    """One copy of a message, addressed to one node, with its retransmission state.
+
+    Attributes:
+        message: The message.
+        destination: The node and channel to which the copy is currently addressed.
+        group: The queue group or the cast target, any member of which may take the copy. Empty if only this node may.
+        number: The copy's sequence number in the stream to its node.
+        previous: The sequence number of the preceding copy with the same key, or 0.
+        sends: How often the copy has been sent, to any node.
+        tried: The ids of the nodes to which the copy was addressed before.
+        was_queued: Whether an earlier receiver has acknowledged the copy.
+        parked_until: Loop time until which the copy waits for a member of its group, or 0.0.
+    """
+
+    __slots__ = (
+        "destination",
+        "due",
+        "group",
+        "message",
+        "number",
+        "parked_until",
+        "previous",
+        "resend_at",
+        "sends",
+        "sent_at",
+        "tried",
+        "was_queued",
+    )
+
+    def __init__(self, message: Message, destination: Destination, group: str) -> None:
+        self.message = message
+        self.destination = destination
+        self.group = group
+        self.number = 0
+        self.previous = 0
+        self.sends = 0
+        self.tried: list[str] = []
+        self.due = True  # whether the copy is to be sent as soon as its link has capacity
+        self.sent_at = 0.0
+        self.resend_at = 0.0
+        self.was_queued = False
+        self.parked_until = 0.0
+
+
+def destination_of(node: str, kind: int) -> Destination:
+    """Return the destination of a message to `node`: casts use the data channel, and events the events channel."""
+    return node, (Channel.DATA if kind == Kind.CAST else Channel.EVENTS).value

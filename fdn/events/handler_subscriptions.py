@@ -1,0 +1,496 @@
+"""Subscriptions that run a handler for each event. The handler's annotations give the payload's type.
+
+A plain `def` runs inline, where the event arrives, unless it has retries or interceptors. Every other handler runs on
+worker tasks, one event at a time unless `concurrency` is higher. Events with the same key (`ordered_by`) always run one
+at a time.
+
+Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
+queue gets one empty `_EventJob` for each event, and a worker fills it from the subscription's queue when it starts the
+job.
+"""
+
+import asyncio
+import contextvars
+import functools
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from typing import Any, ClassVar
+
+import msgspec
+
+from fdn.errors import ConfigError
+from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
+from fdn.events.key_order import KeyOrder
+from fdn.events.queue import Delivery, Gap, OverflowPolicy
+from fdn.events.subscriptions import Subscription, wake
+from fdn.handlers.handler_retries import run_with_retries
+from fdn.handlers.inline_runs import run_observed
+from fdn.handlers.jobs import scope_of
+from fdn.handlers.worker_tasks import WorkerTasks
+from fdn.messages.delivery_receipt import attempt_of
+from fdn.messages.holdups import Holdup
+from fdn.messages.interceptors import Dispatch, Incoming
+from fdn.messages.meters import Recorder
+from fdn.messages.observers import Activity, Observer, observe_instant
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN, Signature, is_async_handler, signature_of, validation_error
+from fdn.runtime.data.data_plane import Ticket
+from fdn.scopes.background import start_task
+from fdn.scopes.context import Context, Scope, scope_var
+from fdn.scopes.process_exits import from_signal
+from fdn.transports.wire.envelope import Envelope
+from fdn.warnings.kinds import Warn
+
+__all__ = ("HandledSubscription", "OrderedBy", "key_function")
+
+_copy_context = contextvars.copy_context
+_UNLIMITED = 2**62  # no limit for the workers' queue: it has at most one job for each event in the bounded event queue
+
+
+class _EventJob(msgspec.Struct, eq=False):  # made for every event: a plain class costs three times as much
+    """A worker's job. It is queued empty, and gets the next event of the queue when a worker starts it.
+
+    Attributes:
+        delivery: The event, or None while the job is empty.
+        arguments: The handler's arguments, if they were already decoded to compute `key`.
+        key: The ordering key of the event.
+        missed: The number of events dropped just before this one.
+    """
+
+    deadline_at: float = 0.0
+    delivery: Delivery | None = None
+    missed: int = 0
+    arguments: tuple[Any, ...] | None = None
+    key: Hashable = None
+    envelope: Envelope | None = None  # with `peer`, set only for an observer
+    peer: str = ""
+    began: float = 0.0  # loop time at which the handler began
+    scope: Scope | None = None  # the scope in which the handler runs
+    activity: ClassVar[Activity] = "event.in"
+
+    def copy_for_holding(self) -> "_EventJob":
+        """Return a new job with this job's event, to be held back behind its key."""
+        return _EventJob(0.0, self.delivery, self.missed, self.arguments, self.key)
+
+
+class HandledSubscription(Subscription[Any]):
+    """A subscription that runs a handler for each event. It cannot be iterated over.
+
+    Args:
+        handler: Takes the payload, or nothing, or several arguments from a map or list. A parameter that is annotated
+            as `Context` gets the context, whose `target` is the subject.
+        concurrency: The number of events handled at once. Above 1, events still begin in order.
+        ordered_by: Selects an event's ordering key. A name means an attribute or map key of the payload, or a parameter
+            if the handler has several. A function gets the handler's arguments, and returns the key.
+        retries: How often a handler that raises runs again.
+        node_name: This node's name, for `Context.node`.
+        intercept: Runs the handler through the interceptors; None if there are none.
+    """
+
+    # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
+    __slots__ = (
+        "_empty_jobs",
+        "_fast_decode",
+        "_function",
+        "_idle_waiters",
+        "_meters",
+        "_missed",
+        "_now",
+        "_observer",
+        "_order",
+        "_unfinished",
+        "_workers",
+    )
+
+    def __init__(
+        self,
+        pattern: str,
+        handler: Callable[..., Any],
+        *,
+        queue: str,
+        policy: OverflowPolicy,
+        events_max: int,
+        bytes_max: int,
+        concurrency: int,
+        ordered_by: OrderedBy | None = None,
+        retries: int = 0,
+        node_name: str,
+        node_id: str = "",
+        intercept: Dispatch | None,
+        loop: asyncio.AbstractEventLoop,
+        detach: Callable[[Subscription[Any]], None],
+        withdraw: Callable[[Subscription[Any]], Awaitable[None]],
+        recorder: Recorder | None = None,
+        observer: Observer | None = None,
+    ) -> None:
+        super().__init__(
+            pattern,
+            queue=queue,
+            policy=policy,
+            events_max=events_max,
+            bytes_max=bytes_max,
+            decoder=PLAIN,
+            loop=loop,
+            detach=detach,
+            withdraw=withdraw,
+            recorder=recorder,
+        )
+        self._now = self._meters.now
+        check_concurrency(handler, concurrency, ordered_by)
+        self._signature = signature_of(f"of {pattern}", handler)
+        self._function = self._signature.adapt(handler)
+        self._node_name = node_name
+        self._node_id = node_id
+        self._intercept = intercept
+        is_coroutine = is_async_handler(handler)
+        single = self._signature.single if self._signature.context_name is None else None
+        self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
+        self._is_inline = not is_coroutine and intercept is None and not retries
+        self._retries = retries
+        if retries and not is_coroutine and intercept is None:
+            self._intercept = _call  # a plain function waits for its retries on a worker
+        warn = self._warnings.warn
+        self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern, warn)
+        self._order: KeyOrder[_EventJob] | None = None
+        if self._key_of is not None and concurrency > 1:
+            self._order = KeyOrder(events_max, bytes_max)
+        context = _copy_context()  # the workers keep a copy
+        context.run(own_subscription_var.set, self)
+        self._workers = context.run(
+            WorkerTasks, self._begin, self._end, concurrency, _UNLIMITED, loop, pattern, observer=observer
+        )
+        self._observer = observer
+        self._empty_jobs = 0
+        self._missed = 0  # events dropped since the last event was taken
+        self._unfinished = 0  # events taken from the queue and not finished
+        self._closing: asyncio.Task[None] | None = None
+        self._idle_waiters: list[asyncio.Future[None]] = []
+        self._queue.on_more = self._on_more
+        if self._is_inline:
+            self.deliver = self._run_inline
+
+    def __aiter__(self) -> "HandledSubscription":
+        raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate over them")
+
+    @property
+    def pending(self) -> int:
+        """Events that wait for the handler."""
+        return self._queue.count + (0 if self._order is None else self._order.held)
+
+    @property
+    def busy(self) -> bool:
+        """Whether events wait for the handler, or are being handled."""
+        return bool(self._unfinished or self._queue.count)
+
+    async def close(self) -> None:
+        """End the subscription as `Subscription.close` does, and let running handlers finish. Idempotent."""
+        self._drop_taken()
+        await super().close()
+        self._close_when_idle()
+
+    async def drain(self) -> None:
+        """Unsubscribe, wait until the events that have arrived are handled, and close."""
+        await super().drain()
+        if own_subscription_var.get() is not self:  # otherwise, the workers close after the last event
+            await self.wait_idle()
+            await self.close()
+
+    async def wait_idle(self) -> None:
+        """Return when no event waits for the handler and none is being handled."""
+        while self.busy:
+            await self._wait(self._idle_waiters)
+
+    async def cancel(self) -> None:
+        """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
+        unstarted = [*self._queue.items, *self._drop_taken()]
+        lost = sum(type(each) is Delivery and each.receipt is None for each in unstarted)
+        self._drops.report("event", self.pattern, "the node has stopped", lost)
+        self._queue.clear()
+        await self._workers.close()
+        if self._closing is not None:
+            await self._closing
+
+    def _holdup(self) -> Holdup | None:
+        """Return the handler run for which other events wait, or None."""
+        for job in self._workers.running() if self._order is not None and self._order.held else ():
+            if self._order is not None and (held := self._order.held_by(job.key)):
+                return Holdup(job, held + self._queue.count, functools.partial(self._workers.locate, job))
+        holdup = self._workers.holdup()
+        return holdup._replace(waiting=self.pending) if holdup is not None and self.pending else None
+
+    def _on_idle(self) -> None:
+        if self._idle_waiters and not self.busy:
+            wake(self._idle_waiters)
+
+    def _drop_taken(self) -> list[Delivery]:
+        """Drop and return the events that were taken from the queue and have not begun."""
+        dropped = []
+        for job in (*self._workers.stop_accepting(), *(() if self._order is None else self._order.clear())):
+            if job.delivery is not None:
+                self._unfinished -= 1
+                job.delivery.give_back()
+                dropped.append(job.delivery)
+        return dropped
+
+    def _close_when_idle(self) -> None:
+        # Not awaited by `close`: a handler may well close its own subscription.
+        if not self.busy and self._closing is None:
+            self._closing = start_task(self._workers.close(), self._loop)
+
+    # -- inline handlers
+
+    def _run_inline(self, delivery: Delivery, ticket: Ticket) -> None:
+        """Run a plain function for an event at once, without queueing it."""
+        envelope = delivery.envelope
+        if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
+            self._report_expired()
+            delivery.handled()
+            return
+        meter, scope = self._meters.known.get(envelope.to) or self._meters[envelope.to], None
+        began = None if meter.untimed < meter.untimed_max else self._now()
+        fast_decode = self._fast_decode
+        try:
+            if fast_decode is None or envelope.meta is not None or delivery.deadline_at:
+                began, scope = began or self._now(), scope_of(envelope, delivery.deadline_at)
+                _copy_context().run(self._run_in_scope, delivery, scope)
+                meter.done(began, scope, delivery.origin)
+                delivery.handled()
+                return
+            if self._observer is not None:
+                run = _copy_context().run
+                run(run_observed, self._observer, "event.in", envelope, delivery.origin, self._function, fast_decode)
+            else:
+                try:
+                    argument = fast_decode(envelope.body)
+                except DECODE_ERRORS as invalid:
+                    raise validation_error(invalid) from invalid
+                _copy_context().run(self._function, argument)
+            if began is None:
+                meter.untimed += 1
+            else:
+                meter.sample(began)
+        except BaseException as error:
+            meter.failed(began or self._now(), scope, delivery.origin, error)
+            self._fail(envelope.to, error)
+            if from_signal(error):
+                raise
+            delivery.handled()
+
+    def _run_in_scope(self, delivery: Delivery, scope: Scope) -> None:
+        scope_var.set(scope)
+        keywords, decode = self._keywords(delivery, scope, 0), self._signature.arguments
+        if self._observer is None:
+            self._function(*decode(delivery.envelope.body), **keywords)
+            return
+
+        def handle(arguments: tuple[Any, ...]) -> None:
+            self._function(*arguments, **keywords)
+
+        run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
+
+    # -- handlers on worker tasks
+
+    def _on_more(self) -> None:
+        """Queue one empty job for each waiting event that has none yet."""
+        if self._order is not None and self._order.full:
+            return  # the next worker to finish calls this again
+        while self._empty_jobs < self._queue.count:  # the job of a dropped event serves a later event
+            self._empty_jobs += 1
+            self._workers.put(_EventJob())
+
+    def _begin(self, job: _EventJob) -> Coroutine[Any, Any, Any] | None:
+        """Give a job its event, and return the handler's coroutine, or None if there is nothing to run."""
+        delivery = job.delivery
+        if delivery is None:
+            self._empty_jobs -= 1
+            if self._order is None:
+                self._take(job)
+            else:
+                self._take_in_order(job, self._order)
+            delivery = job.delivery
+        coroutine: Coroutine[Any, Any, Any] | None = None
+        if delivery is not None:
+            now, function, fast_decode = self._now, self._function, self._fast_decode
+            envelope, job.began = delivery.envelope, now()
+            if self._observer is not None:
+                job.envelope, job.peer = envelope, delivery.origin
+            try:
+                if delivery.receipt is not None and not delivery.receipt.begin():
+                    pass  # the event was revoked, and another member handles it
+                elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
+                    self._report_expired()
+                elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
+                    if job.arguments is None:
+                        coroutine = function(fast_decode(envelope.body))
+                    else:
+                        coroutine = function(*job.arguments)
+                else:
+                    job.deadline_at = delivery.deadline_at
+                    scope = job.scope = scope_of(envelope, delivery.deadline_at)
+                    scope_var.set(scope)
+                    coroutine = (self._retried if self._retries else self._coroutine)(job, delivery, scope)
+            except DECODE_ERRORS as invalid:
+                self._fail_before_start(delivery, validation_error(invalid))
+            except BaseException as error:
+                if from_signal(error):
+                    raise
+                self._fail_before_start(delivery, error)
+            if coroutine is None:
+                delivery.handled()
+                self._finish(job)
+        if coroutine is None:
+            self._on_idle()
+        return coroutine
+
+    def _take(self, job: _EventJob) -> bool:
+        """Move the next event from the queue into a job. Return False if the queue is empty."""
+        item = self._queue.take()
+        while type(item) is Gap:
+            self._missed += item.count
+            item = self._queue.take()
+        if type(item) is not Delivery:
+            return False
+        job.delivery = item
+        if self._missed:
+            job.missed, self._missed = self._missed, 0
+        self._unfinished += 1
+        return True
+
+    def _take_in_order(self, job: _EventJob, order: KeyOrder[_EventJob]) -> None:
+        """Give a job the next event whose key is free, and hold back the earlier events whose keys are busy."""
+        assert self._key_of is not None
+        while not order.full and self._take(job):
+            assert job.delivery is not None
+            envelope = job.delivery.envelope
+            try:
+                job.arguments = self._signature.arguments(envelope.body)
+                job.key = self._key_of(*job.arguments)
+                if order.begin(job.key):
+                    return
+                if order.hold(job.key, job.copy_for_holding(), len(envelope.body), job.delivery.series):
+                    self._unfinished -= 1
+                    self._count_superseded()
+            except BaseException as error:  # the payload is invalid, or has no key
+                if from_signal(error):
+                    raise
+                self._fail_before_start(job.delivery, error)
+                self._unfinished -= 1
+                job.delivery.handled()
+            job.delivery = None
+
+    def _finish(self, job: _EventJob) -> None:
+        """Count an event as finished, and queue the next event of its key."""
+        self._unfinished -= 1
+        if self._order is None:
+            return
+        following = self._order.done(job.key)
+        if following is not None:
+            self._workers.put(following)  # after `stop_accepting`, no event is held back, so this line is not reached
+        self._on_more()
+
+    def _retried(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
+        def begin(envelope: Envelope) -> Coroutine[Any, Any, Any]:
+            return self._coroutine(job, msgspec.structs.replace(delivery, envelope=envelope), scope)
+
+        job.arguments = None  # each run decodes a fresh payload
+        return run_with_retries(begin, delivery.envelope, self._retries)
+
+    def _coroutine(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
+        arguments = job.arguments if job.arguments is not None else self._signature.arguments(delivery.envelope.body)
+        keywords = self._keywords(delivery, scope, job.missed)
+        if self._intercept is None:
+            coroutine: Coroutine[Any, Any, Any] = self._function(*arguments, **keywords)
+            return coroutine
+        incoming = Incoming(
+            delivery.envelope.to,
+            arguments,
+            is_call=False,
+            context=self._context(delivery, scope, job.missed),
+            handler=lambda *values: self._function(*values, **keywords),
+            is_event=True,
+        )
+        return _awaited(self._intercept, incoming)
+
+    def _end(self, job: _EventJob, result: Any, error: BaseException | None, expired: bool) -> None:
+        """Record the result of a handler run. The workers call this."""
+        delivery = job.delivery
+        assert delivery is not None
+        if delivery.receipt is not None:
+            delivery.receipt.end(error)
+        meter = self._meters.known.get(delivery.envelope.to) or self._meters[delivery.envelope.to]
+        if error is None:
+            meter.done(job.began, job.scope, delivery.origin)
+        else:
+            meter.failed(job.began, job.scope, delivery.origin, error)
+        if expired:
+            self._report_expired()
+        elif error is not None and not isinstance(error, asyncio.CancelledError):
+            self._fail(delivery.envelope.to, error)
+        elif error is not None and delivery.receipt is None:
+            self._drops.report("event", self.pattern, "the handler was cancelled")
+        if self._order is None:
+            self._unfinished -= 1
+        else:
+            self._finish(job)
+        if self._closed:
+            # Deferred, because the calling worker must first see that it has no more work.
+            self._loop.call_soon(self._close_when_idle)
+        if self._idle_waiters:
+            self._on_idle()
+
+    # -- the handler's arguments
+
+    def _keywords(self, delivery: Delivery, scope: Scope, missed: int) -> dict[str, Context]:
+        name = self._signature.context_name
+        return {} if name is None else {name: self._context(delivery, scope, missed)}
+
+    def _context(self, delivery: Delivery, scope: Scope, missed: int) -> Context:
+        attempt = attempt_of(delivery.envelope.meta)
+        return Context(
+            node=self._node_name,
+            node_id=self._node_id,
+            caller=delivery.origin,
+            target=delivery.envelope.to,
+            trace_id=scope.trace_id.hex(),
+            span_id=scope.span_id.hex(),
+            parent_id=scope.parent_id.hex(),
+            deadline_at=scope.deadline_at,
+            headers=scope.headers or {},
+            missed=missed,
+            redelivered=attempt > 1,
+            attempt=attempt,
+        )
+
+    def _fail_before_start(self, delivery: Delivery, error: BaseException) -> None:
+        envelope = delivery.envelope
+        self._fail(envelope.to, error)
+        self._meters[envelope.to].failed(self._now(), scope_of(envelope, 0.0), delivery.origin, error)
+        if self._observer is not None:
+            _copy_context().run(
+                observe_instant, self._observer, "event.in", envelope.to, envelope, delivery.origin, error
+            )
+
+    def _fail(self, subject: str, error: BaseException) -> None:
+        self.failed += 1
+        self._log.report(subject, error)
+
+
+async def _call(incoming: Incoming) -> Any:
+    return incoming.handler(*incoming.arguments)
+
+
+async def _awaited(intercept: Dispatch, incoming: Incoming) -> Any:
+    return await intercept(incoming)  # a coroutine, whatever an interceptor returns
+
+
+def key_function(ordered_by: OrderedBy, signature: Signature, pattern: str, warn: Warn) -> Callable[..., Hashable]:
+    """Return the function that finds an event's key in its handler's arguments, or raise `ConfigError`."""
+    if not isinstance(ordered_by, str):
+        return ordered_by
+    name = ordered_by
+    if len(signature.names) > 1:
+        if name not in signature.names:
+            raise ConfigError(
+                f"ordered_by={name!r}: the handler of {pattern} takes {', '.join(signature.names)}",
+                hint="name one of its parameters, or give a function of them",
+            )
+        return lambda *arguments: arguments[signature.names.index(name)]
+    return functools.partial(field_of, name, pattern, warn)

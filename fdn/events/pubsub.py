@@ -1,0 +1,427 @@
+"""Publish and subscribe on one node: `Events` owns the subscriptions, the publisher and the receive path.
+
+Delivery is at most once, and goes only to the nodes that subscribe to the subject. The publisher sends one envelope to
+each node with *plain* subscribers, which are in no queue group, and to one node of each queue group. That node passes
+the event to its own subscriptions.
+
+An envelope without the meta `groups` is for the plain subscribers. Otherwise `groups` names the queue groups for which
+this node was picked, and the empty name stands for the plain subscribers. In a sparse overlay, an event for many nodes
+reaches their plain subscribers along broadcast trees (`fdn.events.broadcast_trees`).
+
+The publisher is not notified of an undelivered event. Credit provides back-pressure: a full subscription with the
+policy `wait` keeps the credit of the batch, and so eventually blocks the link from the publisher's node.
+"""
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.errors import ConfigError, Error, Overloaded
+from fdn.events.broadcast_trees import EventTrees, EventTreesStats, TreeEvent
+from fdn.events.handler_options import check_concurrency
+from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
+from fdn.events.interests import Interests
+from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
+from fdn.events.publisher import PLAIN_GROUP, Publisher
+from fdn.events.queue import Delivery
+from fdn.events.stream_gate import StreamGate
+from fdn.events.subscriptions import Subscription, policy_of
+from fdn.handlers.holdup_watch import WatchedReceiver
+from fdn.handlers.worker_tasks import yield_to_loop
+from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.dispatch_outcome import DispatchOutcome
+from fdn.messages.holdups import Holdup
+from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
+from fdn.messages.meters import Recorder
+from fdn.messages.observers import Observer
+from fdn.messages.offers import Interest
+from fdn.messages.retries_argument import valid_retries
+from fdn.messages.route_directory import BalancingPolicy
+from fdn.runtime.data.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
+from fdn.runtime.membership.view import View
+from fdn.scopes.background import cancel, start_task
+from fdn.scopes.context import DEADLINE_S_MAX, scope_var
+from fdn.settings import Settings
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("ClientEvents", "Events", "EventsStats")
+
+_NO_TICKET: Final = NoTicket()
+_EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
+_GROUPS: Final = int(MetaKey.GROUPS)
+_TOO_MANY: Final = "prefer few subscriptions with wide patterns"
+
+
+class ClientEvents(Protocol):
+    """The receiver of clients' events, which are for the whole cluster and not only for this node."""
+
+    def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class EventsStats:
+    """Counters since the start."""
+
+    published: int  # events published here
+    sent: int  # envelopes sent to other nodes; an event without subscribers is not sent
+    unreachable: int  # nodes that wanted an event and could not be reached
+    received: int  # events received from other nodes
+    unwanted: int  # received events that matched no subscription
+    malformed: int
+    dropped: int  # events dropped by full subscriptions
+    failed: int  # invalid payloads, and handlers that raised
+    expired: int  # events whose deadline had passed
+    pending: int  # events queued in subscriptions
+    subscriptions: int
+    trees: EventTreesStats
+    broadcast: int = 0  # envelopes that sending each event to every other member would have taken
+    saved: int = 0  # of `broadcast`, the envelopes that no subscription wanted
+
+    @property
+    def saved_ratio(self) -> float:
+        """The share of event traffic that routing by interest has saved."""
+        return self.saved / max(1, self.broadcast)
+
+
+class Events:
+    """The subscriptions of one node, and the events that arrive for them. All methods run on the data plane's loop.
+
+    Args:
+        node: This node's id.
+        node_name: This node's name, for `Context.node`.
+        generation: This node's boot generation.
+        interceptors: The interceptors that wrap every handler.
+        announce: Gossips this node's interests, and returns the names of the living members that have not confirmed
+            them within the given timeout. With None it does not wait.
+
+    Attributes:
+        publisher: The sending side.
+        gate: Passes the events of durable streams to their part.
+        for_clients: Publishes the events that clients send.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        node_name: str,
+        generation: int,
+        plane: DataPlane,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+        interceptors: Sequence[Interceptor],
+        announce: Callable[[float | None], Awaitable[tuple[str, ...]]],
+        recorder: Recorder,
+        observer: Observer | None = None,
+    ) -> None:
+        self.recorder = recorder
+        self.observer = observer
+        self._node = node
+        self._node_name = node_name
+        self._loop = loop
+        self._announce = announce
+        self._settings = settings.events
+        self.intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
+        self._local = LocalSubscriptions()
+        self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event)
+        self._interests = Interests(node, self.interests)
+        self.gate = StreamGate(loop, settings)
+        self.gate.on_change.append(self._interests.forget_routes)
+        self._interests.is_stored = self.gate.captures
+        self.publisher = Publisher(
+            node, plane.links, self._local, self._interests, self._trees, settings, loop, recorder, self.gate
+        )
+        # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
+        self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._closed = False
+        self.for_clients: ClientEvents | None = None
+        self.on_acked_event: Handler | None = None  # handles the EVENTs that need an ACK
+        # Returns the error that denies a node an action on a subject, or None. It checks this node's subscriptions, and
+        # events from trees, whose publisher no other check sees.
+        self.check_permission: Callable[[str, str, str], Error | None] | None = None
+        self._n_received = self._n_unwanted = self._n_malformed = 0
+
+    # -- subscribe
+
+    def add(
+        self,
+        pattern: str,
+        handler: Callable[..., Any] | None,
+        *,
+        queue: str,
+        policy: str,
+        queue_max: int | None,
+        concurrency: int,
+        ordered_by: OrderedBy | None = None,
+        retries: int = 0,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+    ) -> Subscription[Any]:
+        """Add a subscription. It gets this node's own events at once; `announced` makes it known to the cluster.
+
+        Raises:
+            ConfigError: The pattern, the group, the policy or the handler is invalid.
+            Overloaded: The node has `events.subscriptions_max` subscriptions.
+            Denied: This node may not subscribe to the pattern.
+        """
+        self.check_may_subscribe(pattern, len(self._local))
+        valid_retries(retries, handler)
+        common: dict[str, Any] = {
+            "queue": queue,
+            "policy": policy_of(policy),
+            "events_max": self._settings.queue_max if queue_max is None else queue_max,
+            "bytes_max": self._settings.queue_bytes_max,
+            "loop": self._loop,
+            "recorder": self.recorder,
+            "observer": self.observer,
+            "detach": self._detach,
+            "withdraw": self._withdraw,
+        }
+        check_concurrency(handler, concurrency, ordered_by)
+        if handler is None:
+            subscription: Subscription[Any] = Subscription(pattern, decoder=decoder, **common)
+        else:
+            subscription = HandledSubscription(
+                pattern,
+                handler,
+                concurrency=concurrency,
+                ordered_by=ordered_by,
+                retries=retries,
+                node_name=self._node_name,
+                node_id=self._node,
+                intercept=self.intercept,
+                **common,
+            )
+        if self._local.add(subscription):
+            self._interests.own_changed()
+        return subscription
+
+    def check_may_subscribe(self, pattern: str, count: int) -> None:
+        """Raise `Overloaded` or `Denied` unless this node may add a subscription to the `count` that it has."""
+        if count >= self._settings.subscriptions_max:
+            raise Overloaded(f"this node has {count} subscriptions (events.subscriptions_max)", hint=_TOO_MANY)
+        if self.check_permission is not None and (denied := self.check_permission(self._node, "subscribe", pattern)):
+            raise denied
+
+    async def announced(self, subscription: Subscription[Any], timeout_s: float | None = None) -> None:
+        """Announce a subscription, and wait for the members to confirm it. Close the subscription on an error.
+
+        The names of the members that have not confirmed in time go to `unaware`. An enclosing `fdn.deadline` shortens
+        the wait.
+        """
+        try:
+            if timeout_s is not None and not 0 <= timeout_s <= DEADLINE_S_MAX:
+                raise ConfigError(f"timeout={timeout_s!r}", hint=f"expected seconds, 0 to {DEADLINE_S_MAX}")
+            subscription.unaware = await self._announced(timeout_s)
+        except BaseException:
+            await subscription.close()
+            raise
+
+    def balance_groups(self, balance: Callable[[str, Sequence[str]], BalancingPolicy | None]) -> None:
+        """Set the function that returns the load balancer for a queue group's name and nodes."""
+        self._interests.balance = balance
+
+    def interests(self) -> tuple[Interest, ...]:
+        """Return the sorted interests that this node announces to the cluster."""
+        return () if self._closed else self._local.interests()
+
+    def groups_of(self, pattern: str) -> list[str]:
+        """Return the queue group of each subscription to exactly this pattern. Another node counts once per group."""
+        return self._local.groups_of(pattern) + self._interests.groups_elsewhere(pattern)
+
+    def on_view(self, view: View) -> None:
+        """Pass a membership change to the routing table, the broadcast trees and the publisher."""
+        self._interests.on_view(view)
+        self._trees.set_neighbours(view.broadcast_peers)
+        self.publisher.on_view(view)
+
+    def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Handle an EVENT: pass it to the client gateway, to acknowledged delivery, or to the local subscriptions."""
+        if origin.is_client:
+            if self.for_clients is not None:
+                self.for_clients.publish(origin, envelope, ticket)
+            return
+        if envelope.id and self.on_acked_event is not None:
+            self.on_acked_event(origin, envelope, ticket)
+            return
+        self._n_received += 1
+        local = self._local.by_subject.get(envelope.to) or self._local.of(envelope.to)
+        deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
+        delivery = Delivery(envelope, origin.peer, deadline_at)
+        if envelope.meta is None or _GROUPS not in envelope.meta:
+            targets: Sequence[Subscription[Any]] = local.plain
+        else:
+            targets = self._targets_of_groups(local, envelope.meta[_GROUPS])
+        if not targets:
+            self._n_unwanted += 1
+            if self._closed or _GROUPS in (envelope.meta or ()):  # no other member of the group gets the event
+                self.recorder.drops.report("event", envelope.to, "the subscription has ended")
+        for subscription in targets:
+            deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
+            deliver(delivery, ticket)
+
+    def _on_tree_event(self, publisher: str, event: TreeEvent) -> None:
+        """Deliver an event from a broadcast tree. A tree brings every event, whether or not this node subscribes."""
+        local = self._local.of(event.subject)
+        if not local.plain or (
+            self.check_permission is not None and self.check_permission(publisher, "publish", event.subject)
+        ):
+            return
+        self._n_received += 1
+        deadline_at = self._loop.time() + event.deadline_ms / 1000 if event.deadline_ms else 0.0
+        delivery = Delivery(Envelope(_EVENT, event.subject, 0, 0, event.meta, event.body), publisher, deadline_at)
+        for subscription in local.plain:
+            subscription.deliver(delivery, _NO_TICKET)
+
+    def restrict(self, permission_check_of: Callable[[str], Callable[[str, str], Error | None] | None]) -> None:
+        """Send members only the events that they may subscribe to. Call it again when the permission rules change.
+
+        Args:
+            permission_check_of: Returns the permission check for a node id, or None if that node may do everything.
+        """
+        self._interests.restrict = permission_check_of
+        self._interests.own_changed()
+
+    # -- for acknowledged delivery
+
+    def take(
+        self, envelope: Envelope, peer: str, ticket: Ticket, deadline_at: float, receipt: Receipt | None
+    ) -> DispatchOutcome:
+        """Queue an event that needs an ACK at its subscriptions, and return the outcome."""
+        local = self._local.of(envelope.to)
+        groups = None if envelope.meta is None else envelope.meta.get(MetaKey.GROUPS)
+        targets = local.plain if groups is None else self._targets_of_groups(local, groups)
+        if not targets:
+            self._n_unwanted += 1
+            if groups is None and receipt is not None:
+                receipt.handled()
+            return DispatchOutcome.ACCEPTED if groups is None else DispatchOutcome.REFUSED
+        if isinstance(ticket, NoTicket) and any(subscription.full for subscription in targets):
+            return DispatchOutcome.FULL  # it has no credit to hold, so a full queue would drop it
+        self._n_received += 1
+        if receipt is not None:
+            receipt.open = len(targets)
+        delivery = Delivery(envelope, peer, deadline_at, receipt)
+        for subscription in targets:
+            deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
+            deliver(delivery, ticket)
+        return DispatchOutcome.ACCEPTED
+
+    # -- shutdown
+
+    @property
+    def handling(self) -> int:
+        """The number of subscriptions whose handlers have queued or running events."""
+        return sum(isinstance(subscription, HandledSubscription) and subscription.busy for subscription in self._local)
+
+    async def drain(self) -> None:
+        """Wait until all handlers are idle. Events that are queued for iterators are not awaited."""
+        for subscription in self._local:
+            if isinstance(subscription, HandledSubscription):
+                await subscription.wait_idle()
+
+    async def close(self) -> None:
+        """End every subscription, and cancel the handlers. Iterators can still read their queued events."""
+        self._closed = True
+        self.gate.close()
+        self._trees.close()
+        subscriptions = list(self._local)
+        for subscription in subscriptions:
+            subscription.end()
+            self._local.discard(subscription)
+        self._interests.own_changed()
+        cancel(*self._tasks)
+        handled = (each.cancel() for each in subscriptions if isinstance(each, HandledSubscription))
+        await asyncio.gather(*self._tasks, *handled, return_exceptions=True)
+
+    def subscriptions(self) -> list[Subscription[Any]]:
+        """Return this node's open subscriptions."""
+        return list(self._local)
+
+    def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
+        """Yield each subscription whose queued events are blocked by a handler run or a reader, with that holdup."""
+        for subscription in self._local:
+            if (holdup := subscription._find_holdup()) is not None:
+                yield WatchedReceiver(subscription, subscription.pattern, is_service=False), holdup
+
+    def stats(self) -> EventsStats:
+        dropped, failed, expired = self._local.counts()
+        publisher = self.publisher
+        broadcast, saved = publisher.savings.totals(publisher.published, publisher.sent + publisher.unreachable)
+        return EventsStats(
+            broadcast=broadcast,
+            saved=saved,
+            published=self.publisher.published,
+            sent=self.publisher.sent,
+            unreachable=self.publisher.unreachable,
+            received=self._n_received,
+            unwanted=self._n_unwanted,
+            malformed=self._n_malformed,
+            dropped=dropped,
+            failed=failed,
+            expired=expired,
+            pending=sum(subscription.pending for subscription in self._local),
+            subscriptions=len(self._local),
+            trees=self._trees.stats(),
+        )
+
+    # -- local subscriptions
+
+    def _detach(self, subscription: Subscription[Any]) -> None:
+        if self._local.discard(subscription) and not self._closed:
+            self._interests.own_changed()
+            self._schedule_announcement(None)
+
+    async def _withdraw(self, subscription: Subscription[Any]) -> None:
+        if self._local.withdraw(subscription) and not self._closed:
+            self._interests.own_changed()
+            await self._announced(None)
+
+    def _targets_of_groups(self, local: SubjectSubscriptions, names: object) -> list[Subscription[Any]]:
+        """Return the subscriptions that an envelope's list of groups selects: one member of each named group."""
+        if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+            self._n_malformed += 1
+            return []
+        targets = list(local.plain) if PLAIN_GROUP in names else []
+        targets += [local.groups[name].next() for name in dict.fromkeys(names) if name in local.groups]
+        return targets
+
+    # -- announcing interests
+
+    async def _announced(self, timeout_s: float | None) -> tuple[str, ...]:
+        """Announce the interests, and return the names of the members that have not confirmed in time."""
+        if timeout_s is None:
+            timeout_s = self._settings.subscribe_timeout_s
+        scope = scope_var.get()
+        if scope is not None and scope.deadline_at:
+            timeout_s = max(0.0, min(timeout_s, scope.deadline_at - self._loop.time()))
+        return await asyncio.shield(self._schedule_announcement(timeout_s))
+
+    def _schedule_announcement(self, timeout_s: float | None) -> "asyncio.Task[tuple[str, ...]]":
+        """Schedule one announcement for all changes of this loop iteration, because each sends the whole record."""
+        task = self._announcements.get(timeout_s)
+        if task is None:
+            task = self._announcements[timeout_s] = start_task(self._announce_once(timeout_s), self._loop)
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            task.add_done_callback(_retrieve_exception)
+        return task
+
+    async def _announce_once(self, timeout_s: float | None) -> tuple[str, ...]:
+        await yield_to_loop()
+        del self._announcements[timeout_s]  # later changes need a new announcement
+        return await self._announce(timeout_s)
+
+
+def _retrieve_exception(task: "asyncio.Task[Any]") -> None:
+    """Retrieve the exception of an announcement that no caller awaits, so that asyncio does not report it."""
+    if not task.cancelled():
+        task.exception()
+
+
+async def _invoke(incoming: Incoming) -> Any:
+    result = incoming.handler(*incoming.arguments)
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,273 @@
+"""The main function of a node's process: it runs the node until a signal or a command stops it.
+
+    first SIGINT or SIGTERM   drain: notify the cluster, finish the work in flight, leave, and exit with 0
+    a second one              exit at once with 130; work in flight is lost, and the peers declare the node dead
+                              (a SIGTERM within a second of the first signal is a duplicate, and is ignored)
+    SIGUSR1                   write the members and the counters to the log
+    SIGHUP                    drain if the terminal was closed, unless the process runs under nohup;
+                              otherwise call the caller's hangup callback, if there is one
+
+A signal that arrives before the node has started aborts the start, and the exit status is 130.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import errno
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+import types
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import Error
+from fdn.hosting.init_process import leave_pid_1
+from fdn.hosting.process_tuning import settle_process
+from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
+from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
+from fdn.node import Node
+from fdn.runtime.diagnostics.log_limit import LogLimit
+from fdn.runtime.loops.fork import ForkGuard
+from fdn.scopes.background import TaskSet, start_task
+from fdn.scopes.process_exits import run_loop
+from fdn.values.text import indented
+
+if TYPE_CHECKING:
+    from fdn.app import App
+
+__all__ = ("INTERRUPTED", "run", "run_node")
+
+_log = logging.getLogger("fdn.running")
+INTERRUPTED: Final = 130  # the exit status after an interrupt, as shells give it
+
+
+def run_node(
+    node: Node,
+    *,
+    on_ready: Callable[[Node], None] = lambda node: None,
+    on_hangup: Callable[[], None] | None = None,
+    notify: Callable[[str], None] = _log.info,
+    restarter: ProcessRestarter | None = None,
+) -> int:
+    """Start a node, and serve until a signal or `fdn leave` has stopped it. Call it on the main thread.
+
+    Args:
+        node: A node that has not been started.
+        on_ready: Called once, when the node runs.
+        on_hangup: Called on the event loop for a SIGHUP that does not come from a closed terminal.
+        notify: Called with a sentence that describes the effect of a stop signal.
+        restarter: Restarts the process for `fdn restart`. None leaves that to a declared supervisor.
+
+    Returns:
+        The exit status: 0 after draining, `INTERRUPTED` if the start was aborted, and 75 for a restart.
+
+    Raises:
+        Error: The node could not start.
+    """
+    restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
+    status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
+    _discard_output_to_closed_terminal()
+    if not restarter.is_wanted:
+        return status
+    try:
+        restarter.after_stop()
+    except OSError as error:
+        _log.error("the node restarts, but could not prepare its data directory: %s", error)
+    return RESTART_STATUS
+
+
+def run(*apps: "App", **settings: Any) -> None:
+    """Run a node with these apps until Ctrl-C or SIGTERM; see `App.run`."""
+    _check_main_thread_without_loop()
+    leave_pid_1()
+    settle_process()
+    handler = logging.StreamHandler()
+    handler.addFilter(LogLimit())
+    handler.setFormatter(_TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
+    try:
+        status = run_node(Node(*apps, **settings))
+    except Error as error:
+        lines = [f"error: {error.message}"] + ([f"hint: {error.hint}"] if error.hint else [])
+        sys.stderr.write("\n".join(lines) + "\n")
+        status = error.code
+    if status:
+        raise SystemExit(status)
+
+
+class _TextFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return indented(super().format(record))
+
+
+def _check_main_thread_without_loop() -> None:
+    """Raise `fdn.Error` unless this is the main thread, and no event loop is running on it."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        raise Error(
+            "App.run() starts its own event loop, but one is already running",
+            hint="use `async with fdn.Node(app)` on it",
+        )
+    if threading.current_thread() is not threading.main_thread():
+        raise Error("App.run() takes signals, which only the main thread can", hint="use `fdn.sync.Node` in a thread")
+
+
+def _restore_signals_in_child(previous: Sequence[tuple[int, Any]]) -> None:
+    """Restore the previous signal handlers in a forked child, so that SIGTERM ends it.
+
+    SIGINT does nothing there: Ctrl-C reaches all children, and they must keep working during the drain.
+    """
+    for number, handler in previous:
+        signal.signal(number, (lambda number, frame: None) if number == signal.SIGINT else handler or signal.SIG_DFL)
+
+
+class _NodeMain:
+    """The life cycle of a process that runs one node."""
+
+    def __init__(
+        self,
+        node: Node,
+        on_ready: Callable[[Node], None],
+        on_hangup: Callable[[], None] | None,
+        notify: Callable[[str], None],
+    ) -> None:
+        self._node = node
+        self._on_ready = on_ready
+        self._on_hangup = on_hangup
+        self._notify = notify
+        self._signals = StopSignals()
+        self._tasks = TaskSet()
+
+    async def run(self) -> int:
+        self._loop = asyncio.get_running_loop()
+        previous = self._install_signal_handlers()
+        guard = ForkGuard("the process")
+        guard.on_fork = lambda: _restore_signals_in_child(previous)
+        self._starting = start_task(self._node.start())
+        try:
+            await asyncio.wait([self._starting])
+            if self._starting.cancelled():
+                return INTERRUPTED
+            self._starting.result()
+            try:
+                await self._rejoin()
+                self._on_ready(self._node)
+                await self._node.wait_stopped()
+            finally:
+                await self._node.stop()
+        finally:
+            guard.on_fork = lambda: None
+            for number, handler in previous:
+                signal.signal(number, handler)
+        return 0
+
+    async def _rejoin(self) -> None:
+        """After a requested restart, join the previous members if the node has no seeds.
+
+        The node may have a new port, which no member knows.
+        """
+        if (members := RESTARTERS[self._node].former_members) and not self._node.settings.joins:
+            try:
+                await self._node.join(*members)
+            except Error as error:
+                _log.warning("node %s has not found its former members: %s", self._node.name, error)
+
+    def _install_signal_handlers(self) -> Sequence[tuple[int, Any]]:
+        # Not `loop.add_signal_handler`: its callbacks run on the loop, so a handler stuck in Python code would block
+        # Ctrl-C. These handlers run between any two bytecodes of the main thread.
+        wanted: dict[int, Callable[[int, types.FrameType | None], None]] = {
+            signal.SIGINT: self._on_stop,
+            signal.SIGTERM: self._on_stop,
+            signal.SIGUSR1: lambda number, frame: self._post(lambda: self._spawn(self._dump())),
+            signal.SIGHUP: self._on_sighup,
+        }
+        # `nohup` leaves SIGHUP ignored: its user wants the node to outlive the terminal.
+        self._has_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _has_controlling_terminal()
+        return [(number, signal.signal(number, handler)) for number, handler in wanted.items()]
+
+    def _post(self, function: Callable[[], Any] | None) -> None:
+        if function is not None:
+            self._loop.call_soon_threadsafe(function)
+
+    def _on_sighup(self, number: int, frame: types.FrameType | None) -> None:
+        if not self._has_terminal or _has_controlling_terminal():
+            self._post(self._on_hangup)
+        elif self._signals.first_at is None:  # the kernel and the shell both report one closed terminal
+            self._on_stop(number, frame)
+
+    def _on_stop(self, number: int, frame: types.FrameType | None) -> None:
+        meaning = self._signals.classify(number, time.monotonic())
+        if meaning == "abort":
+            # Call nothing that could block: user code may hold the loop, or any lock.
+            os.write(2, b"ended at once\n")
+            os._exit(INTERRUPTED)
+        if meaning == "drain":
+            ignore_sigterm_at_exit()
+            RESTARTERS[self._node].is_wanted = False
+            self._post(lambda: self._stop(signal.Signals(number).name))
+
+    def _stop(self, signal_name: str) -> None:
+        if not self._starting.done():
+            effect = "the start is given up"
+            self._starting.cancel()
+        else:
+            effect = f"node {self._node.name} drains and leaves; once more to end at once"
+            self._spawn(self._node.stop())
+        with contextlib.suppress(OSError):  # the terminal may be gone
+            self._notify(f"{signal_name}: {effect}")
+
+    def _spawn(self, work: Any) -> None:
+        self._tasks.keep(start_task(work, self._loop))
+
+    async def _dump(self) -> None:
+        try:
+            stats = dataclasses.asdict(await self._node.stats())
+        except Error as error:
+            _log.warning("no state to dump: %s", error)
+            return
+        for member in self._node.members():
+            _log.info(
+                "state: member %s %s",
+                member.name,
+                member.status,
+                extra={
+                    "node": member.node,
+                    "state": member.state.value,
+                    "reachable": member.reachable,
+                    "incarnation": member.incarnation,
+                    "rtt_us": member.rtt_us,
+                },
+            )
+        for part, counters in stats.items():
+            _log.info("state: counters of %s", part, extra=counters)
+
+
+def _discard_output_to_closed_terminal() -> None:
+    """Discard the buffered output for a closed terminal. Python would fail to flush it, and exit with status 120."""
+    for stream in (sys.__stdout__, sys.__stderr__):
+        if stream is None:
+            continue
+        try:
+            stream.flush()
+        except ValueError:  # the program has closed or detached the stream
+            pass
+        except OSError as error:  # Python reports each other failure at the exit
+            if error.errno == errno.EIO:
+                with open(os.devnull, "wb") as null:
+                    os.dup2(null.fileno(), stream.fileno())
+
+
+def _has_controlling_terminal() -> bool:
+    """Return whether this process has a controlling terminal. A closed terminal does not count."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,149 @@
+"""Replicates the authorised set through consensus: it is one value in the key-value store, which every node watches.
+
+Each node also keeps a copy on disk beside its key, because it must know the accepted keys before it can contact any
+peer. The copy carries the set's revision, which never decreases. A node that is cut off from the majority uses its own
+copy.
+
+The watch starts only once the Raft group exists for another reason, so that the use of keys does not bootstrap it.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import BadRequest, Conflict
+from fdn.keys.authorized import Authorized
+from fdn.keys.keyring import Keyring
+from fdn.scopes.background import cancel, start_task
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
+    from fdn.runtime.membership.view import Member
+
+__all__ = ("KEY", "AuthorizedSetReplicator", "changes_authorized_set")
+
+KEY: Final = "fdn/authorized"
+_RESERVED: Final = "fdn/"
+_POLL_S: Final = 1.0  # the interval between two checks whether the Raft group exists
+
+
+def changes_authorized_set(request: str, payload: Any) -> bool:
+    """Return whether a request changes the authorised set. Only nodes may send such a request."""
+    if request == "fdn.keys.put":
+        return True
+    if request != "fdn.kv.txn" or not isinstance(payload, Mapping):
+        return False
+    branches = [payload.get(branch) for branch in ("then", "otherwise")]
+    operations = [each for branch in branches if isinstance(branch, list) for each in branch]
+    return any(
+        _touches_reserved_key(each) for each in operations if isinstance(each, Mapping) and each.get("op") != "get"
+    )
+
+
+def _touches_reserved_key(operation: Mapping[str, Any]) -> bool:
+    key = str(operation.get("key", ""))
+    return key.startswith(_RESERVED) or (bool(operation.get("prefix")) and _RESERVED.startswith(key))
+
+
+class AuthorizedSetReplicator:
+    """Watches and replaces the replicated authorised set. It runs on the control plane's loop.
+
+    Args:
+        keyring: Adopts each agreed set.
+        store: The key-value store.
+        is_bootstrapped: Returns whether the Raft group has been bootstrapped.
+        members: Returns the members, by node id.
+        loop: The control plane's loop.
+        on_changed: Called when a different set comes into force.
+    """
+
+    def __init__(
+        self,
+        keyring: Keyring,
+        store: "MetadataStore",
+        is_bootstrapped: Callable[[], bool],
+        members: Callable[[], Mapping[str, "Member"]],
+        loop: asyncio.AbstractEventLoop,
+        on_changed: Callable[[], None],
+    ) -> None:
+        self._keyring = keyring
+        self._store = store
+        self._is_bootstrapped = is_bootstrapped
+        self._members = members
+        self._loop = loop
+        self._on_changed = on_changed
+        self._watch_task: asyncio.Task[None] | None = None
+        self._timer = loop.call_later(_POLL_S, self._watch_once_bootstrapped)
+
+    async def get(self, payload: Any = None) -> str:
+        """Return the set that is in force on this node, as text."""
+        return str(self._keyring.authorized)
+
+    async def put(self, text: Any) -> int:
+        """Replace the cluster's set by compare-and-swap, and return the new revision.
+
+        Args:
+            text: The new set in the format of the file `authorized`, with the revision on which it is based.
+
+        Raises:
+            BadRequest: The text is invalid, or the set would lock out this node or a majority of the voters.
+            Conflict: The set is based on an older revision than the one in force.
+            NoQuorum: The cluster cannot agree now.
+        """
+        try:
+            wanted = Authorized.parse(str(text), strict=True)
+        except ValueError as error:
+            raise BadRequest(f"this is not a valid authorised set: {error}") from None
+        self._check_no_lockout(wanted)
+        entry = await self._store.read(KEY)
+        held = 0 if entry.value is None else Authorized.parse(entry.value.decode()).revision
+        newest = max(held, self._keyring.authorized.revision)
+        agreed = Authorized(wanted.entries, newest + 1, wanted.rules.all)
+        if wanted.revision < newest or not await self._store.replace([entry], {KEY: str(agreed).encode()}):
+            raise Conflict(
+                f"this set was made from revision {wanted.revision}, and there is a newer one",
+                hint="fetch it with `fdn keys pull`, and make your change again",
+            )
+        await self._adopt(agreed)
+        return agreed.revision
+
+    def _check_no_lockout(self, wanted: Authorized) -> None:
+        """Refuse a set that would lock out this node, or leave no living majority of the voters."""
+        hint = "authorise the new keys first, and revoke the old keys once they are unused"
+        if wanted.owner(self._keyring.public) is None:
+            raise BadRequest("this set would exclude this node", hint=f"push through another node, or {hint}")
+        members = self._members()
+        alive = {node: it for node, it in members.items() if it.status == "alive"}
+        leaders = [it.standing for it in alive.values() if it.standing and it.standing.role == "leader"]
+        future_voters = [node for node, it in alive.items() if not it.is_stateless]
+        voters = max(leaders, key=lambda it: it.term).voters if leaders else future_voters
+        left = sum(
+            any(map(self._keyring.is_member, wanted.entries_of(alive[node].name))) for node in voters if node in alive
+        )
+        if voters and 2 * left <= len(voters):
+            raise BadRequest(f"this set would exclude too many voters: {left} of {len(voters)} would remain", hint=hint)
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._timer.cancel()
+        cancel(self._watch_task)
+
+    def _watch_once_bootstrapped(self) -> None:
+        """Start the watch if the Raft group exists, and otherwise check again later."""
+        if self._is_bootstrapped():
+            self._watch_task = start_task(self._store.follow(KEY, self._on_entry), self._loop)
+        else:
+            self._timer = self._loop.call_later(_POLL_S, self._watch_once_bootstrapped)
+
+    async def _on_entry(self, entry: "StoredEntry") -> None:
+        with contextlib.suppress(ValueError):  # a member has written a value that is not a valid set
+            if entry.value is not None:
+                await self._adopt(Authorized.parse(entry.value.decode()))
+
+    async def _adopt(self, agreed: Authorized) -> None:
+        if self._keyring.adopt_agreed(agreed):
+            self._on_changed()
+        # On another thread: heartbeats must not wait for a slow disk.
+        await offload(self._keyring.persist)

@@ -1,0 +1,331 @@
+"""The key folder on disk: secret key files, the authorised set, and the storage keys.
+
+    keys/authorized     the accepted keys, the same on every machine
+    keys/NAME.key       NAME's own secret: on its machine only, readable by its user only
+    keys/storage-keys   the keys that encrypt stored secrets: each node's key file has a copy
+
+The thin client imports this module, so it must import no third-party library.
+"""
+
+import contextlib
+import fcntl
+import os
+import re
+import stat
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from fdn.consensus.storage.files import sync
+from fdn.errors import ConfigError, Conflict, NotFound
+from fdn.keys.authorized import Authorized, AuthorizedKey
+from fdn.keys.rules import Rule, split_comment
+from fdn.values.text import decode
+from fdn.values.text_files import user_path
+
+__all__ = ("AUTHORIZED", "KeyFile", "KeyFolder", "StorageKey", "read_authorized", "read_key", "write_authorized")
+
+AUTHORIZED: Final = "authorized"
+_SUFFIX: Final = ".key"
+_BYTES_MAX: Final = 16 * 1024 * 1024
+_HEAD: Final = "# Secret. Whoever can read this file can pose as {name}.\n"
+_STORAGE_KEYS: Final = "storage-keys"
+_STORAGE_HEAD: Final = "# Secret. These keys decrypt the secrets of the live configuration, also in backups.\n"
+# The line has the form of a comment, so that versions of fdn without encryption ignore it.
+_STORAGE_KEY: Final = re.compile(r"^[ \t]*#[ \t]*storage-key[ \t]+(.*)\n?", re.MULTILINE)
+
+
+class StorageKey(NamedTuple):
+    """An AES-256 key that the nodes share. The key with the highest number encrypts, and each key decrypts."""
+
+    number: int
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"StorageKey({self.number})"
+
+
+class KeyFile(NamedTuple):
+    """The content of a secret key file: a key pair and its owner.
+
+    Attributes:
+        entry: The public key, with its owner's role and name.
+        secret: The secret key, 32 bytes.
+        folder: The folder of the file, which also holds the authorised set.
+        storage_keys: The keys for stored secrets. A client has none.
+    """
+
+    entry: AuthorizedKey
+    secret: bytes
+    folder: Path
+    storage_keys: tuple[StorageKey, ...] = ()
+
+
+def read_key(path: str | Path) -> KeyFile:
+    """Read a secret key file.
+
+    Raises:
+        ConfigError: The file is missing or damaged, or other users can access it.
+    """
+    try:
+        path = Path(user_path(path))
+    except ValueError as error:
+        raise ConfigError(f"{path} cannot be used: {error}", key="key") from None
+    text = _read_secret(path)
+    lines = [content for line in text.splitlines() if (content := split_comment(line)[0])]
+    try:
+        if len(lines) != 1:
+            raise ValueError(f"expected one line of ROLE NAME KEY SECRET, found {len(lines)}")
+        *public, secret = lines[0].split()
+        entry = AuthorizedKey.parse(" ".join(public))
+        if len(secret) != 64:
+            raise ValueError("the secret has 64 hexadecimal digits")
+        return KeyFile(entry, bytes.fromhex(secret), path.parent, _storage_keys(text))
+    except ValueError as error:
+        raise ConfigError(
+            f"{path} is not a key file: {error}", hint="make one with `fdn keys issue`", key="key"
+        ) from None
+
+
+def read_authorized(folder: Path) -> Authorized:
+    """Read the authorised set in `folder`.
+
+    Raises:
+        ConfigError: The file is missing or damaged, or other users can write it.
+    """
+    path = folder / AUTHORIZED
+    text = _read(path, forbidden=0o022, risk="others can write it, and could let themselves in", chmod_hint="go-w")
+    try:
+        return Authorized.parse(text)
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}", hint="edit the file with `fdn keys`", key="key") from None
+
+
+def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) -> None:
+    """Replace the authorised set, and keep the comments in its file.
+
+    Raises:
+        OSError: It cannot be written.
+    """
+    path = folder / AUTHORIZED
+    try:
+        text = authorized.merged_into(decode(path.read_bytes()))
+    except (FileNotFoundError, PermissionError):
+        text = str(authorized)
+    _write_atomically(path, text, mode)
+
+
+class KeyFolder:
+    """The operations of `fdn keys` on a key folder. A lock serialises changes, and each file is replaced atomically."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def init(self) -> None:
+        """Create the folder with an empty authorised set and a storage key.
+
+        Raises:
+            Conflict: The folder already has an authorised set.
+            ConfigError: The folder or its files cannot be created.
+        """
+        if (self.path / AUTHORIZED).exists():
+            raise Conflict(f"{self.path} holds keys already", hint="`fdn keys ls` shows them")
+        try:
+            self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            if not self._storage_keys():
+                self._add_storage_key()
+            write_authorized(self.path, Authorized())
+        except OSError as error:
+            raise _unusable(self.path, error) from error
+
+    def authorized(self) -> Authorized:
+        """Read the folder's authorised set.
+
+        Raises:
+            ConfigError: As `read_authorized`.
+        """
+        return read_authorized(self.path)
+
+    def issue(self, entry: AuthorizedKey, secret: bytes, *, is_rotation: bool = False) -> Path:
+        """Authorise a new key, write its key file, and return the file's path.
+
+        Args:
+            entry: The new public key.
+            secret: The new secret key.
+            is_rotation: Whether this is a rotation. The owner's existing keys stay authorised, and the new key takes
+                their role.
+
+        Raises:
+            Conflict: The name already has a key, and `is_rotation` is false.
+            NotFound: The name has no key, and `is_rotation` is true.
+            ConfigError: The files cannot be used.
+        """
+        name = entry.name
+        with self._changing() as (entries, _):
+            theirs = [each for each in entries if each.name == name]
+            if is_rotation and not theirs:
+                raise NotFound(f"{name!r} has no key here", hint="`fdn keys ls` lists the names with a key")
+            if theirs and not is_rotation:
+                raise Conflict(f"{name!r} has a key already", hint=f"give it another with `fdn keys rotate {name}`")
+            entry = entry._replace(role=theirs[0].role) if theirs else entry
+            entries.append(entry)
+            storage = _storage_lines(self._storage_keys() if entry.role == "node" else ())
+        # Authorise the key before writing its file. A node that starts in between uses its old key, which is still
+        # valid.
+        path = self.path / f"{name}{_SUFFIX}"
+        try:
+            _write_atomically(
+                path, f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n{storage}", 0o600
+            )
+        except OSError as error:
+            raise _unusable(path, error) from error
+        return path
+
+    def rotate_storage_key(self) -> list[Path]:
+        """Add a storage key, and copy all storage keys into the nodes' key files in this folder. Returns those files.
+
+        Raises:
+            ConfigError: The files cannot be used.
+        """
+        with self._changing() as (entries, _):
+            paths = {self.path / f"{entry.name}{_SUFFIX}" for entry in entries if entry.role == "node"}
+            texts = {path: _read_secret(path) for path in sorted(paths) if path.exists()}
+            try:
+                self._add_storage_key(key for path in texts for key in read_key(path).storage_keys)
+                storage = _storage_lines(self._storage_keys())
+                for path, text in texts.items():
+                    _write_atomically(path, f"{_STORAGE_KEY.sub('', text).rstrip()}\n{storage}", 0o600)
+            except OSError as error:
+                raise _unusable(self.path, error) from error
+        return list(texts)
+
+    def _storage_keys(self) -> tuple[StorageKey, ...]:
+        path = self.path / _STORAGE_KEYS
+        try:
+            return _storage_keys(_read_secret(path)) if path.exists() else ()
+        except ValueError as error:
+            raise ConfigError(f"{path} is damaged: {error}", hint="copy the lines of a node's key file") from None
+
+    def _add_storage_key(self, others: Iterable[StorageKey] = ()) -> None:
+        keys = sorted({*self._storage_keys(), *others})
+        keys.append(StorageKey(keys[-1].number + 1 if keys else 1, os.urandom(32)))
+        _write_atomically(self.path / _STORAGE_KEYS, _STORAGE_HEAD + _storage_lines(keys), 0o600)
+
+    def authorize(self, entry: AuthorizedKey) -> None:
+        """Authorise a public key that was generated elsewhere.
+
+        Raises:
+            ConfigError: The key is already authorised, or its name has the other role.
+        """
+        with self._changing() as (entries, _):
+            entries.append(entry)
+
+    def revoke(self, who: str) -> list[AuthorizedKey]:
+        """Revoke all keys of the name `who`, or the one key whose hex digits begin with `who`. Return the revoked keys.
+
+        Raises:
+            NotFound: No key matches.
+            Conflict: Several keys begin with these digits.
+        """
+        with self._changing() as (entries, _):
+            gone = [each for each in entries if each.name == who]
+            if not gone:
+                gone = [each for each in entries if len(who) >= 8 and each.key.hex().startswith(who)]
+                if len(gone) > 1:
+                    raise Conflict(f"{len(gone)} keys begin with {who}", hint="give more digits")
+            if not gone:
+                raise NotFound(f"{who!r} has no key here", hint="give a name, or 8 digits of a key: `fdn keys ls`")
+            entries[:] = [each for each in entries if each not in gone]
+        return gone
+
+    def set_rule(self, rule: Rule, *, remove: bool = False) -> None:
+        """Add a rule, replacing any rule with the same WHO, ACT and WHAT. With `remove`, only remove such a rule.
+
+        Raises:
+            NotFound: `remove` is set, and no rule matches.
+            ConfigError: The files cannot be used.
+        """
+        with self._changing() as (_, rules):
+            others = [each for each in rules if each[1:] != rule[1:]]
+            if remove and len(others) == len(rules):
+                raise NotFound(f"no rule matches `{' '.join(rule[1:])}`", hint="`fdn acl ls` lists the rules")
+            rules[:] = others if remove else [*others, rule]
+
+    @contextlib.contextmanager
+    def _changing(self) -> Iterator[tuple[list[AuthorizedKey], list[Rule]]]:
+        """Lock the folder, and yield its entries and rules to change in place. Write them unless the block raises."""
+        try:
+            lock = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+        except OSError as error:
+            raise _unusable(self.path, error) from error
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            before = read_authorized(self.path)
+            entries, rules = list(before.entries), list(before.rules.all)
+            yield entries, rules
+            try:
+                after = Authorized(entries, before.revision, rules)
+            except ValueError as error:
+                raise ConfigError(f"{self.path / AUTHORIZED} cannot be changed so: {error}", key="key") from None
+            try:
+                write_authorized(self.path, after)
+            except OSError as error:
+                raise _unusable(self.path / AUTHORIZED, error) from error
+        finally:
+            os.close(lock)
+
+
+def _storage_keys(text: str) -> tuple[StorageKey, ...]:
+    keys = []
+    for line in _STORAGE_KEY.findall(text):
+        if not (found := re.fullmatch(r"([1-9][0-9]{0,7})\s+([0-9a-fA-F]{64})\s*", line)):
+            raise ValueError("a storage key has a number and 64 hexadecimal digits")
+        keys.append(StorageKey(int(found[1]), bytes.fromhex(found[2])))
+    return tuple(keys)
+
+
+def _storage_lines(keys: Iterable[StorageKey]) -> str:
+    return "".join(f"# storage-key {key.number} {key.secret.hex()}\n" for key in keys)
+
+
+def _read_secret(path: Path) -> str:
+    return _read(path, forbidden=0o077, risk="others can read it, and could pose as its owner", chmod_hint="600")
+
+
+def _read(path: Path, forbidden: int, risk: str, chmod_hint: str) -> str:
+    """Read a file, unless it has one of the `forbidden` mode bits, or belongs to another user than this one or root."""
+    try:
+        with open(path, "rb") as stream:
+            status = os.fstat(stream.fileno())
+            if stat.S_IMODE(status.st_mode) & forbidden or status.st_uid not in (0, os.geteuid()):
+                theirs = status.st_uid not in (0, os.geteuid())
+                raise ConfigError(
+                    f"{path} is not safe: {'it belongs to another user' if theirs else risk}",
+                    hint=f"chown it to the user of this process, and chmod {chmod_hint} {path}",
+                    key="key",
+                )
+            return decode(stream.read(_BYTES_MAX))
+    except OSError as error:
+        raise _unusable(path, error) from error
+
+
+def _unusable(path: Path, error: OSError) -> ConfigError:
+    return ConfigError(
+        f"{path} cannot be used: {error.strerror}", hint="begin with `fdn keys init`, then `fdn keys issue`", key="key"
+    )
+
+
+def _write_atomically(path: Path, text: str, mode: int) -> None:
+    """Replace a file atomically. A failure leaves no temporary file, and the file's mode never exceeds `mode`."""
+    fresh = path.with_name(f".{path.name}.{os.urandom(8).hex()}")
+    descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    try:
+        with open(descriptor, "w", encoding="utf-8", errors="surrogateescape") as stream:
+            os.fchmod(descriptor, mode)
+            stream.write(text)
+            stream.flush()
+            sync(descriptor)
+        os.replace(fresh, path)
+    except BaseException:
+        fresh.unlink(missing_ok=True)
+        raise

@@ -1,0 +1,89 @@
+"""Validation of access rules: it finds patterns that can match nothing, and suggests corrections. Pure."""
+
+import re
+from typing import Final
+
+from fdn.keys.rules import ACTS, EVERYTHING, Rule
+
+__all__ = ("admin_requests", "corrections", "rule_error")
+
+_CLAIM_KINDS: Final = ("lock", "election", "semaphore", "barrier", "queue")
+_ACTS_WITH_PLAIN_NAMES: Final = ("call", "serve", "admin")  # acts whose names have only letters, digits, - and _
+_KERNEL_REQUESTS: Final = {
+    "keys": "get put",
+    "node": "channels checks deregister hold join leave loop register resume rtt services stacks stats ways why work",
+    "raft": "aside",
+    "topology": "history plan set show",
+    "upgrade": "confirm",
+}
+
+
+def admin_requests() -> list[str]:
+    """Return every subject that an `admin` rule can name."""
+    from fdn.parts import PARTS  # only a set with admin rules needs the list
+
+    groups = _KERNEL_REQUESTS | {"rows": " ".join(part.rows for part in PARTS)}
+    return [f"{group}.{name}" for group, names in groups.items() for name in names.split()] + [
+        re.sub(r"\{.*", ">", permission.subject) or request.removeprefix("fdn.")
+        for part in PARTS
+        for request, permission in part.requests.items()
+        if permission.act == "admin"
+    ]
+
+
+def rule_error(rule: Rule) -> str:
+    """Return a message that says why a rule cannot match, with any correction; empty for a valid rule."""
+    cause = _pattern_error(rule)
+    meant = " and ".join(f"`{each}`" for each in corrections(rule)) if cause else ""
+    return cause and f"`{rule}` is refused: {cause}{meant and f'; write {meant}'}"
+
+
+def corrections(rule: Rule) -> list[Rule]:
+    """Return the valid rules that an invalid rule evidently means. Empty for a valid rule, or if nothing is evident."""
+    if not _pattern_error(rule):
+        return []
+    separator, patterns = ACTS[rule.act], []
+    for written in re.split(r"[,;]\s+" if separator == "/" else r"[,;\s]+", rule.what.partition(" #")[0]):
+        what = written.strip("\"'`;, ")
+        if rule.act in _ACTS_WITH_PLAIN_NAMES:
+            what = re.sub(r"[/:]", ".", what.partition("@")[0].removesuffix("()"))
+        if rule.act == "admin":
+            what = what.lower().removeprefix("fdn.")
+        if rule.act == "hold" and what != "*":
+            kind = re.match(rf"(?i)({'|'.join(_CLAIM_KINDS)}|\*)s?([./:]|$)", what)
+            what = f"{kind[1].lower()}/{what[kind.end() :] or '>'}" if kind else f"*/{what}"
+        stem = what.rstrip("*>#./")
+        if not _pattern_error(rule._replace(what=what)):
+            patterns.append(what)
+        elif stem:
+            patterns += [stem] if what == f"{stem}*" else []
+            patterns.append(f"{stem}{separator}>")
+        elif what:
+            patterns.append(">")
+    return [each for each in (rule._replace(what=what) for what in patterns) if not _pattern_error(each)]
+
+
+def _pattern_error(rule: Rule) -> str:
+    """Return why a rule's pattern is invalid; empty if it is valid."""
+    act, what = rule.act, rule.what
+    if act == EVERYTHING or what == ">":
+        return ""
+    separator = ACTS[act]
+    parts = what.split(separator)
+    literals = [part for part in parts if part not in ("*", ">")]
+    if re.search(r"[,;](\s|$)|\s#|^['\"`]" if separator == "/" else r"[,;\s]|^['\"`]", what):
+        return "a rule takes one pattern, and a comment begins with # between blanks"
+    if any("*" in part or part.endswith(">") or part == "#" for part in literals):
+        return f'the wildcards * and > stand for whole parts, and "{separator}" joins the parts for {act}'
+    if not what or (separator == "." and "" in parts):
+        return "a part of the pattern is empty"
+    if act in _ACTS_WITH_PLAIN_NAMES and not all(re.fullmatch(r"[A-Za-z0-9_-]+", part) for part in literals):
+        return "a name has letters, digits, - and _, in parts joined by dots"
+    if act == "hold" and (parts[0] not in ("*", *_CLAIM_KINDS) or not any(parts[1:])):
+        return f"expected KIND/NAME, where KIND is {', '.join(_CLAIM_KINDS)} or *"
+    if act == "admin" and not any(rule.overlaps(act, name) for name in admin_requests()):
+        known = sorted(admin_requests())
+        near = [name for name in known if name.startswith(f"{parts[0]}.")]
+        groups = dict.fromkeys(f"{name.partition('.')[0]}.>" for name in known)
+        return f"no admin request has this name; there are {', '.join(near or groups)}"
+    return ""

@@ -1,0 +1,110 @@
+"""Typed values of the key-value store. They are JSON, except that `bytes` and `str` are stored as they are."""
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest
+from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.encoding import is_lazy_text
+from fdn.messages.lossy_values import stored_changes
+from fdn.messages.post_decode import completing
+from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
+from fdn.values.arrays import plain_scalar
+from fdn.values.raw_values import bytes_of
+from fdn.warnings.kinds import Warn
+
+__all__ = ("encode_kv_value", "kv_value_decoder")
+
+_CODEC_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+
+
+def encode_kv_value(value: Any, kind: Any, warn: Warn | None = None) -> bytes:
+    """Return the bytes of a value. They are decoded once as `kind`, so that no writer stores what no reader accepts.
+
+    Args:
+        warn: Gets a warning for each model that a reader does not get back unchanged.
+
+    Raises:
+        BadRequest: The value cannot be stored as `kind`.
+    """
+    decode = _decoder(kind)
+    try:
+        data = bytes_of(value) if kind in (bytes, str) else _encode(value)
+        decode(data)
+        if b"null" in data and kind not in (bytes, str):
+            _check_finite(msgspec.to_builtins(value, enc_hook=_to_encodable))
+    except _CODEC_ERRORS as error:
+        raise BadRequest(
+            f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
+            hint="store a value that fits the annotations; JSON holds no NaN and no infinity",
+        ) from error
+    if warn is not None:
+        for change in stored_changes(value, "a key"):
+            warn(*change)
+    return data
+
+
+def kv_value_decoder(kind: Any) -> Callable[[str, bytes], Any]:
+    """Return the function that decodes a key's value as `kind`.
+
+    Raises:
+        BadRequest: `kind` cannot be decoded. The returned function raises it for a value that does not match `kind`.
+    """
+    decode = _decoder(kind)
+
+    def decode_row(key: str, data: bytes) -> Any:
+        try:
+            return decode(data)
+        except _CODEC_ERRORS as error:
+            raise BadRequest(
+                f"the value of {key!r} is not a {_name(kind)}: {error}",
+                hint="read it without a type, or give new fields a default",
+            ) from error
+
+    return decode_row
+
+
+def _decoder(kind: Any) -> Callable[[bytes], Any]:
+    try:
+        return _cached_decoder(kind)
+    except TypeError as error:
+        raise BadRequest(f"a row cannot have the type {kind!r:.80}: {error}", hint=HINT) from error
+
+
+@functools.lru_cache(maxsize=1024)
+def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
+    if kind in (bytes, str):
+        return bytes if kind is bytes else bytes.decode
+    if (foreign := undecodable_class(kind)) is not None:
+        raise TypeError(f"fdn cannot decode {foreign!r}")
+    return completing(msgspec.json.Decoder(decodable(kind), dec_hook=load_stored)).decode
+
+
+def _to_encodable(value: Any) -> Any:
+    if is_model(type(value)):
+        return dump_model(value, for_json=True)
+    if is_path(type(value)) or is_lazy_text(value):
+        return str.__str__(str(value))
+    if (scalar := plain_scalar(value)) is None:
+        raise TypeError(f"JSON cannot hold a {type(value).__name__}")
+    return scalar
+
+
+def _check_finite(value: Any) -> None:
+    """Raise `ValueError` for NaN and infinity. JSON writes them as null, which an optional field would accept."""
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"it holds {value}")
+    if isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            _check_finite(item)
+
+
+def _name(kind: Any) -> str:
+    return kind.__name__ if isinstance(kind, type) else repr(kind)
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=_to_encodable).encode

@@ -1,0 +1,311 @@
+"""Pydantic models in payloads and key-value entries.
+
+fdn never imports pydantic: a program that has models has imported it. A model travels as the map of its fields, so a
+Struct, a dataclass or a dict can receive it. The receiver's annotation runs the model's validators. The keys of unset
+fields carry *marks* (`fdn.values.unset_marks`).
+
+msgspec refuses some annotations that pydantic can decode, such as a union of models. A *stand-in* class replaces such
+an annotation, so that msgspec passes the value to `load_model`.
+"""
+
+import contextlib
+import functools
+import importlib
+import pathlib
+import sys
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, ClassVar, Final
+
+import msgspec
+import msgspec.inspect
+
+from fdn.messages.unset_fields import (
+    SEQUENCES,
+    borrows_name,
+    fields_by_key,
+    forget_unset,
+    is_model_instance,
+    with_sent_fields_set,
+    without_defaults,
+)
+from fdn.values.unset_marks import SCALARS, UnsetKey
+
+__all__ = (
+    "adapter_of",
+    "decodable",
+    "dump_model",
+    "is_model",
+    "is_path",
+    "load_marked",
+    "load_model",
+    "load_stored",
+    "reads_own_aliases",
+    "reveal_secrets",
+    "schemas_in",
+    "stand_in_for",
+    "validator_of",
+)
+
+_ERRORS_SHOWN: Final = 3
+# A strict model raises these errors for the text or list that stands for a UUID, a date, an Enum or a set on the wire.
+_WIRE_FORMS: Final = (
+    *("dataclass_exact_type", "is_instance_of", "decimal_type", "tuple_type", "set_type", "frozen_set_type"),
+    *("date_type", "datetime_type", "time_type", "time_delta_type"),
+)
+
+
+class _AcceptsAll(type):
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True
+
+
+class _StandIn(metaclass=_AcceptsAll):
+    """Stands in for a type that pydantic can decode and msgspec cannot, such as a union of models."""
+
+    original: ClassVar[Any]
+    may_have_bounds: ClassVar[bool]  # false for a leaf of an outline; see `fdn.messages.meta_bounds`
+
+
+def is_model(kind: object) -> bool:
+    """Return whether `kind` is a class that pydantic validates."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return base is not None and isinstance(kind, type) and issubclass(kind, base | _StandIn)
+
+
+def decodable(kind: Any) -> Any:
+    """Return the type to give msgspec for the annotation `kind`."""
+    if "pydantic.main" not in sys.modules or isinstance(kind, type) or not _names_model(kind):
+        return kind
+    try:
+        msgspec.inspect.type_info(kind)
+    except TypeError:
+        stand_in = stand_in_for(kind)
+        _model_validator(stand_in)  # raises if pydantic cannot decode it either
+        return stand_in
+    return kind
+
+
+def stand_in_for(kind: Any, *, may_have_bounds: bool = True) -> Any:
+    """Return a class that makes pydantic validate and describe the annotation `kind`."""
+    return _AcceptsAll("model", (_StandIn,), {"original": kind, "may_have_bounds": may_have_bounds})
+
+
+def dump_model(model: Any, *, for_json: bool = False) -> Any:
+    """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars.
+
+    In MessagePack, the keys of the unset fields are marked.
+    """
+    fields = reveal_secrets(
+        model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True), None if for_json else model
+    )
+    if not for_json:
+        return fields
+    return sys.modules["pydantic_core"].to_jsonable_python(
+        fields, bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
+    )
+
+
+def load_model(kind: Any, value: Any) -> Any:
+    """The `dec_hook` of all decoders. It returns the value of any other class unchanged, for msgspec to check.
+
+    Raises:
+        ValueError: The model refuses the value.
+    """
+    if not is_model(kind):
+        return kind(value) if type(value) is str and is_path(kind) else value
+    return _model_validator(kind)(value)
+
+
+def load_marked(kind: Any, value: Any) -> Any:
+    """Do `load_model` for a value that may have marks of unset fields."""
+    if not is_model(kind):
+        return load_model(kind, value)
+    try:
+        model = _model_validator(kind, reads_marks=True)(without_defaults(_annotation_of(kind), value))
+    except ValueError:  # a union's own function, or another version of the class, may need an unset field
+        model = load_model(kind, value)
+    forget_unset(model, value)
+    return model
+
+
+def load_stored(kind: Any, value: Any) -> Any:
+    """Do `load_marked` for a value that may have lost its marks, and whose defaults may fail their validators."""
+    try:
+        return load_marked(kind, value)
+    except ValueError:
+        return load_model(kind, without_defaults(_annotation_of(kind), value, lambda key: True))
+
+
+def is_path(kind: object) -> bool:
+    """Return whether `kind` is a class of `pathlib`. A path travels as its text."""
+    return isinstance(kind, type) and issubclass(kind, pathlib.PurePath)
+
+
+def adapter_of(annotation: Any) -> Any:
+    """Return pydantic's `TypeAdapter`. Python's `re` takes the patterns that pydantic's own engine refuses.
+
+    Raises:
+        TypeError: pydantic refuses the annotation.
+    """
+    pydantic, unfit = sys.modules["pydantic"], importlib.import_module("pydantic_core").SchemaError
+    try:
+        try:
+            return pydantic.TypeAdapter(annotation)
+        except unfit:
+            return pydantic.TypeAdapter(annotation, config={"regex_engine": "python-re"})
+    except (pydantic.PydanticUserError, unfit) as error:
+        raise TypeError(str(error).partition("\n")[0]) from error
+
+
+def validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
+    """Return the function by which pydantic validates a value. It raises `ValueError` with the place and the reason.
+
+    With `reads_marks`, a model's own validators see the `model_fields_set` of its sender.
+
+    Raises:
+        TypeError: pydantic refuses the annotation.
+    """
+    pydantic = sys.modules["pydantic"]
+    adapter = adapter_of(annotation)
+    schemas: list[Mapping[str, Any]] = []
+    with contextlib.suppress(pydantic.PydanticUserError):  # the first validation reports an unfinished class
+        schemas += schemas_in(adapter.core_schema)
+    if reads_marks and any(map(_sees_model, schemas)):
+        core = importlib.import_module("pydantic_core")
+        # An older pydantic lacks the keyword, and a pattern may need Python's `re`. The marks then apply afterwards.
+        with contextlib.suppress(TypeError, core.SchemaError):
+            adapter = core.SchemaValidator(with_sent_fields_set(dict(adapter.core_schema)), _use_prebuilt=False)
+    knows_by_name = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
+    run = functools.partial(adapter.validate_python, by_name=True) if knows_by_name else adapter.validate_python
+    if knows_by_name and (signs := [sign for it in schemas for sign in _name_signs(it.get("cls"))]):
+        run = functools.partial(_by_names_if_sent_so, run, signs)
+    invalid = pydantic.ValidationError
+
+    def validate(value: Any) -> Any:
+        try:
+            try:
+                return run(value)
+            except invalid as error:
+                if not all(each["type"] in _WIRE_FORMS for each in error.errors()):
+                    raise
+                return run(value, strict=False)
+        except invalid as error:
+            title = "value" if "function-" in error.title else error.title  # pydantic lists the validators there
+            faults = [
+                f"{'.'.join(map(str, (title, *each['loc'])))}: {each['msg']}" for each in error.errors()[:_ERRORS_SHOWN]
+            ]
+            raise ValueError("; ".join(faults)) from error
+        except Exception as error:  # from a validator; it must fail this message only
+            raise ValueError(f"a validator of {getattr(annotation, '__name__', 'model')} raised {error!r}") from error
+
+    return validate
+
+
+def _sees_model(schema: Mapping[str, Any]) -> bool:
+    """Return whether a part of a core schema runs user code on a finished model."""
+    match schema:
+        case {"type": "function-after" | "function-wrap", "schema": {"type": "model"}}:
+            return True
+    return schema.get("type") == "model" and "post_init" in schema
+
+
+def _name_signs(model: Any) -> list[tuple[str, set[str]]]:
+    """Return the keys that show that a model was sent by field names, each with the set of all its field names.
+
+    Only a model in which one field's alias is another field's name has such keys.
+    """
+    fields = model.model_fields if is_model(model) else {}
+    aliases = [it.validation_alias for it in fields.values()]
+    return [(name, {*fields}) for name in fields if borrows_name(model, name) and name not in aliases]
+
+
+def _by_names_if_sent_so(run: Any, signs: list[tuple[str, set[str]]], value: Any, **options: Any) -> Any:
+    """Validate without aliases if the value was sent by field names.
+
+    Pydantic prefers an alias to a name, and so would give one field the value of another.
+    """
+    maps = schemas_in(value)
+    if any(key in it and it.keys() <= names for it in maps for key, names in signs):
+        return run(value, by_alias=False, **options)
+    return run(value, **options)
+
+
+@functools.lru_cache(maxsize=1024)
+def _model_validator(kind: Any, *, reads_marks: bool = False) -> Callable[[Any], Any]:
+    validate = validator_of(_annotation_of(kind), reads_marks=reads_marks)
+    if not getattr(kind, "model_config", {}).get("table"):
+        return validate
+
+    def validate_row(value: Any) -> Any:  # a table of SQLModel converts its fields only in `model_validate`
+        try:
+            return kind.model_validate(value)
+        except Exception:  # its constructor takes any values
+            return validate(value)
+
+    return validate_row
+
+
+def _annotation_of(kind: Any) -> Any:
+    return kind.original if issubclass(kind, _StandIn) else kind
+
+
+@functools.lru_cache(maxsize=1024)
+def _reads_own_aliases(kind: Any) -> bool:
+    return reads_own_aliases(kind.__pydantic_core_schema__)
+
+
+def reads_own_aliases(core_schema: Any) -> bool:
+    """Return whether a model accepts every alias that it writes. Otherwise it is sent with its field names."""
+    for part in schemas_in(core_schema):
+        written, read = part.get("serialization_alias"), part.get("validation_alias")
+        if isinstance(written, str) and written != read and not (isinstance(read, list) and [written] in read):
+            return False
+    return True
+
+
+def schemas_in(core_schema: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield each map within one of pydantic's core schemas, once."""
+    waiting, seen = [core_schema], set()
+    while waiting:
+        part = waiting.pop()
+        if not isinstance(part, Mapping | list | tuple) or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if isinstance(part, Mapping):
+            yield part
+        waiting += part.values() if isinstance(part, Mapping) else part
+
+
+def reveal_secrets(value: Any, source: Any = None) -> Any:
+    """Return a dump with the values of its secrets. `source` is the dumped object, whose unset fields get marks."""
+    if type(value) in SCALARS:
+        return value
+    if is_model_instance(source):
+        if source.__pydantic_root_model__:
+            return reveal_secrets(value, source.root)
+        if isinstance(value, dict):
+            return _marked(value, source)
+    if isinstance(value, dict):
+        inner = source if isinstance(source, Mapping) else getattr(source, "__dict__", {})
+        return {reveal_secrets(key): reveal_secrets(item, inner.get(key)) for key, item in value.items()}
+    if isinstance(value, (*SEQUENCES, set, frozenset)):
+        is_parallel = isinstance(source, SEQUENCES) and len(source) == len(value)
+        items = map(reveal_secrets, value, source) if is_parallel else map(reveal_secrets, value)
+        return tuple(items) if isinstance(value, tuple) else [*items]
+    return reveal_secrets(value.get_secret_value()) if hasattr(value, "get_secret_value") else value
+
+
+def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
+    fields = fields_by_key(model.__class__)
+    given = getattr(model, "__pydantic_fields_set__", None)  # a row from a database may lack it
+    found = {}
+    for key, item in dump.items():
+        name = fields[key][0] if key in fields else None
+        is_unset = name is not None and given is not None and name not in given
+        found[UnsetKey(key) if is_unset else key] = reveal_secrets(item, model.__dict__.get(name))
+    return found
+
+
+def _names_model(kind: Any) -> bool:
+    return is_model(kind) or any(map(_names_model, typing.get_args(getattr(kind, "__value__", kind))))

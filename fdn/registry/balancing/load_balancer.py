@@ -1,0 +1,186 @@
+"""The driver of load balancing: it supplies the pools with time, randomness, member tags and call outcomes.
+
+A service has a pool only if it needs one: it has a policy in the settings, a caller has passed one for single calls, or
+its instances have different weights. All other services use plain round robin, and their calls are not observed, which
+costs nothing. A *target* is a callable name: a function service, or one method of a service.
+"""
+
+import asyncio
+import functools
+import random
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
+from fdn.messages.route_directory import BalancingPolicy
+from fdn.registry.balancing.backend import Backend
+from fdn.registry.balancing.pool import BackendPool, BackendTraits, InstancePicker
+from fdn.registry.directory import RegistryDirectory
+from fdn.registry.index import Change
+from fdn.registry.instance import Instance
+from fdn.runtime.diagnostics.facts import Fact, InstanceEjected, InstanceReturned
+from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.settings.policy import Policy
+
+__all__ = ("LoadBalancer",)
+
+_NO_POLICY: Final = Policy()
+# These errors count against an instance. `Overloaded` and an early refusal eject no instance, because the other
+# instances would have to do its work as well.
+_FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
+
+
+class LoadBalancer:
+    """The load balancing pools of one node. All methods run on the user's loop.
+
+    Args:
+        me: This node's id.
+        policies: The configured policies, by service; `*` is the default.
+        directory: The directory, into which `balance` is installed as its source of pickers.
+        publish: Publishes the facts about ejections.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        policies: Mapping[str, Policy],
+        directory: RegistryDirectory,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        publish: Callable[[Fact], None],
+    ) -> None:
+        self._me = me
+        self._policies = policies
+        self._directory = directory
+        self._now = loop.time
+        self._rng = rng
+        self._publish = publish
+        self._view = EMPTY_VIEW
+        self._local_tags: Mapping[str, str] = {}
+        self._watched: set[str] = set()  # services whose calls are observed because of a per-call policy
+        self.pools: dict[str, BackendPool] = {}
+        self._groups: dict[str, BackendPool] = {}  # the pools of queue groups
+        directory.balance = self.balance
+
+    def on_view(self, view: View) -> None:
+        """Take a new view of the cluster. Call it before the directory gets that view."""
+        self._view = view
+        me = view.members.get(self._me)
+        self._local_tags = {} if me is None else me.tags
+        for pool in self._groups.values():
+            pool.retain(view.members.keys())
+
+    def on_changes(self, changes: Iterable[Change]) -> None:
+        """Remove departed instances from the pools, after the directory has applied a view.
+
+        An instance that returns counts as new, and gets a slow start.
+        """
+        for service in sorted(
+            {change.instance.service for change in changes if change.after is None} & self.pools.keys()
+        ):
+            pool = self.pools[service]
+            pool.retain({instance.node for instance in self._directory.index.instances(service)})
+            if not pool.backends:
+                del self.pools[service]
+                self._watched.discard(service)
+
+    def policy(self, target: str) -> Policy | None:
+        """Return a target's configured policy: that of its own name, else its service's, else the default."""
+        if not self._policies:
+            return None
+        offered = self._directory.index.serving(target)
+        return self._policy_for(target, offered[0].service if offered else "")
+
+    def balance(self, target: str, nodes: Sequence[str]) -> BalancingPolicy | None:
+        """Return the directory's picker for these instances; None means round robin."""
+        offered = self._directory.index.serving(target)
+        if not offered:
+            return None
+        service = offered[0].service
+        policy = self._policy_for(target, service)
+        is_watched = policy is not None or service in self._watched
+        if not is_watched and len({instance.weight for instance in offered}) == 1:
+            return None
+        return self._make_picker(
+            _ObservingPicker if is_watched else InstancePicker, offered, nodes, policy or _NO_POLICY
+        )
+
+    def _policy_for(self, target: str, service: str) -> Policy | None:
+        return self._policies.get(target) or self._policies.get(service) or self._policies.get("*")
+
+    def balance_group(self, group: str, nodes: Sequence[str]) -> BalancingPolicy | None:
+        """Return the picker of a queue group, by the policy with its name; None means round robin.
+
+        Events report no outcome, so the statistics of calls play no part.
+        """
+        policy = self._policies.get(group) or self._policies.get("*")
+        if policy is None:
+            return None
+        now = self._now()
+        pool = self._groups.setdefault(group, BackendPool(policy, now))
+        members = self._view.members
+        backends = [
+            pool.backend(node, BackendTraits(1.0, members[node].tags if node in members else {}), now) for node in nodes
+        ]
+        return InstancePicker(pool, backends, policy, self._local_tags, self._now, self._rng)
+
+    def picker_for_policy(self, target: str, nodes: Sequence[str], policy: Policy) -> InstancePicker:
+        """Return the picker for a policy that was given for single calls.
+
+        All calls to a service share its ejections and slow start. Without a policy in the settings, these follow the
+        last policy given here.
+        """
+        offered = self._directory.index.serving(target)
+        service = offered[0].service
+        if service not in self._watched:
+            self._watched.add(service)
+            self._directory.forget_routes()  # rebuild the routes, so that they observe this service's calls
+        choice = self._make_picker(InstancePicker, offered, nodes, policy)
+        if self._policies.get(service) is None and "*" not in self._policies:
+            self.pools[service].policy = policy
+        return choice
+
+    def _make_picker(
+        self, kind: type[InstancePicker], offered: Sequence[Instance], nodes: Sequence[str], policy: Policy
+    ) -> InstancePicker:
+        service, now = offered[0].service, self._now()
+        pool = self.pools.get(service)
+        if pool is None:
+            pool_policy = self._policies.get(service) or self._policies.get("*") or _NO_POLICY
+            pool = self.pools[service] = BackendPool(pool_policy, now, functools.partial(self._on_ejected, service))
+        candidates = set(nodes)
+        backends = [pool.backend(one.node, self._traits(one), now) for one in offered if one.node in candidates]
+        return kind(pool, backends, policy, self._local_tags, self._now, self._rng)
+
+    def _traits(self, instance: Instance) -> BackendTraits:
+        member = self._view.members.get(instance.node)
+        return BackendTraits(instance.weight, {**({} if member is None else member.tags), **instance.labels})
+
+    def _on_ejected(self, service: str, backend: Backend, seconds: float) -> None:
+        member = self._view.members.get(backend.node)
+        name = backend.node if member is None else member.name
+        if seconds:
+            self._publish(InstanceEjected(self._now(), service, backend.node, name, backend.failures, seconds))
+        else:
+            self._publish(InstanceReturned(self._now(), service, backend.node, name))
+
+
+class _ObservingPicker(InstancePicker):
+    """A picker that also reports the outcome of each call to its pool."""
+
+    @property
+    def watch(self) -> "Callable[[str, asyncio.Future[Any]], None]":
+        """The callback that observes each call; see `BalancingPolicy`."""
+        return self._on_call
+
+    def _on_call(self, node: str, reply: "asyncio.Future[Any]") -> None:
+        backend = self._pool.begin(node)
+        if backend is not None:
+            reply.add_done_callback(functools.partial(self._on_reply, backend, self._clock()))
+
+    def _on_reply(self, backend: Backend, began_at: float, reply: "asyncio.Future[Any]") -> None:
+        now = self._clock()
+        failed = None
+        if not reply.cancelled() and "refused_early" not in getattr(reply.exception(), "facts", ()):
+            failed = isinstance(reply.exception(), _FAILURES)
+        self._pool.end(backend, now - began_at, now, failed)

@@ -1,0 +1,267 @@
+"""Runs the health checks of this node's services, each in its own task, and reports changes of health."""
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from fdn.errors import Error, NotFound
+from fdn.registry.check import Check
+from fdn.registry.check_status import ServiceCheckStatus
+from fdn.registry.debounce import CheckState
+from fdn.registry.instance import Health
+from fdn.registry.probes import Result, brief, connect_tcp, probe_http, run_script
+from fdn.scopes.background import cancel, done_within, start_task
+from fdn.scopes.process_exits import ends_task
+from fdn.values.exception_reports import message_of
+
+__all__ = ("HealthChecker",)
+
+_log = logging.getLogger("fdn.services.registry.checking")
+_RECHECK_FACTOR: Final = 0.2  # share of the interval until the next run, while results contradict the health
+_JITTER: Final = 0.1  # share of the interval, so that the checks do not all run at the same moment
+
+
+class _RunningCheck:
+    """The task and the latest state of one check of one service."""
+
+    __slots__ = (
+        "check",
+        "checked_at",
+        "endpoint",
+        "has_run",
+        "note",
+        "result",
+        "run_count",
+        "service",
+        "task",
+        "verdict",
+        "woken",
+    )
+
+    def __init__(self, service: str, check: Check, endpoint: str) -> None:
+        self.service = service
+        self.check = check
+        self.endpoint = endpoint
+        self.verdict = CheckState(check.fall, check.rise)
+        self.result: Health | None = None
+        self.note = "not checked yet"
+        self.checked_at = 0.0
+        self.run_count = 0
+        self.has_run = asyncio.Event()
+        self.woken = asyncio.Event()  # set by a heartbeat, or to run the check at once
+        self.task: asyncio.Task[None] | None = None
+
+
+class HealthChecker:
+    """Schedules the health checks of one node. All methods run on the user's loop.
+
+    Args:
+        call: Calls a target on this node, with a timeout in seconds.
+        changed: Called with a service and its combined status, when the health of one of its checks changes.
+        scripts_max: Scripts that run at once; further ones wait, and their timeout begins when they start.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        call: Callable[[str, float], Awaitable[Any]],
+        changed: Callable[[str, ServiceCheckStatus], None],
+        scripts_max: int,
+    ) -> None:
+        self._loop = loop
+        self._rng = rng
+        self._call = call
+        self._changed = changed
+        self._scripts = asyncio.Semaphore(scripts_max)
+        self._running: dict[str, list[_RunningCheck]] = {}
+        self._started = False
+
+    async def start(self, timeout_s: float) -> None:
+        """Start all checks, and wait at most `timeout_s` until each has run once. Heartbeats are not awaited."""
+        self._started = True
+        every = [one for running in self._running.values() for one in running]
+        for one in every:
+            self._begin(one)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for one in every:
+                    if one.check.scheme != "heartbeat":
+                        await one.has_run.wait()
+
+    def set_checks(self, service: str, checks: Sequence[Check], endpoint: str) -> ServiceCheckStatus:
+        """Set a service's checks, and return its initial status. With checks, it is not ready until they have run."""
+        self.forget(service)
+        running = [_RunningCheck(service, check, endpoint) for check in checks]
+        if running:
+            self._running[service] = running
+        if self._started:
+            for one in running:
+                self._begin(one)
+        return _combined_status(running)
+
+    def forget(self, service: str) -> None:
+        """Stop checking a service."""
+        for one in self._running.pop(service, ()):
+            cancel(one.task)
+
+    def beat(self, service: str) -> None:
+        """Record a service's heartbeat.
+
+        Raises:
+            NotFound: The service has no heartbeat check.
+        """
+        self._wake(service, "heartbeat", lambda check: check.scheme == "heartbeat")
+
+    def check_now(self, service: str) -> None:
+        """Run a service's checks now.
+
+        Raises:
+            NotFound: The service has no check other than a heartbeat.
+        """
+        self._wake(service, "that can be run", lambda check: check.scheme != "heartbeat")
+
+    def describe(self) -> list[dict[str, Any]]:
+        """Return the current state of each check, for `fdn.node.checks`."""
+        now = self._loop.time()
+        return [
+            {
+                "service": service,
+                "check": one.check.name,
+                "readiness": one.check.readiness,
+                "health": one.verdict.health,
+                "last": one.result,
+                "note": one.note,
+                "age_s": round(now - one.checked_at, 3) if one.run_count else None,
+                "looks": one.run_count,
+            }
+            for service, running in self._running.items()
+            for one in running
+        ]
+
+    async def close(self) -> None:
+        """Stop all checks."""
+        tasks = [one.task for running in self._running.values() for one in running if one.task is not None]
+        for service in list(self._running):
+            self.forget(service)
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _begin(self, one: _RunningCheck) -> None:
+        one.task = start_task(self._run(one), self._loop, name=f"fdn check {one.check.name} of {one.service}")
+
+    def _wake(self, service: str, what: str, wanted: Callable[[Check], bool]) -> None:
+        waiting = [one for one in self._running.get(service, ()) if wanted(one.check)]
+        if not waiting:
+            raise NotFound(f"service {service!r} has no check {what} here", hint="declare it with the service")
+        for one in waiting:
+            one.woken.set()
+
+    async def _run(self, one: _RunningCheck) -> None:
+        check, interval_s = one.check, one.check.every_s
+        if check.scheme == "heartbeat":
+            while True:
+                has_beat = await self._wait(one.woken, interval_s)
+                silent = Health.CRITICAL, f"no heartbeat for {interval_s:g} s"
+                self._record_result(
+                    one, (Health.PASSING, "the service reports that it is healthy") if has_beat else silent
+                )
+        while True:
+            self._record_result(one, await self._probe(one))
+            delay_s = interval_s * (_RECHECK_FACTOR if one.verdict.in_doubt else 1.0)
+            await self._wait(one.woken, delay_s * self._rng.uniform(1 - _JITTER, 1 + _JITTER))
+
+    async def _wait(self, event: asyncio.Event, seconds: float) -> bool:
+        """Wait at most `seconds` for the event, and clear it. Return whether it was set in time."""
+        if not await done_within(seconds, event.wait()):
+            return False
+        event.clear()
+        return True
+
+    def _record_result(self, one: _RunningCheck, result: Result) -> None:
+        """Record a check's result, and log and report it if the check's health changes."""
+        one.result, one.note = result
+        one.checked_at = self._loop.time()
+        one.run_count += 1
+        one.has_run.set()
+        if one.verdict.update(one.result):
+            _log.log(
+                logging.INFO if one.result is Health.PASSING else logging.WARNING,
+                "check %s of service %s: %s: %s",
+                one.check.name,
+                one.service,
+                one.result,
+                one.note,
+                extra={"service": one.service, "check": one.check.name, "health": one.result},
+            )
+            self._notify(one.service)
+
+    def _notify(self, service: str) -> None:
+        self._changed(service, _combined_status(self._running[service]))
+
+    async def _probe(self, one: _RunningCheck) -> Result:
+        check = one.check
+        if check.scheme != "script":
+            return await self._probe_with_timeout(one)
+        async with self._scripts:
+            return await self._probe_with_timeout(one)
+
+    async def _probe_with_timeout(self, one: _RunningCheck) -> Result:
+        timeout_s = one.check.timeout_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._probe_once(one)
+        except TimeoutError:
+            return Health.CRITICAL, f"no answer within {timeout_s:g} s"
+        except Error as error:
+            return Health.CRITICAL, brief(error.message)
+        except BaseException as error:  # any exception from a user's function counts as critical
+            if ends_task(error):
+                raise
+            return Health.CRITICAL, brief(f"{type(error).__name__}: {message_of(error)}")
+
+    async def _probe_once(self, one: _RunningCheck) -> Result:
+        what = one.check.what
+        if not isinstance(what, str):
+            returned = what()
+            return _result_from(await returned if inspect.isawaitable(returned) else returned)
+        scheme, _, rest = what.partition(":")
+        if scheme == "call":
+            target = f"{one.service}.{rest}" if rest else one.service
+            return _result_from(await self._call(target, one.check.timeout_s))
+        if scheme == "script":
+            return await run_script(rest)
+        if scheme == "tcp":
+            host, _, port = (rest or one.endpoint).rpartition(":")
+            return await connect_tcp(host.strip("[]"), int(port))
+        return await probe_http(what if rest.startswith("//") else f"{scheme}://{one.endpoint}{rest}")
+
+
+def _result_from(result: object) -> Result:
+    """Convert the value that a check function returned: False is critical, a `Health` counts, all else passes."""
+    if result is False:
+        return Health.CRITICAL, "the service reports that it is unhealthy"
+    if isinstance(result, str) and result in tuple(Health):
+        return Health(result), "reported by the service"
+    return Health.PASSING, "it answers"
+
+
+def _combined_status(running: Sequence[_RunningCheck]) -> ServiceCheckStatus:
+    """Combine the states of a service's checks into its health and readiness."""
+    waiting = next((one for one in running if one.verdict.health is None), None)
+    if waiting is not None:
+        return ServiceCheckStatus(Health.PASSING, False, waiting.check.name, waiting.note, is_known=False)
+    unready = next((one for one in running if one.check.readiness and one.verdict.health is not Health.PASSING), None)
+    health_checks = [one for one in running if not one.check.readiness]
+    for health in (Health.CRITICAL, Health.WARNING):
+        for one in health_checks:
+            if one.verdict.health is health:
+                return ServiceCheckStatus(health, unready is None, one.check.name, one.note)
+    return (
+        ServiceCheckStatus()
+        if unready is None
+        else ServiceCheckStatus(Health.PASSING, False, unready.check.name, unready.note)
+    )

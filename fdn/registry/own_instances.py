@@ -1,0 +1,150 @@
+"""The state of this node's own service instances, from which its offers are composed. Pure.
+
+An *offer* is the entry of one service in the record that this node gossips to all members.
+"""
+
+import dataclasses
+from collections.abc import Iterable
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.errors import NotFound
+from fdn.messages.offers import Offer, Offers
+from fdn.registry.check_status import ServiceCheckStatus
+from fdn.registry.description import ServiceDescription
+from fdn.registry.load import QuantisedLoad
+
+__all__ = ("InstanceCondition", "OwnInstances")
+
+
+@dataclass(slots=True)
+class InstanceCondition:
+    """The runtime state of one local instance, in addition to its declaration.
+
+    Attributes:
+        check_status: The combined result of its health checks.
+        is_held: Whether a caller or operator has held it, so that it takes no new calls.
+        is_ejected: Whether self-healing has taken it out of service.
+        load: Its published load.
+    """
+
+    check_status: ServiceCheckStatus = dataclasses.field(default_factory=ServiceCheckStatus)
+    is_held: bool = False
+    is_ejected: bool = False
+    load: QuantisedLoad = dataclasses.field(default_factory=QuantisedLoad)
+
+
+class OwnInstances:
+    """The declared and registered instances of this node, and their conditions.
+
+    Attributes:
+        conditions: The runtime state, by service. A service without an entry is healthy.
+    """
+
+    def __init__(self) -> None:
+        self.conditions: dict[str, InstanceCondition] = {}
+        self._described: dict[str, ServiceDescription] = {}
+        self._external: dict[str, Offer] = {}
+        self._composed: dict[str, Offer] = {}
+        self._changes = 0
+
+    def condition(self, service: str) -> InstanceCondition:
+        """Return a service's mutable condition."""
+        return self.conditions.setdefault(service, InstanceCondition())
+
+    @property
+    def external_count(self) -> int:
+        """The number of registered external services."""
+        return len(self._external)
+
+    def describe(self, description: ServiceDescription) -> None:
+        """Record the description of a service that starts."""
+        self._described[description.service] = description
+        self.conditions.pop(description.service, None)
+
+    def redescribe(self, description: ServiceDescription) -> bool:
+        """Replace a running service's description, and return whether it has changed."""
+        former, self._described[description.service] = self._described.get(description.service), description
+        return former != description
+
+    def register(self, offer: Offer, description: ServiceDescription) -> None:
+        """Register an external service, or replace its registration."""
+        self._external[offer.name] = offer
+        self.describe(description)
+
+    def deregister(self, service: str) -> None:
+        """Remove an external service.
+
+        Raises:
+            NotFound: The service is not registered on this node.
+        """
+        if service not in self._external:
+            raise NotFound(
+                f"no external service {service!r} is registered here",
+                hint="`fdn service ls` shows the node that registered it",
+            )
+        del self._external[service]
+
+    def is_external(self, service: str) -> bool:
+        """Return whether a service is a registered external one."""
+        return service in self._external
+
+    def compose(self, declared: Iterable[Offer]) -> Offers:
+        """Return the current offers of all services, without the subscriptions, and drop the state of ended services.
+
+        Each changed offer gets the next revision. A declared service takes precedence over an external one of the same
+        name.
+        """
+        previous, self._composed = self._composed, {}
+        changes = self._changes
+        for offer in (*declared, *self._external.values()):
+            if offer.name not in self._composed:
+                self._revise(offer, previous.get(offer.name), changes + 1)
+        for kept in (self.conditions, self._described):
+            for ended in kept.keys() - self._composed.keys():
+                del kept[ended]
+        every = sorted(self._composed.values(), key=lambda offer: offer.name)
+        return Offers(
+            services=tuple([offer for offer in every if offer.ready and not offer.external]),
+            aside=tuple([offer for offer in every if not offer.ready or offer.external]),
+        )
+
+    def compose_one(self, service: str, declared: Offer | None) -> Offer | None:
+        """The offer that `compose` would make for one service; None if it is neither declared nor registered."""
+        offer = declared or self._external.get(service)
+        if offer is not None:
+            return self._revise(offer, self._composed.get(service), self._changes + 1)
+        for kept in (self._composed, self.conditions, self._described):
+            kept.pop(service, None)
+        return None
+
+    def _revise(self, offer: Offer, previous: Offer | None, revision: int) -> Offer:
+        """Complete and remember an offer. It gets `revision` only if it differs from the previous offer."""
+        now = self._completed(offer)
+        if previous is None or msgspec.structs.replace(previous, revision=0) != now:
+            self._changes = revision
+            previous = msgspec.structs.replace(now, revision=revision)
+        self._composed[offer.name] = previous
+        return previous
+
+    def _completed(self, offer: Offer) -> Offer:
+        """Return an offer completed with its service's description, health, readiness and load."""
+        description = self._described.get(offer.name, _PLAIN)
+        condition = self.conditions.get(offer.name, _HEALTHY)
+        return msgspec.structs.replace(
+            offer,
+            labels={**offer.labels, **description.labels},
+            weight=description.weight,
+            endpoint=description.endpoint,
+            health="critical" if offer.note else condition.check_status.health.value,
+            note="the healer has taken it out of service"
+            if condition.is_ejected
+            else offer.note or condition.check_status.note,
+            ready=condition.check_status.is_ready and not condition.is_held and not condition.is_ejected,
+            load=condition.load.published,
+        )
+
+
+_PLAIN = ServiceDescription("")
+_HEALTHY = InstanceCondition()

@@ -1,0 +1,60 @@
+"""Rate limiters in constant memory: a token bucket and a sliding window."""
+
+from typing import Protocol
+
+__all__ = ("RateLimiter", "SlidingWindow", "TokenBucket")
+
+
+class RateLimiter(Protocol):
+    """A limit on the number of calls per window."""
+
+    def update(self, most: float, now: float) -> bool:
+        """Return whether one more call may begin, and count it if so. `most` is the current limit per window."""
+
+
+class TokenBucket:
+    """A token bucket: it allows a burst of one window's calls, and refills steadily.
+
+    Args:
+        window_s: Seconds in which the bucket fills.
+    """
+
+    def __init__(self, window_s: float) -> None:
+        self._window_s = window_s
+        self._taken = 0.0
+        self._at = 0.0
+
+    def update(self, most: float, now: float) -> bool:
+        """Take one token if there is one, and return whether there was. `most` is the size of the bucket."""
+        self._taken = max(0.0, self._taken - most * (now - self._at) / self._window_s)
+        self._at = now
+        if self._taken + 1.0 > max(most, 1.0):  # a limit below one still lets an occasional call through
+            return False
+        self._taken += 1.0
+        return True
+
+
+class SlidingWindow:
+    """A sliding window counter: the current window's count, plus the overlapping share of the previous window's.
+
+    It assumes that the previous window's calls were evenly spread, so two counters suffice (Cloudflare's method).
+
+    Args:
+        window_s: The length of a window.
+    """
+
+    def __init__(self, window_s: float) -> None:
+        self._window_s = window_s
+        self._window = 0
+        self._count = self._last = 0
+
+    def update(self, most: float, now: float) -> bool:
+        """Count one call if the window stays within `most` calls, and return whether it does."""
+        window, part = divmod(now / self._window_s, 1.0)
+        if window != self._window:
+            self._last = self._count if window == self._window + 1 else 0
+            self._window, self._count = int(window), 0
+        if self._last * (1.0 - part) + self._count + 1 > max(most, 1.0):
+            return False
+        self._count += 1
+        return True

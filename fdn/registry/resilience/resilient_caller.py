@@ -1,0 +1,390 @@
+"""Calls under a policy: limits, circuit breaker, retries and hedging around `Caller.call`.
+
+If a service has no policy, or one that only selects the load balancing, `ResilientCaller.call` passes its calls on
+unchanged. The layers apply in a fixed order, which `fdn.settings.policy` documents.
+"""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.calls.caller import Caller
+from fdn.calls.retry import Retry, was_not_begun
+from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s
+from fdn.messages.observers import observe_instant
+from fdn.messages.route_directory import Route
+from fdn.registry.balancing.load_balancer import LoadBalancer
+from fdn.registry.balancing.pool import InstancePicker, InstanceStats
+from fdn.registry.directory import RegistryDirectory
+from fdn.registry.resilience.circuit_breaker import BreakerState
+from fdn.registry.resilience.error_classification import is_failure, may_retry
+from fdn.registry.resilience.policy_state import PolicyState, SafeguardStats
+from fdn.runtime.data.send_options import SendOptions
+from fdn.runtime.diagnostics.facts import BreakerChanged, Fact
+from fdn.runtime.membership.view import EMPTY_VIEW, View
+from fdn.scopes.background import start_task
+from fdn.scopes.context import scope_var
+from fdn.settings.policy import Policy
+
+__all__ = ("ResilientCaller", "ServiceStats", "ServicesStats")
+
+_ONCE: Final = Retry(0)
+_TARGETS_MAX: Final = 4096  # most cached pairs of target and policy
+_MATCHES_MAX: Final = 64  # most cached pickers of one target
+_SAFEGUARDS_MAX: Final = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceStats:
+    """This node's view of a service that it calls."""
+
+    instances: Mapping[str, InstanceStats]  # by node id; at most 64, failing and busy instances first
+    policies: Mapping[str, SafeguardStats]  # counters for each configured or per-call policy
+
+
+@dataclass(frozen=True, slots=True)
+class ServicesStats:
+    """Services that this node calls by a policy."""
+
+    services: Mapping[str, ServiceStats]
+
+
+class _GuardedTarget:
+    """The cached policy state of one target. It is valid until the registry changes.
+
+    Attributes:
+        safeguard: The limits, breaker and counters of the policy.
+        idempotent: Whether a call of the target may run twice.
+        is_per_call: Whether the policy was passed for single calls, so that the directory does not know it.
+        choices: For such a policy, the instance picker of each match expression.
+    """
+
+    __slots__ = ("choices", "idempotent", "is_per_call", "safeguard")
+
+    def __init__(self, safeguard: PolicyState, idempotent: bool, is_per_call: bool) -> None:
+        self.safeguard = safeguard
+        self.idempotent = idempotent
+        self.is_per_call = is_per_call
+        self.choices: dict[str, InstancePicker] = {}
+
+
+class _Call:
+    """The state of one call, across all its attempts.
+
+    Attributes:
+        tried: The node of each attempt, in order; an empty string if the target names its node.
+        match: The match expression that an instance must satisfy.
+        may_have_run: Whether any attempt may have been executed.
+    """
+
+    __slots__ = ("deadline_at", "decoder", "guarded", "match", "may_have_run", "options", "payload", "target", "tried")
+
+    def __init__(
+        self,
+        target: str,
+        payload: Any,
+        guarded: _GuardedTarget,
+        deadline_at: float,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+        options: SendOptions | None,
+    ) -> None:
+        self.target = target
+        self.payload = payload
+        self.guarded = guarded
+        self.may_have_run = False
+        self.deadline_at = deadline_at
+        self.decoder = decoder
+        self.options = None if options is None else options.without_match()
+        self.match = "" if options is None else options.match
+        self.tried: list[str] = []
+
+
+class ResilientCaller:
+    """Makes calls under a `Policy`. All methods run on the user's loop.
+
+    Args:
+        timeout_s: The default timeout of a call.
+        publish: Publishes the facts about circuit breakers.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        balancing: LoadBalancer,
+        directory: RegistryDirectory,
+        timeout_s: float,
+        loop: asyncio.AbstractEventLoop,
+        publish: Callable[[Fact], None],
+    ) -> None:
+        self._caller = caller
+        self._balancing = balancing
+        self._directory = directory
+        self._timeout_s = timeout_s
+        self._loop = loop
+        self._now = loop.time
+        self._publish = publish
+        self._view = EMPTY_VIEW
+        self._members = 0  # live members; counted on demand
+        self._revision = 0
+        self._targets: dict[tuple[str, Policy | None], _GuardedTarget | None] = {}
+        self._safeguards: dict[tuple[str, Policy], PolicyState] = {}
+
+    def on_view(self, view: View) -> None:
+        """Take a new view of the cluster, and drop the cached targets if the registry has changed."""
+        self._view = view
+        self._caller.attempts.on_view(view)
+        self._members = 0
+        if self._directory.index.revision != self._revision:
+            self._revision = self._directory.index.revision
+            self._targets.clear()
+
+    def call(
+        self,
+        target: str,
+        payload: Any,
+        timeout_s: float | None,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+        retry: Retry | None,
+        options: SendOptions | None = None,
+        policy: Policy | None = None,
+    ) -> Coroutine[Any, Any, Any]:
+        """Call like `Caller.call`, under the given policy, or else under the service's configured one.
+
+        Args:
+            retry: Replaces the policy's `retries`. Passing it declares that the call may run twice.
+
+        Raises:
+            Overloaded: A limit of the policy is reached. Like the next error, it is raised when the result is awaited.
+            Unreachable: The breaker is open.
+            Error: Any error of `Caller.call`.
+        """
+        try:
+            guarded = self._targets[target, policy]
+        except KeyError:
+            try:
+                guarded = self._resolve_target(target, policy)
+            except Error as error:
+                return _raise(error)
+        if guarded is None:
+            return self._caller.call(target, payload, timeout_s, decoder, retry, options)
+        deadline_at = self._now() + (self._timeout_s if timeout_s is None else timeout_s)
+        return self._guarded(_Call(target, payload, guarded, deadline_at, decoder, options), retry)
+
+    def stats(self) -> ServicesStats:
+        """Return the counters of each service that has a policy."""
+        now = self._now()
+        by_service: dict[str, dict[str, SafeguardStats]] = {service: {} for service in self._balancing.pools}
+        for (service, policy), safeguard in self._safeguards.items():
+            by_service.setdefault(service, {})[str(policy)] = safeguard.stats()
+        return ServicesStats(
+            {
+                service: ServiceStats(
+                    {one.node: one for one in pool.stats(now)} if pool is not None else {}, by_service[service]
+                )
+                for service in sorted(by_service)
+                for pool in (self._balancing.pools.get(service),)
+            }
+        )
+
+    # -- one call
+
+    async def _guarded(self, call: _Call, retry: Retry | None) -> Any:
+        """Run a call within the policy's concurrency and rate limits, and within the current scope's deadline."""
+        safeguard = call.guarded.safeguard
+        scope = scope_var.get()
+        if scope is not None and scope.deadline_at:
+            call.deadline_at = min(call.deadline_at, scope.deadline_at)
+        try:
+            safeguard.enter(self._count_members(), self._now(), 0 if call.options is None else call.options.priority)
+            try:
+                return await self._with_retries(call, retry)
+            finally:
+                safeguard.leave()
+        except Error as error:
+            safeguard.n_failed += 1
+            observer = self._caller.recorder.combined_with(self._caller.observer)
+            if not call.tried and observer is not None:  # the policy refused it before any attempt
+                observe_instant(observer, "call.out", call.target, None, "", error)
+            if call.may_have_run:
+                may_have_run(error)
+            raise
+
+    def _count_members(self) -> int:
+        if not self._members:
+            self._members = max(1, sum(member.status == "alive" for member in self._view.members.values()))
+        return self._members
+
+    async def _with_retries(self, call: _Call, retry: Retry | None) -> Any:
+        """Retry until there is a reply, or no further attempt is allowed."""
+        safeguard, policy = call.guarded.safeguard, call.guarded.safeguard.policy
+        tries = retry or Retry(policy.retries, policy.retry_pause_s, max(1.0, policy.retry_pause_s))
+        may_run_twice = call.guarded.idempotent or retry is not None
+        made = 0
+        while True:
+            before = len(call.tried)
+            try:
+                hedge_after_s = safeguard.hedge_after_s() if call.guarded.idempotent else 0.0
+                has_retry = may_run_twice and made < tries.attempts
+                if hedge_after_s:
+                    return await self._hedged(call, hedge_after_s, has_retry)
+                return await self._attempt(call, has_retry)
+            except Error as error:
+                now = self._now()
+                if not error.node and len(call.tried) > before and was_not_begun(error, "") and self._has_untried(call):
+                    continue  # the request never reached the instance, so another is tried without counting a retry
+                made += 1
+                if made > tries.attempts or not may_retry(error, call.tried[-1] if call.tried else "", may_run_twice):
+                    raise
+                backoff_s = tries.pause(made, self._caller.rng)
+                if now + backoff_s + retry_needs_s(error) >= call.deadline_at:
+                    raise
+                if not (error.facts.get("abandoned") and not error.node) and not safeguard.take_retry(now):
+                    raise
+            safeguard.n_retried += 1
+            self._caller.recorder.tables["call.out"][call.target].retries += 1
+            if backoff_s:
+                await self._caller.sleep(backoff_s)
+
+    async def _attempt(self, call: _Call, has_retry: bool) -> Any:
+        """Make one attempt at one instance. With `has_retry`, it is abandoned when its node becomes suspect."""
+        safeguard = call.guarded.safeguard
+        began_at = self._now()
+        left_s = call.deadline_at - began_at
+        if left_s <= 0:
+            raise DeadlineExceeded(f"the deadline had passed before {call.target} was asked", hint="allow more time")
+        generation = safeguard.admit(began_at)
+        limit_s = min(left_s, safeguard.policy.try_timeout_s or left_s)
+        is_dropped = False
+        failed: bool | None = None
+        try:
+            target = self._next(call)
+            with self._watched(call) if has_retry else contextlib.nullcontext():
+                reply = await self._caller.call(target, call.payload, limit_s, call.decoder, _ONCE, call.options)
+            failed = False
+            return reply
+        except Error as error:
+            call.may_have_run = call.may_have_run or not error.retryable
+            # An error that is raised locally, before any instance got the request, says nothing about the service.
+            failed = is_failure(error) or (False if error.node else None)
+            is_dropped = isinstance(error, DeadlineExceeded | Overloaded)
+            raise
+        finally:
+            now = self._now()
+            safeguard.report(generation, now - began_at, failed, now)
+            if is_dropped or failed is False:
+                safeguard.adapt(now - began_at, limit_s, now, is_dropped=is_dropped)
+
+    async def _hedged(self, call: _Call, after_s: float, has_retry: bool) -> Any:
+        """Make one attempt, and another at a second instance after `after_s`. The first success wins."""
+        safeguard = call.guarded.safeguard
+        first = start_task(self._attempt(call, has_retry), self._loop)
+        tries = {first}
+        try:
+            await asyncio.wait(tries, timeout=after_s)
+            if not first.done() and self._has_untried(call) and safeguard.take_retry(self._now()):
+                safeguard.n_hedged += 1
+                tries.add(start_task(self._attempt(call, has_retry), self._loop))
+            waiting = tries
+            while waiting:
+                done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+                for one in done:
+                    if not one.cancelled() and one.exception() is None:
+                        safeguard.n_won += one is not first
+                        return one.result()
+            return first.result()  # raises the first attempt's error
+        finally:
+            for one in tries:
+                one.cancel()
+                one.add_done_callback(_forget)
+
+    def _watched(self, call: _Call) -> contextlib.AbstractContextManager[object]:
+        node = call.tried[-1] or self._route(call).only
+        return self._caller.attempts.begin(node, call.target, SendOptions(match=call.match) if call.match else None)
+
+    def _next(self, call: _Call) -> str:
+        """Choose the instance for the next attempt, and return it as `target@node`."""
+        if "@" in call.target:
+            call.tried.append("")
+            return call.target
+        route = self._route(call)
+        choice = self._choice(call, route) if call.guarded.is_per_call else None
+        key = None if call.options is None else call.options.key
+        if call.tried:
+            node = (choice or route).next_but(call.tried)
+        elif key is None:
+            node = (choice or route).next()
+        else:
+            node = (choice and choice.of_key(key)) or route.of_key(key)
+        call.tried.append(node)
+        return f"{call.target}@{node}"
+
+    def _choice(self, call: _Call, route: Route) -> InstancePicker:
+        choices = call.guarded.choices
+        choice = choices.get(call.match)
+        if choice is None:
+            if len(choices) >= _MATCHES_MAX:
+                choices.clear()
+            choice = self._balancing.picker_for_policy(call.target, route.nodes, call.guarded.safeguard.policy)
+            choices[call.match] = choice
+        return choice
+
+    def _route(self, call: _Call) -> Route:
+        if call.match:
+            return self._directory.route_matching(call.target, call.match)
+        return self._directory.route(call.target)
+
+    def _has_untried(self, call: _Call) -> bool:
+        """Return whether there is an instance that this call has not tried yet."""
+        if "@" in call.target:
+            return False
+        try:
+            return any(node not in call.tried for node in self._route(call).nodes)
+        except Error:
+            return False
+
+    # -- the cache of targets
+
+    def _resolve_target(self, target: str, policy: Policy | None) -> _GuardedTarget | None:
+        """Resolve and cache a target's policy state. Return None if its calls need no guarding."""
+        if len(self._targets) >= _TARGETS_MAX:
+            self._targets.clear()
+        name = target.partition("@")[0]
+        effective = policy or self._balancing.policy(name)
+        offered = self._directory.index.serving(name)
+        guarded: _GuardedTarget | None = None
+        if effective is not None and offered and (policy is not None or effective.guards):
+            is_idempotent = all(name in instance.idempotent for instance in offered)
+            guarded = _GuardedTarget(
+                self._safeguard(offered[0].service, effective), is_idempotent, is_per_call=policy is not None
+            )
+        if offered:  # otherwise every misspelt target would be cached
+            self._targets[target, policy] = guarded
+        return guarded
+
+    def _safeguard(self, service: str, policy: Policy) -> PolicyState:
+        safeguard = self._safeguards.get((service, policy))
+        if safeguard is None:
+            if len(self._safeguards) >= _SAFEGUARDS_MAX:
+                self._safeguards = {key: one for key, one in self._safeguards.items() if not one.is_idle}
+            safeguard = PolicyState(service, policy, self._now(), functools.partial(self._on_breaker, service))
+            self._safeguards[service, policy] = safeguard
+        return safeguard
+
+    def _on_breaker(self, service: str, state: BreakerState, failed: int, tries: int) -> None:
+        if state is not BreakerState.TRIAL:
+            self._publish(BreakerChanged(self._now(), service, state.value, failed, tries))
+
+
+async def _raise(error: Error) -> None:
+    raise error
+
+
+def _forget(task: "asyncio.Task[Any]") -> None:
+    """Discard an attempt whose outcome is no longer wanted."""
+    if not task.cancelled():
+        task.exception()

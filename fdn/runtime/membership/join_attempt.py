@@ -1,0 +1,155 @@
+"""One attempt to join a cluster: the outcome for each seed, and whether the attempt is done."""
+
+import asyncio
+from collections.abc import Collection, Sequence
+
+from fdn.errors import ConfigError, Conflict, Denied, Error, Unreachable, VersionMismatch
+from fdn.runtime.membership.duplicate_nodes import DUPLICATE_HINT
+from fdn.scopes.background import settle
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.keys import PEER_LACKS_KEYS
+from fdn.transports.transport import ConnectionEvent, EventKind
+from fdn.transports.wire.handshake import Identity, Refused, RefusedCode
+
+__all__ = ("VACANT", "JoinAttempt", "coordination_endpoint")
+
+VACANT = "-"  # in place of a node id: nothing listens at the address
+
+# For this long, the refusals in `_TRANSIENT_REFUSALS` are retried. The former owner of our name may have just died, or
+# our key may have just been authorised.
+_REFUSAL_GRACE_S = 2.0
+_TRANSIENT_REFUSALS = (RefusedCode.NAME_TAKEN, RefusedCode.DENIED)
+_KEY_HINT = "issue a key with `fdn keys issue NAME`, and name it with key_file (--key-file)"
+
+
+class JoinAttempt:
+    """The state of one attempt to join.
+
+    Args:
+        seeds: The endpoints that are dialled.
+        done: Resolved when a seed's member list has arrived, or with the error that prevents the join.
+        now: The loop's time at the start of the attempt.
+        has_key: Whether this node has a `key_file`.
+
+    Attributes:
+        names_us: Whether one of the seeds is this node itself.
+    """
+
+    def __init__(self, seeds: Sequence[str], done: asyncio.Future[None], now: float, has_key: bool = True) -> None:
+        self.done = done
+        self._has_key = has_key
+        self._outcomes: dict[str, Identity | Refused | ConnectionEvent] = {}  # the latest, by seed
+        self._outcome_texts: dict[str, str] = dict.fromkeys(seeds, "no answer yet")
+        self._vacant: set[str] = set()  # seeds without a listener, and our own address
+        self.names_us = False
+        self.reached: set[str] = set()  # the ids of the seeds that completed a handshake
+        self._started = now
+
+    def on_dial_outcome(
+        self, endpoint: str, outcome: Identity | Refused | ConnectionEvent, me: str, now: float
+    ) -> None:
+        """Record the outcome of a dial to a seed. A permanent refusal fails the attempt."""
+        if endpoint not in self._outcome_texts or self.done.done():
+            return
+        self._outcomes[endpoint] = outcome
+        match outcome:
+            case Identity():
+                if outcome.node != me:
+                    self.reached.add(outcome.node)
+                    self._outcome_texts[endpoint] = f"{outcome.name} answered, but sent no member list"
+                    return
+                self._outcome_texts[endpoint] = "that is this node itself"
+                self.names_us = True
+                self._vacant.add(endpoint)
+                self._complete_if_alone()
+            case Refused(code, reason, retry):
+                self._outcome_texts[endpoint] = f"refused: {reason}"
+                may_retry = code in _TRANSIENT_REFUSALS and now - self._started < _REFUSAL_GRACE_S
+                may_retry = may_retry or code == RefusedCode.ID_TAKEN  # `DuplicateWatch` decides which process stops
+                if not (may_retry or (retry and code not in _TRANSIENT_REFUSALS)):
+                    self.done.set_exception(_refusal(endpoint, outcome, self._has_key))
+            case ConnectionEvent(kind, _, detail):
+                self._outcome_texts[endpoint] = f"{kind.value}{f' ({detail})' if detail else ''}"
+                if kind is EventKind.FAILED and not self._has_key:
+                    self._outcome_texts[endpoint] = f"it probably wants a key, and this node has no key_file ({detail})"
+                if kind is EventKind.REFUSED:
+                    self._vacant.add(endpoint)
+                    self._complete_if_alone()
+                else:
+                    self._vacant.discard(endpoint)
+
+    def on_member_list(self, by: str, endpoints: Collection[str] = ()) -> None:
+        """Complete the attempt if the member `by`, whose member list has arrived, is one of the seeds.
+
+        The member may have dialled us before our dial reached it. Then its `endpoints` identify it as a seed.
+        """
+        if not self.done.done() and (by in self.reached or not self._outcome_texts.keys().isdisjoint(endpoints)):
+            self.done.set_result(None)
+
+    @property
+    def summary(self) -> str:
+        """The latest outcome for each seed, as text for logs and errors."""
+        return "; ".join(f"{seed}: {text}" for seed, text in self._outcome_texts.items())
+
+    @property
+    def is_duplicate(self) -> bool:
+        """Whether a seed's latest reply was that this node's id is in use at another address."""
+        return any(isinstance(it, Refused) and it.code == RefusedCode.ID_TAKEN for it in self._outcomes.values())
+
+    def _complete_if_alone(self) -> None:
+        """Complete the attempt if this node is one of the seeds, and no other seed listens."""
+        if self.names_us and len(self._vacant) == len(self._outcome_texts) and not self.done.done():
+            self.done.set_result(None)
+
+    def give_up(self) -> None:
+        """Fail the attempt, because the node is stopping."""
+        settle(self.done, Unreachable("this node was stopped while it joined"))
+
+    def failure(self, waited_s: float) -> Error:
+        """Return the error for an attempt that has timed out."""
+        if self.is_duplicate:
+            return Conflict(f"this node cannot join: {self.summary}", hint=DUPLICATE_HINT)
+        hung_up = any(isinstance(it, ConnectionEvent) and it.kind is EventKind.FAILED for it in self._outcomes.values())
+        if hung_up and not self._has_key:
+            return Unreachable(f"this node cannot join: {self.summary}", hint=_KEY_HINT)
+        return Unreachable(
+            f"none of the nodes to join answered within {waited_s:g} s: {self.summary}",
+            hint="start one of them first, or correct `join`; the first node is started without it",
+        )
+
+
+def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
+    """Translate a seed's refusal into an error with a hint for the operator."""
+    message = f"the node at {endpoint} refused this node: {refused.reason}"
+    match refused.code:
+        case RefusedCode.WRONG_CLUSTER if refused.cluster_id:
+            hint = "correct `join`; if that cluster replaces this node's, as after a restore, move the data_dir aside"
+            return ConfigError(message, hint=f"{hint} and keep it; `fdn problems` there tells which cluster to keep")
+        case RefusedCode.WRONG_CLUSTER:
+            return ConfigError(message, hint="correct `cluster`, or join nodes of this cluster")
+        case RefusedCode.NO_COMMON_VERSION:
+            return VersionMismatch(message, hint="upgrade the older side")
+        case RefusedCode.NAME_TAKEN:
+            return Conflict(message, hint="give this node another name, or stop the other one")
+        case RefusedCode.DENIED if not has_key:
+            return Denied(message, hint=_KEY_HINT)
+        case RefusedCode.DENIED if PEER_LACKS_KEYS in refused.reason:
+            hint = "nodes with and without keys cannot share a cluster: stop all nodes, and start each with its key"
+            return Denied(message, hint=hint)
+        case RefusedCode.DENIED:
+            return Denied(message, hint="`fdn keys ls` lists the authorised keys; both sides need the same set")
+        case RefusedCode.WRONG_CHANNEL:
+            return ConfigError(message, hint="join the base port of a node: its coordination endpoint")
+    return Unreachable(message, hint="try another node")
+
+
+def coordination_endpoint(seed: str) -> str:
+    """Return the coordination endpoint for a base address. A TCP address is already that endpoint.
+
+    Any other base address names the whole node, and gets the channel's suffix.
+    """
+    base = Endpoint.parse(seed)
+    if base.scheme == "tcp" or base.host.endswith(f".{Channel.COORDINATION.value}"):
+        return seed
+    return str(base.for_channel(Channel.COORDINATION))

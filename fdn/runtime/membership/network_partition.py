@@ -1,0 +1,62 @@
+"""Detects that a network partition has cut this node off, so that the node can notify its clients.
+
+A node is *cut off* if it has lost at least as many members as it reaches. It is also cut off if it has lost members,
+and reaches members of the Raft group but no leader. Wire format: section 5, "Partitions".
+"""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from fdn.runtime.membership.view import Member, View
+
+__all__ = ("CutOffNotices", "describe_side")
+
+_VOTING: Final = ("leader", "voter", "witness")
+
+
+class CutOffNotices:
+    """Calls `notify` when the node becomes cut off, whenever its side changes meanwhile, and when the cut ends."""
+
+    def __init__(self, notify: Callable[[], object]) -> None:
+        self._notify = notify
+        self._notified: tuple[int, int] | None = None
+
+    def on_view(self, view: View) -> None:
+        """Compare a new view with the last notice."""
+        reached, lost = _split(view)
+        state = (len(reached), sum(each.status == "dead" for each in lost)) if _is_cut_off(reached, lost) else None
+        if state != self._notified:
+            self._notified = state
+            self._notify()
+
+
+def describe_side(view: View) -> dict[str, Any]:
+    """Return the size of this node's side, and the members that it has lost."""
+    reached, lost = _split(view)
+    return {
+        "cut_off": _is_cut_off(reached, lost),
+        "voters": sum(role in _VOTING for role in _roles(reached)),
+        "members": len(reached),
+        "lost": {each.node: each.endpoints.get("coordination", "") for each in lost},
+    }
+
+
+def _split(view: View) -> tuple[list[Member], list[Member]]:
+    """Return the reachable members and the lost members. A member that has left or restarted is not lost."""
+    reached = [each for each in view.members.values() if each.reachable]
+    if len(reached) == len(view.members):
+        return reached, []
+    names = {each.name for each in reached}
+    return reached, [it for it in view.members.values() if it.status in ("suspect", "dead") and it.name not in names]
+
+
+def _is_cut_off(reached: list[Member], lost: list[Member]) -> bool:
+    if not lost:
+        return False
+    roles = _roles(reached)
+    return len(lost) >= len(reached) or (bool(roles) and "leader" not in roles)
+
+
+def _roles(members: list[Member]) -> list[str]:
+    """Return the roles of the members that take part in consensus."""
+    return [each.standing.role for each in members if each.standing is not None and each.standing.role]

@@ -1,0 +1,230 @@
+"""The user's object of one actor: runs a method, and returns its effects for the activation to commit.
+
+Each call brings the stored state as input, and nothing here talks to the cluster. So an instance also works in a worker
+process.
+"""
+
+import contextlib
+import functools
+import inspect
+import itertools
+import typing
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from fdn.errors import BadRequest, ConfigError
+from fdn.messages.interceptors import FunctionRun
+from fdn.metrics.error_share import blame_handler
+from fdn.runner.function_runner import Runner
+from fdn.runner.run_hooks import Hooks, call_off_loop, call_with_hooks
+from fdn.scopes.context import Context
+from fdn.scopes.scope_blocks import warn_in_process
+from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
+from fdn.services.actors.declaration import ActorClass
+from fdn.services.actors.messages import pack
+from fdn.services.actors.state_codec import LoadedState
+from fdn.services.actors.state_fence import StateFence, fences_var
+from fdn.services.actors.type_notes import describe
+from fdn.warnings.kinds import Warn
+
+__all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
+
+
+class TurnInput(msgspec.Struct):
+    """One call, and the state with which it begins.
+
+    Attributes:
+        state: The last encoded state; empty for a fresh actor.
+        notes: The type notes of `state`.
+        version: The version of the class that wrote `state`.
+        chain: The actor calls that wait for this call, followed by the call itself.
+    """
+
+    method: str
+    arguments: dict[str, bytes]
+    state: bytes
+    notes: bytes
+    version: int
+    now: float
+    chain: tuple[tuple[str, str, int], ...]
+    context: Context
+    is_alarm: bool = False
+    is_constrained: bool = True
+
+
+class ActorInstance:
+    """Owns the user's object, which it creates at the first call.
+
+    After a failed call, the next call reloads `state` from the stored form. That rolls the failed call's changes back.
+    """
+
+    def __init__(
+        self,
+        declared: ActorClass,
+        key: str,
+        node: str,
+        injected: Mapping[type, object],
+        hooks: Hooks = (),
+        warn: Warn = warn_in_process,
+    ) -> None:
+        self._declared, self._actor = declared, f"{declared.name}/{key}"
+        self._context = ActorContext(declared, key, node)
+        self._injected = {kind: injected[kind] for kind in declared.nodes} | {ActorContext: self._context}
+        self._hooks = hooks
+        self._warn = warn_in_process if declared.isolated else warn  # a node's warning log cannot be sent to a worker
+        self._needs_wrapper = bool(hooks or declared.nodes or declared.isolated)
+        self._object: Any = None
+        self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
+        self._loaded: tuple[bytes, bytes] | None = None  # the stored form that the object's `state` equals, if any
+        self._state = LoadedState(None)
+        self._is_written = False
+        self._fence: StateFence | None = None  # created after the object's first failed call
+        self._fences: list[StateFence] | None = None  # the value of `fences_var` in the object's last call
+
+    async def __call__(self, turn: TurnInput) -> TurnEffects:
+        """Run one method."""
+        declared, method = self._declared, self._declared.methods[turn.method]
+        arguments = method.decode(turn.arguments, checks=not turn.is_alarm, warn=self._warn)
+        effects = TurnEffects(turn.now)
+        effects.is_constrained = turn.is_constrained
+        if self._object is None:
+            self._object = self._create_object(turn)
+        stored = turn.state, turn.notes
+        if declared.is_saved:
+            former, self._fences = self._fences, []
+            fences_var.set(self._fences)
+            if self._loaded != stored:
+                load = self._loader(*stored, turn.version)
+                if former is not None:  # the last call has raised, or its effects were rejected
+                    self._fence = self._fence or StateFence(self._object, load)
+                    former.append(self._fence)
+                self._state = load()
+                self._object.state = self._state.value
+            if self._fence is not None:
+                self._fence.is_in_call = True
+                self._fence.is_in_doubt = False
+        for name, kind in method.injected.items():
+            arguments[name] = turn.context if kind is Context else self._injected[kind]
+        chain_var.set(turn.chain)
+        self._loaded, self._context._effects, self._context._chain = None, effects, turn.chain
+        try:
+            function = getattr(self._object, turn.method)
+            if self._needs_wrapper:
+                call = call_off_loop if declared.isolated else call_with_hooks
+                result = call(
+                    self._hooks, FunctionRun("actor", method.target, self._context.key), function, (), arguments
+                )
+            else:
+                result = function(**arguments)
+            if method.waits and inspect.isawaitable(result):
+                result = await result
+        finally:
+            self._context._effects = None
+        try:
+            effects.result = pack(result, f"the result of {method.target}")
+        except BadRequest as error:
+            blame_handler(error)
+            raise
+        if effects.state is not None:
+            self._object = self._fence = self._fences = None
+        elif declared.is_saved:
+            state = self._state
+            state.value = self._object.state
+            try:
+                saved = declared.codec.save(self._actor, state)
+            except BadRequest as error:
+                blame_handler(error)
+                raise
+            if saved is not None:
+                effects.state, effects.notes = saved
+                self._is_written = True
+            if state.losses or state.notes.undeclared:
+                effects.warnings = self._warnings()
+            self._loaded = saved or stored
+            if (fence := self._fence) is not None:
+                effects.has_late_change = fence.copy is not None and self._is_changed(fence.copy)
+                effects.has_doubtful_change = fence.is_in_doubt and saved is not None
+                fence.load = self._loader(*self._loaded, declared.version if saved else turn.version)
+                fence.copy = None
+                fence.is_in_call = False
+        return effects
+
+    def last_loss(self) -> str:
+        """Describe a part of the state that the next load will not restore, or return an empty string.
+
+        This final check is needed because saves compare only a sample of the states in depth.
+        """
+        losses: list[str] = []
+        if self._is_written and self._loaded is not None and not self._is_changed(self._state):
+            describe(self._state.value, self._loader(*self._loaded, self._declared.version)().value, "state", losses)
+        return losses[0][:300] if losses else ""
+
+    def _is_changed(self, state: LoadedState) -> bool:
+        try:
+            return self._declared.codec.save(self._actor, state) is not None
+        except BadRequest:
+            return True
+
+    def _loader(self, encoded: bytes, notes: bytes, version: int) -> Callable[[], LoadedState]:
+        if not encoded:
+            encoded, notes = self._initial
+            version = self._declared.version
+        return functools.partial(self._declared.codec.load, self._actor, encoded, version, notes)
+
+    def _warnings(self) -> tuple[tuple[str, str], ...]:
+        state, found = self._state, []
+        if state.losses:
+            found.append(("state_inexact", state.losses[0][:300]))
+            state.losses.clear()
+        if state.notes.undeclared:
+            fields = ", ".join(itertools.islice(state.notes.undeclared, 5))[:300]
+            found.append(
+                ("state_undeclared", f"version {self._declared.version} neither declares nor migrates {fields}")
+            )
+        return tuple(found)
+
+    def _create_object(self, turn: TurnInput) -> Any:
+        """Create the user's object.
+
+        Its constructor sees a throwaway copy of the saved state, so the constructor's writes cannot overwrite that
+        state.
+        """
+        declared, kind = self._declared, self._declared.target
+        made: Any = object.__new__(kind)
+        for name, wanted in declared.injected.items():
+            setattr(made, name, self._injected.get(wanted))
+        if declared.is_saved and turn.state and inspect.getattr_static(kind, "__init__") is not object.__init__:
+            made.state = self._loader(turn.state, turn.notes, turn.version)().value
+        elif declared.is_saved and not hasattr(kind, "state"):
+            with contextlib.suppress(TypeError, ValueError):  # the constructor may assign it
+                made.state = (typing.get_origin(declared.state_type) or declared.state_type)()  # type: ignore[misc]
+        made.__init__(**{name: self._injected[wanted] for name, wanted in declared.constructor.items()})
+        if hasattr(made, "state") != declared.is_saved and not callable(getattr(made, "state", None)):
+            hint = f"write `state: TYPE` in {kind.__name__}, with a default or a type that needs no arguments"
+            what = "no first value" if declared.is_saved else "no annotation, so it would not be saved"
+            raise ConfigError(f"the state of actor {declared.name} has {what}", hint=hint)
+        if declared.is_saved and not turn.state:
+            self._initial = declared.codec.save(self._actor, LoadedState(made.state)) or self._initial
+        return made
+
+
+class IsolatedInstance:
+    """An `ActorInstance` in a worker process of its own. Each call brings the state, so the process may die."""
+
+    def __init__(self, instance: ActorInstance, runner: Runner, name: str) -> None:
+        from fdn.runner.function_executor import FunctionExecutor  # imported late: most actors need no worker
+
+        self._instance = instance
+        self.place = FunctionExecutor(runner, f"actor {name}", pool={"processes": 1}, function=instance)
+
+    @property
+    def start_failure(self) -> str:
+        """The reason why the process cannot start, or empty."""
+        return self.place.pool.start_failure if self.place.pool else ""
+
+    async def __call__(self, turn: TurnInput) -> TurnEffects:
+        """Run one method."""
+        effects: TurnEffects = await self.place.run(None, self._instance, (turn,))
+        return effects

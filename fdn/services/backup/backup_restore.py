@@ -1,0 +1,176 @@
+"""One restore, on the node that coordinates it: checks the cluster, and passes each record to its part.
+
+The metadata record `fdn.backup/restore` marks the cluster from the first change until the end, so an interrupted
+restore is never mistaken for a complete one. Each write of that record is a compare-and-set, which fences a restore
+that another has taken over.
+"""
+
+import collections
+import contextlib
+import difflib
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from fdn.coordination.backup import store_of
+from fdn.coordination.key_value.counter import RESTORED_MIN
+from fdn.coordination.key_value.metadata_store import MetadataRecord, StoredEntry
+from fdn.errors import BadRequest, Conflict, Corrupt, NotFound
+from fdn.runtime.parts.backup_hooks import KEYS, SHARED, VOID, BackupRun, PartBackup, is_named
+from fdn.services.backup.file_format import RecordParser, manifest_of
+from fdn.services.backup.requests import BackupItem, BeginRestore, UnfinishedRestore
+from fdn.values.text import first_names
+
+__all__ = ("RESTORE_KEY", "BackupRestore", "selected")
+
+RESTORE_KEY: Final = "fdn.backup/restore"
+_TIMEOUT_S: Final = 20.0
+_CLOCK_BEHIND_S_MAX: Final = 60.0
+_PROGRESS_S: Final = 2.0  # between two writes of the progress
+_READ_BACK_S_MAX: Final = 200.0  # the command waits only 300 s for the end of a restore
+_NAMES_SHOWN: Final = 5
+
+
+def selected(items: Collection[BackupItem], only: Collection[str]) -> list[BackupItem]:
+    """Return the items that the patterns select, or all items without patterns.
+
+    Raises:
+        NotFound: A pattern selects nothing.
+    """
+    if not only:
+        return list(items)
+    names: set[str] = set()
+    for pattern in only:
+        wanted = KEYS if pattern.startswith(f"{KEYS}/") else pattern
+        if not (found := {it.name for it in items if is_named(it.name, wanted)}):
+            known = [it.name for it in items]
+            near = [it for it in known if it.endswith(f"/{pattern}")] or difflib.get_close_matches(pattern, known, 1)
+            hint = f'did you mean "{near[0]}"?' if near else "`fdn backup verify FILE` lists the names"
+            raise NotFound(f"the backup holds nothing named {pattern!r}", hint=hint)
+        names |= found
+    parts = {it.part for it in items if it.name in names}
+    return [it for it in items if it.name in names or (it.name == SHARED and it.part in parts)]
+
+
+class BackupRestore:
+    """One restore. Call `check`, `mark`, `begin`, `write` for all bytes, and `finish`, in this order.
+
+    Each method may raise `fdn.Error`. A later restore of the same backup takes over, and this one then fails.
+    """
+
+    def __init__(self, run: BackupRun, request: BeginRestore) -> None:
+        self.run, self._request, self._kernel = run, request, run.kernel
+        run.only = request.only
+        self._names: dict[str, set[str]] = collections.defaultdict(set)  # the selected items, by part
+        for item in selected(request.manifest.items, request.only):
+            self._names[item.part].add(item.name)
+        self._store = store_of(run)
+        self._record = MetadataRecord(self._store, RESTORE_KEY, UnfinishedRestore)
+        self._parser = RecordParser()
+        self._revision = self.offset = 0
+        self._written_at = 0.0
+
+    async def check(self) -> None:
+        """Raise if the restore must not start. This changes nothing.
+
+        The reasons are a clock behind the backup's time, another unfinished restore, and existing data without
+        `--replace`.
+        """
+        request, manifest, now = self._request, self._request.manifest, self._kernel.wall()
+        if now < manifest.at - _CLOCK_BEHIND_S_MAX:
+            raise Conflict(
+                f"the clock of {self._kernel.identity.name} is {manifest.at - now:.0f} s before the backup's time",
+                hint="set the clock; fencing tokens and sequences continue from it",
+            )
+        self.run.floor = max(int(max(now, manifest.at) * 1e6), manifest.revision + 1, RESTORED_MIN)
+        former, self._revision = await self._record.read(_TIMEOUT_S)
+        self.run.is_same_cluster = manifest.cluster_id == self._kernel.identity.cluster_id
+        is_repeated = former is not None and (former.backup, former.only) == (manifest.id, request.only)
+        if former is not None and not is_repeated and not (request.replace and request.only in ([], former.only)):
+            options = "".join(f" --only {it}" for it in former.only)
+            raise Conflict(
+                f"the restore of {former.file} is unfinished",
+                hint=f"repeat `fdn restore {former.file}{options}`, or restore another backup wholly with --replace",
+            )
+        used = [it for part, names in self._names.items() for it in await self.run.hook(part).conflicts(names)]
+        if used and not (request.replace or is_repeated):
+            raise Conflict(
+                f"this cluster already holds {first_names(sorted(used), _NAMES_SHOWN)}",
+                hint="restore into a new cluster, select other items with --only, or pass --replace",
+            )
+
+    async def mark(self) -> None:
+        """Mark the cluster as being restored."""
+        await self._write_record("")
+        if not self.run.is_same_cluster:
+            await self._kernel.host.run(self._note_origin())
+
+    async def _note_origin(self) -> None:
+        self._kernel.consensus.note_restore(int(self._kernel.wall()))
+
+    async def begin(self) -> None:
+        """Remove the data that the backup replaces."""
+        for hook in self.run.hooks():
+            # fencing tokens must skip ahead, whatever is restored
+            if hook.part in self._names or hook.part == "consensus":
+                await hook.prepare(self._names.get(hook.part, ()))
+
+    async def write(self, offset: int, data: bytes) -> None:
+        """Restore the records that these bytes complete."""
+        if offset != self.offset:
+            raise BadRequest(f"the restore expects byte {self.offset}, not {offset}", hint="run the restore again")
+        self.offset += len(data)
+        for record in self._parser.feed(data):
+            await self._note_progress()
+            if manifest_of(record) is None and record.kind != VOID and record.name in self._names.get(record.part, ()):
+                try:
+                    await self.run.hook(record.part).restore(record)
+                except (ValueError, LookupError) as error:
+                    raise Corrupt(f"a record of {record.name[:200]} cannot be read: {error}") from error
+
+    async def finish(self) -> None:
+        """Read the data back, put it into service, and remove the mark."""
+        if self._parser.manifest().id != self._request.manifest.id:
+            raise Corrupt("the file has changed during the restore", hint="run the restore again")
+        await self._write_record("")
+        hooks = [hook for hook in self.run.hooks() if hook.part in self._names]
+        await self._verify(hooks)
+        for hook in reversed(hooks):  # the permissions come last, because they may restrict this node
+            await hook.commit()
+        await self._replace(None)
+
+    async def stop(self, error: str) -> None:
+        """Record why the restore has stopped."""
+        await self._write_record(error[:500] or "it has stopped")
+
+    async def _verify(self, hooks: list[PartBackup]) -> None:
+        """Read the restored data back through each hook. Stop with a note after `_READ_BACK_S_MAX`."""
+        ends_at = self._kernel.loop.time() + _READ_BACK_S_MAX
+        for hook in hooks:
+            async with contextlib.aclosing(hook.verify()) as chunks:
+                async for _ in chunks:
+                    if self._kernel.loop.time() >= ends_at:
+                        self.run.notes.append(f"only a part of the data was read back within {_READ_BACK_S_MAX:g} s")
+                        return
+                    await self._note_progress()
+
+    async def _note_progress(self) -> None:
+        if self._kernel.loop.time() >= self._written_at + _PROGRESS_S:
+            await self._write_record("")
+
+    async def _write_record(self, error: str) -> None:
+        """Write the restore's metadata record, with the current time and this error."""
+        request = self._request
+        record = UnfinishedRestore(
+            self.run.id, request.manifest.id, request.file, request.only, self._kernel.wall(), error
+        )
+        await self._replace(msgspec.json.encode(record))
+        self._written_at = self._kernel.loop.time()
+
+    async def _replace(self, value: bytes | None) -> None:
+        """Set or delete the metadata record by compare-and-set. Raise `Conflict` if another restore has changed it."""
+        revision = await self._store.replace([StoredEntry(RESTORE_KEY, revision=self._revision)], {RESTORE_KEY: value})
+        if not revision:
+            raise Conflict("another restore has taken over", hint="`fdn backup status` shows it")
+        self._revision = revision

@@ -1,0 +1,240 @@
+"""The node's proxy for client workers: it pulls one name's tasks, and forwards each run to a client as a CALL.
+
+To the partition's leader, the node looks like any other node that runs the task. A worker may be written in any
+language. It declares its options in its SUBSCRIBE, from which the node builds a `TaskDefinition` around a placeholder
+function.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import difflib
+import functools
+import inspect
+import logging
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+
+from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
+from fdn.errors import BadRequest, DeadlineExceeded, Error
+from fdn.messages.payloads import decode, decoder_for
+from fdn.scopes.context import Scope
+from fdn.services.tasks.arguments import split_arguments
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.face.definition import TaskDefinition, define_task
+from fdn.services.tasks.face.retries import within_limit
+from fdn.services.tasks.messages import RunReport, TaskGrant
+from fdn.services.tasks.records import HEADER
+from fdn.services.tasks.requests import TaskProgress
+from fdn.services.tasks.worker.execution import limits_of
+from fdn.services.tasks.worker.task_runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
+from fdn.transports.parcel import Body
+from fdn.warnings.work import SCHEDULE_STOPPED
+
+__all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
+
+_log = logging.getLogger("fdn.services.client_workers.task_runner")
+# The options of `@app.task` that concern the worker's own process, and so are never sent to the node.
+LOCAL_OPTIONS: Final = frozenset(
+    ("name", "retry_on", "no_retry", "threads", "processes", "memory", "recycle_after", "soft_timeout")
+)
+_SLOTS: Final = 16
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _WireOptions(msgspec.Struct):
+    """The options that only a client worker has, and `slots`, whose default differs from that of `@app.task`."""
+
+    parameters: Annotated[list[str], msgspec.Meta(max_length=256)] = []
+    packed: bool = False
+    retry_timeouts: bool = True
+    slots: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = _SLOTS
+
+
+class _ForeignParameter(inspect.Parameter):
+    """A parameter of a function in any language. Its name may be invalid in Python, such as `from` or `user-id`."""
+
+    def __init__(self, name: object, kind: Any) -> None:
+        if not isinstance(name, str) or not name:
+            raise ValueError(f"{name!r:.100} is not a valid parameter name")
+        super().__init__("foreign", kind, default=None)
+        self._foreign_name = name
+
+    @property
+    def name(self) -> str:
+        return self._foreign_name
+
+
+class WorkerOffer(NamedTuple):
+    """The validated options of a worker's SUBSCRIBE. With `is_packed`, the worker decodes the arguments itself."""
+
+    definition: TaskDefinition
+    slots: int
+    is_packed: bool
+    began_at: float
+
+
+def refuse_unknown(what: str, options: Mapping[str, Any], known: set[str]) -> None:
+    """Raise `BadRequest` for the first option that is not known."""
+    for key in options.keys() - known:
+        near = difflib.get_close_matches(key, known, n=1)
+        hint = f"did you mean {near[0]}?" if near else f"expected {', '.join(sorted(known))}"
+        raise BadRequest(f"{what} has no option {key[:100]!r}", hint=hint)
+
+
+def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer:
+    """Check a worker's options as `@app.task` checks its own.
+
+    Raises:
+        BadRequest: An option is unknown, or has the wrong type.
+        ConfigError: An option has an invalid value.
+    """
+    own = set(_WireOptions.__struct_fields__)
+    declared = {key for key, it in inspect.signature(define_task).parameters.items() if it.kind is it.KEYWORD_ONLY}
+    refuse_unknown(f"a worker of task {name}", options, own | (declared - LOCAL_OPTIONS))
+
+    async def placeholder() -> None:
+        """Do nothing: this placeholder only carries the signature of the worker's function."""
+
+    try:
+        wire = msgspec.convert(options, _WireOptions)
+        kinds: dict[str, Any] = dict.fromkeys(wire.parameters, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+        if per := options.get("per"):
+            kinds.setdefault(per, inspect.Parameter.KEYWORD_ONLY)
+        unique = options.get("unique") or ()
+        for key in (unique,) if isinstance(unique, str) else () if unique is True else unique:
+            kinds.setdefault(key, inspect.Parameter.KEYWORD_ONLY)
+        parameters = [_ForeignParameter(key, kind) for key, kind in kinds.items() if not str(key).startswith(HEADER)]
+        vars(placeholder)["__signature__"] = inspect.Signature(parameters)
+        chosen = {key: it for key, it in options.items() if key not in own}
+        final = () if wire.retry_timeouts else DeadlineExceeded
+        definition = define_task(placeholder, name=name, slots=wire.slots, no_retry=final, **chosen)
+        # check that the leader will be able to decode the policy
+        msgspec.msgpack.decode(_encode(policy := definition.policy()), type=type(policy))
+    except (TypeError, ValueError, AttributeError, OverflowError) as error:
+        raise BadRequest(f"the options of task {name} cannot be read: {error}") from None
+    return WorkerOffer(definition, wire.slots, wire.packed, now)
+
+
+class ClientTaskRunner(TaskRunner):
+    """A runner that executes tasks on connected clients. The newest worker sets the options, and each adds slots.
+
+    Args:
+        pull_number: A number above that of every earlier pull of this name from this node.
+
+    Attributes:
+        offers: The workers that take runs or still have some, the oldest first.
+    """
+
+    def __init__(self, offer: WorkerOffer, pull_number: int, host: RunnerHost) -> None:
+        super().__init__(offer.definition, host)
+        self.offers: dict[RemoteWorker, WorkerOffer] = {}
+        self._pull_number = max(self._pull_number, pull_number)
+        self._build = self._origin = ""  # this node does not have the workers' functions
+        self._node_slots = None  # `tasks.concurrency` protects the node's own processor
+        self._takes_more = False
+
+    @property
+    def pull_number(self) -> int:
+        """The number of the last pull."""
+        return self._pull_number
+
+    def sync_with_workers(self, *, is_ready: bool) -> None:
+        """Update the options, the slots and the open pull after a worker has joined, changed or left."""
+        self.offers = {it: offer for it, offer in self.offers.items() if it.running or not it.is_leaving}
+        staying = [it for it in self.offers if not it.is_leaving]
+        self._slots.size = sum(it.running if it.is_leaving else offer.slots for it, offer in self.offers.items())
+        if self._is_closed or not (staying and is_ready):
+            self.stop_pulling()
+            return
+        newest = self.offers[staying[-1]]
+        if self._policy.has_schedule and not newest.definition.limits.has_schedule and self._takes_more:
+            detail = f"the schedule stops, because worker {staying[-1].peer} declares none"
+            self._host.warnings.warn(SCHEDULE_STOPPED, f"task {self._name}", detail)
+        self._definition = newest.definition
+        self._policy = msgspec.structs.replace(self._definition.policy(), takes=None)
+        self._host = dataclasses.replace(self._host, started_at=newest.began_at, worker=staying[-1].peer)
+        self._takes_more = True
+        self._renew_pull()
+
+    def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
+        return {}
+
+    def _capacity(self) -> int:
+        unusable = (offer.slots - it.capacity(offer.slots) for it, offer in self.offers.items() if not it.is_leaving)
+        return super()._capacity() - sum(unusable)
+
+    async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
+        about = self._describe_run(run.grant)._note(call=None)  # the function and its parameters are in another program
+        limits = limits_of("task", self._definition, run.holding, run.flag_cancelled)
+        sent: list[WorkerRun] = []
+        try:
+            return await self._place.run(about, self._send, (run, packed, sent), {}, limits)
+        except DeadlineExceeded:
+            if sent and not await asyncio.shield(sent[-1].begun):
+                raise RunInterrupted(RunReport(run.grant.token, "stopped")) from None
+            raise
+
+    async def _send(self, run: HeldRun, packed: bytes, sent: list[WorkerRun]) -> msgspec.Raw:
+        """Send a run to the least loaded worker, and return its encoded result. The run is appended to `sent`."""
+        grant = run.grant
+        slots = {it: offer.slots for it, offer in self.offers.items() if not it.is_leaving and not it.is_blocked}
+        free = [it for it in slots if it.running < slots[it]]
+        if not free:  # a worker has left since the pull, or is blocked
+            raise RunInterrupted(RunReport(grant.token, "stopped"))
+        worker = min(free, key=lambda it: (it.running >= it.capacity(slots[it]), it.running / slots[it]))
+        body: dict[str, Any] = {"id": grant.id, "attempt": grant.runs + 1}
+        if self.offers[worker].is_packed:
+            body["packed"] = packed
+            body["constrained"] = grant.is_constrained
+            body["takes_arguments"] = True
+            if grant.is_unvalidated:
+                body["unvalidated"] = True
+        else:
+            body["args"], body["kwargs"] = split_arguments(packed)
+        given = WorkerRun(
+            body=body,
+            result_bytes_max=self._host.settings.value_bytes_max,
+            timeout_s=self._definition.pool.timeout,
+            holding=run.holding,
+            on_progress=functools.partial(self._take_progress, run),
+        )
+        sent.append(given)
+        try:
+            result = await worker.run(given)
+        except WorkerGone as gone:
+            if not gone.is_crash:
+                raise RunInterrupted(RunReport(grant.token, "stopped")) from None
+            fields = {"task": self._name, "task_id": grant.id}
+            _log.warning("task %s %s crashed: %s", self._name, grant.id, gone, extra=fields)
+            raise RunInterrupted(RunReport(grant.token, "crashed", str(gone).encode(), had_others=True)) from None
+        except Error as error:
+            if error.facts.pop("has_arguments", False) is True:
+                error.facts["retry_arguments"] = given.chunks
+            raise
+        return msgspec.Raw(result)
+
+    def _take_progress(self, run: HeldRun, body: Body) -> None:
+        # an unreadable report is dropped without a reply, like any unreadable message
+        with contextlib.suppress(BadRequest):
+            progress = decode(body, decoder_for(TaskProgress))
+            context = TaskContext(on_progress=functools.partial(self._on_progress, run))
+            context.progress(progress.done, progress.total, progress.message)
+
+    def _next_arguments(self, error: BaseException, packed: bytes) -> bytes:
+        if (arguments := error.facts.pop("retry_arguments", None) if isinstance(error, Error) else None) is None:
+            return b""
+        try:
+            split_arguments(arguments)
+        except (TypeError, ValueError, RecursionError) as cause:
+            raise BadRequest(f"the arguments of the worker's retry cannot be read: {cause}") from None
+        return within_limit(bytes(arguments))
+
+    def _failure_report(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
+        is_final = isinstance(error, Error) and error.facts.pop("no_retry", False) is True
+        report = super()._failure_report(grant, error, may_retry=may_retry and not is_final)
+        if isinstance(error, Error) and isinstance(backoff_s := error.facts.get("retry_after_s"), int | float):
+            report.pause_s = min(max(0.0, backoff_s), 3e9)
+        return report

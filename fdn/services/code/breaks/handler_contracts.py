@@ -1,0 +1,155 @@
+"""Finds the handlers whose callers a new build would break, by comparing contracts. Pure.
+
+A new handler must accept every request that the old one accepts, and its reply must decode as the old reply type.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+
+from fdn.services.code.breaks.findings import BuildBreak
+from fdn.services.code.contracts import Contract
+from fdn.services.code.name_resolution import CodeLookup, reaches, seen_callers
+from fdn.services.code.requests import CodeCaller, NodeApps
+from fdn.services.code.shapes import ANY, NONE, RenamedField, WireShape, shape_mismatches
+
+__all__ = ("handler_breaks", "payload_mismatches", "renamed_field")
+
+
+def payload_mismatches(payload: WireShape, contract: Contract) -> list[str]:
+    """Return the reasons why a handler would reject a payload.
+
+    A handler with one parameter takes the payload whole. A handler with several takes a map or a list.
+    """
+    if payload.kind == "union":
+        return [reason for each in payload.items for reason in payload_mismatches(each, contract)]
+    parameters = contract.parameters
+    if len(parameters) == 1:
+        only = parameters[0]
+        if payload == NONE and not only.is_required:
+            return []
+        reasons = list(shape_mismatches(payload, only.shape, only.name))
+        return [f"{only.name} is required, and is not sent"] if reasons and payload == NONE else reasons
+    if not parameters:
+        return [] if payload in (NONE, ANY) else ["a payload is sent, and the handler takes none"]
+    if payload.kind not in ("any", "record", "dict", "tuple", "list"):
+        return [f"the payload is {payload}, and the handler takes a map of {', '.join(it.name for it in parameters)}"]
+    return list(
+        shape_mismatches(
+            payload, WireShape("tuple" if payload.kind in ("tuple", "list") else "record", fields=parameters), ""
+        )
+    )
+
+
+def renamed_field(running: Collection[Contract], new: Contract) -> str:
+    """Return a sentence if a handler's stored requests would still decode, but lose a renamed field; else ""."""
+    versions = (it for it in running if (it.kind, it.name) == (new.kind, new.name))
+    return next((str(it) for old in versions for it in _request_changes(old, new) if isinstance(it, RenamedField)), "")
+
+
+def handler_breaks(
+    running: Collection[Contract], new: Sequence[Contract], lookup: CodeLookup, members: Collection[NodeApps]
+) -> Iterator[BuildBreak]:
+    """Yield one finding for each running handler whose callers the new build could not serve."""
+    for kind, name in sorted({(it.kind, it.name) for it in running}):
+        versions = [it for it in running if (it.kind, it.name) == (kind, name)]
+        successors = [it for it in new if it.kind == kind and reaches(name, it)]
+        if kind == "subscription":  # handlers of overlapping patterns may expect different events
+            same = [it for it in successors if it.definition in {each.definition for each in versions}]
+            successors = same or [it for it in successors if it.name == name]
+            versions = [it for it in versions if not same or it.definition in {each.definition for each in same}]
+        pairs = [(old, successor) for old in versions for successor in successors]
+        request_reasons = [reason for pair in pairs for reason in _request_changes(*pair)]
+        general_reasons = [reason for pair in pairs for reason in _changes_for_all(*pair)]
+        general_reasons += ["the new build does not have it"] * (not successors and kind != "subscription")
+        affected, unaffected = list[CodeCaller](), list[CodeCaller]()
+        for caller, site in lookup.cluster_calls(versions[0]):
+            payload = ANY if kind == "actor" else site.payload
+            literal_reasons = [
+                reason
+                for old, successor in pairs
+                if not payload_mismatches(payload, old)
+                for reason in payload_mismatches(payload, successor)
+            ]
+            is_affected = (
+                general_reasons or literal_reasons or (request_reasons and not _is_literal_unaffected(payload, pairs))
+            )
+            (affected if is_affected else unaffected).append(caller)
+            request_reasons += literal_reasons if not request_reasons else ()
+        if reasons := [*dict.fromkeys(map(str, general_reasons + request_reasons))]:
+            seen = [
+                it
+                for it in seen_callers(members, versions[0])
+                if not _is_shown_unaffected(it, affected, unaffected, members)
+            ]
+            yield BuildBreak(kind, name, reasons, affected + seen)
+
+
+def _request_changes(old: Contract, new: Contract) -> Iterator[str]:
+    """Yield why a request that the old handler accepts could fail with the new one, or change its meaning."""
+    before, after = ([it.name for it in each.parameters] for each in (old, new))
+    if before == after and old.parameters == new.parameters:
+        return
+    if old.kind in ("task", "actor") or (len(before) > 1 and len(after) > 1):
+        yield from shape_mismatches(
+            WireShape("record", fields=old.parameters), WireShape("record", fields=new.parameters), ""
+        )
+        yield from (f"the parameter {it} is gone" for it in before if it not in after)
+        if moved := [it for it in before if it in after and before.index(it) != after.index(it)]:
+            yield f"the position of {', '.join(moved)} has changed"
+    elif len(before) > 1:
+        reasons = payload_mismatches(WireShape("record", f"a map of {', '.join(before)}", fields=old.parameters), new)
+        yield from reasons or [f"{after[0]} would get the whole payload"] * (new.parameters[0].shape == ANY)
+    elif before and old.parameters[0].shape == ANY and len(after) != 1:
+        yield f"the payload was {before[0]}, and the handler takes " + (
+            f"a map of {', '.join(after)}" if after else "none"
+        )
+    else:
+        yield from (reason for it in old.parameters for reason in payload_mismatches(it.shape, new))
+        if not any(it.is_required for it in old.parameters):
+            yield from payload_mismatches(NONE, new) or ["a payload is required"] * any(
+                it.is_required for it in new.parameters
+            )
+
+
+def _changes_for_all(old: Contract, new: Contract) -> Iterator[str]:
+    """Yield the changes that affect every caller, whatever it sends: those of streaming and of the reply's type."""
+    if old.kind == "subscription":
+        return
+    for side in sorted({*old.streams} ^ {*new.streams}):
+        yield f"the {side} is {'a stream' if side in new.streams else 'a single value instead of a stream'}"
+    if old.reply != NONE and old.reply != new.reply:
+        yield from shape_mismatches(new.reply, old.reply, "the reply")
+
+
+def _is_literal_unaffected(payload: WireShape, pairs: Sequence[tuple[Contract, Contract]]) -> bool:
+    """Return whether the source spells out enough of a payload to show that the changes do not affect it."""
+    for old, new in pairs:
+        if len(old.parameters) < 2 or len(new.parameters) < 2 or payload.kind not in ("record", "tuple"):
+            if payload.kind not in ("choice", "None"):
+                return False
+            continue
+        for field in payload.fields:
+            before, after = (
+                next((it for place, it in enumerate(each.parameters) if field.name in (it.name, str(place))), None)
+                for each in (old, new)
+            )
+            if before is not None and (after is None or before.name != after.name):
+                return False
+            if (
+                before
+                and after
+                and field.shape.kind != "choice"
+                and any(shape_mismatches(before.shape, after.shape, ""))
+            ):
+                return False
+    return True
+
+
+def _is_shown_unaffected(
+    seen: CodeCaller, affected: list[CodeCaller], unaffected: list[CodeCaller], members: Collection[NodeApps]
+) -> bool:
+    """Return whether the source shows that a service, which was seen to call the handler, is unaffected.
+
+    That needs a known call site in one of the service's handlers, and no affected call site anywhere.
+    """
+    handlers = {it.definition for member in members for it in member.contracts if it.owner == seen.caller}
+    return not affected and any(it.caller in handlers for it in unaffected)

@@ -1,0 +1,301 @@
+"""The subcommands of `fdn config` that change the live configuration of a running cluster."""
+
+import contextlib
+import json
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from fdn.cli.examples import examples
+from fdn.cli.input_files import read_stdin
+from fdn.cli.options import Invocation, cluster_options, duration
+from fdn.cli.output import note, printable
+from fdn.errors import BadRequest, ConfigError, Conflict, Error, NotFound
+from fdn.services.config.commands.read_commands import (
+    RELEASE,
+    author,
+    emit_rows,
+    format_json,
+    node_option,
+    note_incomplete,
+    request,
+)
+from fdn.services.config.requests import (
+    ConfigWrite,
+    DiffConfig,
+    DropConfig,
+    GetConfig,
+    KeepConfig,
+    LearnConfig,
+    OverrideConfig,
+    PromoteConfig,
+    RollbackConfig,
+    SetConfig,
+)
+from fdn.values.text import check_encoding, decode, trim, unquote
+from fdn.values.units import parse_share
+
+__all__ = ("COMMANDS",)
+
+_OUTCOMES: Final = {
+    "stable": "release {number} is in force on {nodes}",
+    "trial": "release {number} is on trial on {nodes}; `fdn config history` shows the outcome",
+    "reverted": "release {number} is reverted",
+    "pending": "there is no majority: the change is in force on {nodes}, and merges when the cluster heals",
+    "override": "the override is in force on {nodes}",
+}
+
+
+def share(text: str) -> float:
+    """Parse an option that takes a share of the nodes, such as 0.2 or 20%."""
+    try:
+        number = parse_share(text)
+    except ValueError:
+        number = 0
+    if not 0 < number < 1:
+        raise click.BadParameter("expected a share above 0 and below 1, such as 0.2 or 20%")
+    return number
+
+
+_why = click.option("--why", default="", help="The reason, which `explain` and `history` show.")
+_first = click.option("--first", type=share, help="Try it on this share of the nodes first (0.2 with --watch).")
+_watch = click.option("--watch", "watch_s", type=duration, help="The length of the trial (10m with --first).")
+_base = click.option("--base", type=RELEASE, help="Refuse paths that have changed since this release.")
+_never = click.option("--never-take-back", is_flag=True, help="Forbid the healer to take this release back.")
+_assignments = click.argument("assignments", nargs=-1, required=True, metavar="PATH=VALUE...")
+
+
+@examples(
+    "fdn config set shop.timeout_s=500ms shop.retries=2 --why 'slow database'",
+    "fdn config set shop.batch=64 --first 20% --watch 10m",
+    "fdn config set fdn.log.level=debug --node n2",
+)
+@click.command("set")
+@cluster_options
+@_assignments
+@_why
+@node_option
+@_first
+@_watch
+@_base
+@_never
+@click.pass_obj
+def set_values(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
+    """Make one release of all given values. The VALUE - reads standard input, which suits a secret."""
+    _send_write(invocation, SetConfig(values=_parse_assignments(assignments), **options))
+
+
+@examples("fdn config unset shop.timeout_s", "fdn config unset fdn.log.level --node n2")
+@click.command("unset")
+@cluster_options
+@click.argument("paths", nargs=-1, required=True)
+@_why
+@node_option
+@_first
+@_watch
+@_never
+@click.pass_obj
+def unset(invocation: Invocation, /, paths: Sequence[str], **options: Any) -> None:
+    """Make a release without PATHS, so that their lower layers apply."""
+    _send_write(invocation, SetConfig(unset=tuple(paths), **options))
+
+
+@examples("fdn config edit shop --why 'sale'", "fdn config edit --base 17")
+@click.command("edit")
+@cluster_options
+@click.argument("path", default="")
+@_why
+@_first
+@_watch
+@_never
+@click.option("--base", "--release", type=RELEASE, help="Edit this release, not the stable one.")
+@click.pass_obj
+def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any) -> None:
+    """Edit the values under PATH in $EDITOR. Others' later changes stay; a change of the same path is refused."""
+    reply = request(invocation, GetConfig(path=path))
+    base = reply["release"] if base is None else base
+    released = {it["path"]: it["after"] for it in request(invocation, DiffConfig(old=0, new=base, path=path))}
+    local = {row["path"]: next(it for it in (row, *row["below"]) if not it["at"])["value"] for row in reply["values"]}
+    before = local | released
+    lines = [f"# Release {base}. Values are JSON or plain text. Deleting a line unsets its path."]
+    text = click.edit("\n".join((*lines, *(f"{key} = {format_json(before[key])}" for key in sorted(before)), "")))
+    while text and trim(text):
+        after, problems = _parse_edited(text, before)
+        values = {key: value for key, value in after.items() if key not in before or value != before[key]}
+        removed = sorted(released.keys() - after.keys())
+        if not (values or removed or problems):
+            break
+        try:
+            if problems:
+                raise BadRequest(problems[0], hint="nothing has changed")
+            _send_write(invocation, SetConfig(values=values, unset=tuple(removed), base=base, **options))
+        except Error as error:
+            if not _confirm_reedit(error):
+                public = {row["path"] for row in reply["values"] if not row["secret"]}
+                edits = [f"{key} = {format_json(it)}" if key in public else key for key, it in values.items()]
+                if edits := edits + [f"unset {key}" for key in removed]:
+                    note(printable(f"note: your edit was: {', '.join(edits)}"))
+                raise
+            text = click.edit(text, require_save=False)
+        else:
+            return
+    note("nothing has changed")
+    emit_rows(invocation, [])
+
+
+@examples("fdn config rollback", "fdn config rollback 17 --why 'checkout fails'")
+@click.command("rollback")
+@cluster_options
+@click.argument("release", type=RELEASE, required=False)
+@_why
+@click.pass_obj
+def rollback(invocation: Invocation, /, release: int | None, why: str) -> None:
+    """Release the values of RELEASE again. Without it, revert the trial or undo the last release."""
+    _send_write(invocation, RollbackConfig(release=release, why=why))
+
+
+@examples("fdn config promote", "fdn config promote --why 'checked by hand'")
+@click.command("promote")
+@cluster_options
+@_why
+@click.pass_obj
+def promote(invocation: Invocation, /, why: str) -> None:
+    """Give the release on trial to all nodes, without waiting for its watch."""
+    _send_write(invocation, PromoteConfig(why=why))
+
+
+@examples("fdn config override shop.open=false --for 30m --why 'cut off'", "fdn config override fdn.log.level=debug")
+@click.command("override")
+@cluster_options
+@_assignments
+@click.option("--for", "--ttl", "ttl_s", type=duration, default="1h", show_default=True, help="Its lifetime.")
+@_why
+@node_option
+@click.pass_obj
+def override(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
+    """Set temporary values on the reachable nodes, above all layers. This needs no majority."""
+    _send_write(invocation, OverrideConfig(values=_parse_assignments(assignments), **options))
+
+
+@examples("fdn config keep shop.open", "fdn config keep shop --why 'still needed'")
+@click.command("keep")
+@cluster_options
+@click.argument("path")
+@_why
+@click.pass_obj
+def keep(invocation: Invocation, /, path: str, why: str) -> None:
+    """Turn the overrides under PATH into a release."""
+    _send_write(invocation, KeepConfig(path=path, why=why))
+
+
+@examples("fdn config drop shop.open", "fdn config drop shop")
+@click.command("drop")
+@cluster_options
+@click.argument("path")
+@_why
+@click.pass_obj
+def drop(invocation: Invocation, /, path: str, why: str) -> None:
+    """End the overrides under PATH."""
+    invocation.emit(request(invocation, DropConfig(path=path, why=why, author=author(invocation))))
+
+
+@examples("fdn config learn shop.batch --watch 5m", "fdn config learn --stop")
+@click.command("learn")
+@cluster_options
+@click.argument("path", default="")
+@click.option("--stop", is_flag=True, help="Stop learning, and revert the running experiment.")
+@_first
+@_watch
+@click.pass_obj
+def learn(invocation: Invocation, /, path: str, stop: bool, **options: Any) -> None:
+    """Tune the bounded number PATH: try neighbouring values in trials, and keep those that measure better."""
+    if not (path or stop):
+        raise click.UsageError("give a PATH, or --stop")
+    invocation.emit(request(invocation, LearnConfig(path="" if stop else path, author=author(invocation), **options)))
+
+
+def _send_write(invocation: Invocation, change: ConfigWrite) -> None:
+    """Send a write request, and print its changes, its outcome and the members that did not reply."""
+    change.author = author(invocation)
+    row = request(invocation, change)
+    if invocation.is_json:
+        invocation.emit(row)
+    else:
+        emit_rows(invocation, row["changes"], "path", "before", "after")
+        nodes = ", ".join(row["nodes"]) if 0 < len(row["nodes"]) <= 8 else f"{len(row['nodes'])} nodes"
+        click.echo(printable(_OUTCOMES[row["state"]].format(number=row["number"], nodes=nodes)))
+    note_incomplete(row, "" if isinstance(change, OverrideConfig) else "; each checks the change before it applies it")
+    for line in row["notes"]:
+        note(printable(f"note: {line}"))
+
+
+def _parse_assignments(words: Sequence[str]) -> dict[str, str]:
+    """Parse the arguments `PATH=VALUE...`, or `PATH VALUE`. No error quotes an argument, which may be a secret."""
+    if "=" not in words[0] and (len(words) == 2 or (len(words) == 3 and words[1] == "=")):
+        words = [f"{words[0]}={words[-1]}"]
+    values = {}
+    for position, word in enumerate(words, 1):
+        path, sign, value = word.partition("=")
+        if not sign or trim(path) in values:
+            raise click.UsageError(f"argument {position} is not PATH=VALUE, or repeats a path")
+        values[trim(path)] = _from_stdin(position) if value == "-" else _unquoted(value)
+    return values
+
+
+def _unquoted(value: str) -> str:
+    """Strip the double quotes of `'PATH="text"'`, as the parsers of files and environment variables do."""
+    inner = value[1:-1]
+    return inner if value == f'"{inner}"' and '"' not in inner else value
+
+
+def _from_stdin(position: int) -> str:
+    """Read one value from standard input.
+
+    Empty input is refused, so that a failed command before the pipe does not erase a secret.
+    """
+    if sys.stdin.isatty():
+        return str(click.prompt(f"value {position}", hide_input=True, err=True))
+    text = decode(read_stdin()).removesuffix("\n")
+    try:
+        check_encoding(text)
+    except ValueError as error:
+        raise click.UsageError(f"standard input is {error}") from None
+    if not text:
+        raise click.UsageError(f"standard input has no value for argument {position}; PATH= sets empty text")
+    return text
+
+
+def _confirm_reedit(error: Error) -> bool:
+    """Return whether the operator wants to correct a refused edit. Only a terminal is prompted."""
+    if not (isinstance(error, BadRequest | ConfigError | Conflict | NotFound) and sys.stdin.isatty()):
+        return False
+    note(printable("; ".join(filter(None, (error.message, error.hint)))))
+    return click.confirm("Edit again?", default=True, err=True)
+
+
+def _parse_edited(text: str, before: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Parse the editor's text. Return the values, and an error for each invalid line. A JSON value may span lines."""
+    values, problems, lines, number = dict[str, Any](), [], text.split("\n"), 0
+    while number < len(lines):
+        line, number = trim(lines[number]), number + 1
+        if not line or line.startswith("#"):
+            continue
+        path, sign, plain = map(trim, line.partition("="))
+        if not sign or path in values:
+            problems.append(f"line {number} {'repeats a path' if sign else 'is not PATH = VALUE'}")
+            continue
+        values[path], rest = unquote(plain), "\n".join((plain, *lines[number:]))
+        with contextlib.suppress(ValueError, RecursionError):
+            parsed, end = json.JSONDecoder().raw_decode(rest)
+            if re.match(r"([ \t]+#.*|[ \t]*)$", rest[end:], re.MULTILINE):
+                # Only the field's type can tell whether 1.10 is a number, a version or a password.
+                is_text = isinstance(parsed, int | float) and isinstance(before.get(path), str | None)
+                values[path] = rest[:end] if is_text else parsed
+                number += rest.count("\n", 0, end)
+    return values, problems
+
+
+COMMANDS: Final = (set_values, unset, edit, rollback, promote, override, keep, drop, learn)

@@ -1,0 +1,51 @@
+"""The dashboard's feeds of stacks and log lines."""
+
+import zlib
+from typing import Any, Final
+
+from fdn.runtime.diagnostics.log_ring import clipped
+from fdn.services.dashboard.details.queries import Parameters, SystemRequester, given, selection
+
+__all__ = ("logs", "stacks")
+
+_ROWS_MAX: Final = 100
+_SEARCHED_MAX: Final = 1000  # a selected time range is searched for only in this many of the newest lines
+_MESSAGE_CHARS_MAX: Final = 2000
+
+
+async def stacks(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
+    """The folded stacks of `node`, of the nodes that offer `service`, or of all nodes."""
+    nodes = _nodes(parameters)
+    if "service" in parameters and nodes is None:
+        nodes = [
+            each["node"] for each in await send_request("fdn.node.services") if each["service"] == parameters["service"]
+        ]
+    reply = await send_request("fdn.debug.stacks", {"nodes": nodes})
+    return {
+        "stacks": reply["stacks"][:_ROWS_MAX],
+        "omitted": len(reply["stacks"][_ROWS_MAX:]),
+        "missing": reply["missing"],
+    }
+
+
+async def logs(send_request: SystemRequester, parameters: Parameters) -> dict[str, Any]:
+    """The newest log lines of the selected range, filtered by `node`, `service`, `level` and `trace_id`."""
+    start, end = selection(parameters)
+    query = {
+        "nodes": _nodes(parameters),
+        "level": int(parameters.get("level", 0)),
+        "limit": _SEARCHED_MAX if start else _ROWS_MAX,
+    }
+    reply = await send_request("fdn.debug.logs", query | given(parameters, "service", "trace_id"))
+    rows = [
+        row | {"message": clipped(row["message"], _MESSAGE_CHARS_MAX)}
+        for row in reply["lines"]
+        if start <= row["at"] <= end
+    ]
+    lines = {f"{zlib.crc32(ascii(row).encode()):x}": row for row in rows[-_ROWS_MAX:]}
+    is_cut = len(rows) > _ROWS_MAX or len(reply["lines"]) == query["limit"]
+    return {"lines": lines, "truncated": is_cut, "missing": reply["missing"]}
+
+
+def _nodes(parameters: Parameters) -> list[str] | None:
+    return [parameters["node"]] if "node" in parameters else None

@@ -1,0 +1,428 @@
+"""A gateway's link to another cluster: it polls the remote exports, and forwards calls and events.
+
+The poll runs every `check_interval_s`, and is also the link's heartbeat. When it gets no reply, the link abandons the
+connection, which fails everything in flight. It then dials the next remote gateway, with exponential backoff and full
+jitter.
+
+While the link is cut, its services stay on offer, marked as cut off. Callers then prefer another gateway whose link is
+up. If there is none, they get an error that names the link instead of `NotFound`.
+
+A link without configured gateways is *passive*: it uses the reverse tunnel that the remote side opens.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
+from fdn.events.queue import Gap
+from fdn.events.subscriptions import Event, Subscription, meta_to_forward
+from fdn.handlers.jobs import STREAMED, CallJob
+from fdn.handlers.request_stream import RequestItems
+from fdn.messages.offers import Offer
+from fdn.messages.payloads import PLAIN, decode, encode
+from fdn.runtime.data.send_options import clusters_of
+from fdn.runtime.diagnostics.facts import ClusterLinkDown, ClusterLinkUp, Fact
+from fdn.scopes.background import TaskSet, cancel, cancel_all, start_task
+from fdn.scopes.context import current_meta
+from fdn.services.federation.export_summary import EXPORTS, ExportedService, ExportSummary, check_hop, imported
+from fdn.services.federation.gateway_client import FederationClient
+from fdn.services.federation.reverse_tunnel import ReverseGateway, ReverseTunnel, TunnelHost, gate_of
+from fdn.settings.federation import FederationSettings
+from fdn.transports.wire.envelope import MetaKey
+from fdn.values.backoff import Backoff
+
+__all__ = ("FederationLink", "FederationLinkHost", "FederationLinkState")
+
+_log = logging.getLogger("fdn.services.federation.link")
+_POLL_TIMEOUT_S_MIN: Final = 1.0  # the shortest timeout for a poll
+_BACKOFF: Final = Backoff(0.1, 5.0, jitter=1.0)
+_CLOSE_S: Final = 2.0
+_GATE_CONCURRENCY: Final = 1024  # concurrent calls from the remote side through the reverse tunnel
+_DRAIN_S: Final = 30.0  # the grace period for calls in flight at a remote gateway that drains
+_FORWARDED_META: Final = (MetaKey.PARTITION_KEY, MetaKey.PRIORITY)  # forwarded in addition to trace and headers
+
+
+class FederationLinkState(msgspec.Struct, frozen=True):
+    """The status of a link. It is replaced whole on each change, so any thread may read it.
+
+    Attributes:
+        link: The local name of the remote cluster.
+        cluster: The remote cluster's own name.
+        state: `new`, `up`, `cut`, or `passive`, which waits for the remote side to dial.
+        since_s: The loop time at which the link entered this state.
+        reason: Why the link is cut.
+        gateway: The endpoint of the connected remote gateway.
+        services: The local names of the imported services.
+        rtt_s: The round-trip time of the last poll.
+    """
+
+    link: str
+    cluster: str
+    state: str
+    since_s: float
+    reason: str = ""
+    gateway: str = ""
+    services: tuple[str, ...] = ()
+    rtt_s: float = 0.0
+
+
+class FederationLinkHost(TunnelHost, Protocol):
+    """The node's services that a link uses, in addition to those of the reverse tunnel.
+
+    Attributes:
+        cluster: The name of this cluster.
+        rng: The source of jitter.
+        publish: Publishes a fact.
+    """
+
+    cluster: str
+    rng: random.Random
+    publish: Callable[[Fact], object]
+
+    def offers_changed(self, link: "FederationLink") -> None:
+        """Update the node's offers after `link.offers` has changed."""
+
+    async def subscribe(self, pattern: str, queue: str) -> Subscription[Any]:
+        """Subscribe to this cluster's events in a queue group, so that only one gateway forwards each event."""
+
+
+class FederationLink:
+    """One gateway's link to another cluster: it polls the remote services, and forwards calls and events.
+
+    Attributes:
+        name: The local name of the remote cluster.
+        settings: The link's settings.
+        state: The link's status.
+        offers: The offer and the remote name of each imported service, by local name.
+        refused: The number of imported services that this node could not offer at its last attempt.
+        calls: The number of forwarded calls and casts, including failed ones.
+        events: The number of forwarded events.
+        events_lost: The number of events that could not be forwarded, or came too fast.
+    """
+
+    def __init__(self, name: str, settings: FederationSettings, host: FederationLinkHost) -> None:
+        self.name = name
+        self.settings = settings
+        self.cluster = settings.cluster or name
+        self.offers: dict[str, tuple[Offer, str]] = {}
+        self.refused = self.calls = self.events = self.events_lost = 0
+        self.state = FederationLinkState(
+            name, self.cluster, "new" if settings.gateways else "passive", host.loop.time()
+        )
+        self._host = host
+        self._loop = host.loop
+        self._timeout_s = max(_POLL_TIMEOUT_S_MIN, settings.check_interval_s)
+        self._gateways = list(settings.gateways)
+        host.rng.shuffle(self._gateways)  # spreads the local gateways over the remote ones
+        self._connection: FederationClient | ReverseTunnel | None = None
+        self._gate = ReverseGateway(settings, self.cluster, host)
+        # the connection on which the gate is served
+        self._gate_connection: FederationClient | ReverseTunnel | None = None
+        self._digest = ""
+        self._services: Sequence[ExportedService] = ()
+        self._listeners: list[asyncio.Task[None]] = []
+        self._closing = TaskSet()
+        self._poll_task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start polling, unless the link is passive and imports nothing."""
+        if self._gateways or self.settings.imports:
+            self._poll_task = start_task(self._poll_loop(), self._loop, name=f"fdn-federation-{self.name}")
+
+    async def close(self) -> None:
+        """Close the link. Calls in flight fail."""
+        await cancel_all(self._poll_task, *self._listeners)
+        self._abandon_connection(Unreachable(f"the link {self.name} to cluster {self.cluster!r} was ended"))
+        if self._closing:
+            await asyncio.wait(self._closing, timeout=_CLOSE_S)
+
+    # -- polling
+
+    async def _poll_loop(self) -> None:
+        failures = 0
+        while True:
+            try:
+                await self._poll()
+            except Error as error:
+                failures += 1
+                self._on_failure(error, failures)
+                delay_s = _BACKOFF.delay_s(failures + 1, self._host.rng.random())
+                if not self._gateways:  # checking whether the other side has dialled costs nothing
+                    delay_s = self.settings.check_interval_s
+            else:
+                failures = 0
+                delay_s = self.settings.check_interval_s * self._host.rng.uniform(0.9, 1.1)
+            await asyncio.sleep(delay_s)
+
+    async def _poll(self) -> None:
+        """Fetch the remote exports, after dialling if needed. Serve the gate if the remote side asks for it."""
+        connection = self._current_connection() or self._dial()
+        self._connection = connection
+        started = self._loop.time()
+        request = {"cluster": self._host.cluster, "digest": self._digest}
+        try:
+            reply = await connection.call(EXPORTS, request, channel="coordination", timeout=self._timeout_s)
+        except Error as error:
+            if self._connection is not connection:
+                return  # the connection was replaced meanwhile
+            if isinstance(error, DeadlineExceeded):
+                raise Unreachable(f"{connection.endpoint or 'its gateway'} does not answer") from error
+            raise
+        try:
+            summary = msgspec.convert(reply, ExportSummary)
+        except msgspec.ValidationError as invalid:
+            raise Error(f"{connection.endpoint} listed its exports in an unknown format: {invalid}") from invalid
+        if summary.services is not None:
+            self._digest, self._services = summary.digest, summary.services
+        self._on_poll_reply(connection.endpoint, self._loop.time() - started, is_new=summary.services is not None)
+        if (
+            summary.takes
+            and self.settings.exports
+            and isinstance(connection, FederationClient)
+            and self._gate_connection is not connection
+        ):
+            self._gate_connection = connection
+            self._spawn(self._serve_gate(connection))
+
+    async def _serve_gate(self, connection: FederationClient) -> None:
+        """Open the reverse tunnel, so that the remote side, which cannot dial this one, can use the connection."""
+        name = gate_of(self._host.cluster)
+        try:
+            await connection.serve(f"{name}.ask", self._gate.handle_call, concurrency=_GATE_CONCURRENCY)
+            await connection.serve(f"{name}.converse", self._gate.handle_stream, concurrency=_GATE_CONCURRENCY)
+        except Error as error:
+            if self._gate_connection is connection:
+                self._gate_connection = None  # the next poll tries again
+                _log.warning("cluster %s cannot use link %s: %s", self.cluster, self.name, error)
+
+    def _dial(self) -> FederationClient | ReverseTunnel:
+        if not self._gateways:
+            return ReverseTunnel(self.cluster, self._host)
+        return FederationClient(tuple(self._gateways), self.cluster, self._timeout_s, self.settings.key_file)
+
+    def _on_poll_reply(self, gateway: str, rtt_s: float, is_new: bool) -> None:
+        """Mark the link as up after a successful poll, and update its offers. `is_new` means changed exports."""
+        was_up = self.state.state == "up"
+        if is_new or not was_up:
+            found = imported(self._services, self.settings, self.name, self._host.cluster)
+            self.offers = {offer.name: (offer, remote_name) for offer, remote_name in found}
+        since_s = self.state.since_s if was_up else self._loop.time()
+        self.state = FederationLinkState(self.name, self.cluster, "up", since_s, "", gateway, tuple(self.offers), rtt_s)
+        if is_new or not was_up or self.refused:
+            self._host.offers_changed(self)
+        if not was_up:
+            _log.info("link %s to cluster %s is up, by way of %s", self.name, self.cluster, gateway)
+            self._host.publish(ClusterLinkUp(since_s, self.name, self.cluster, gateway))
+            self._listen()
+
+    def _on_failure(self, error: Error, failures: int) -> None:
+        """Abandon the connection after a failed poll.
+
+        Fail over to another remote gateway once, or mark the link cut.
+        """
+        if self._connection is not None:
+            self._put_last(self._connection.endpoint)
+        self._abandon_connection(error)
+        if self.state.state == "up" and failures < 2 and len(self._gateways) > 1:
+            self._connection = self._dial()  # only that gateway may have failed, so send calls to the next one
+            return
+        if self.state.state in ("new", "passive") and not self._gateways:
+            self.state = FederationLinkState(self.name, self.cluster, "passive", self.state.since_s)
+            return
+        reason, before = error.message, self.state
+        since_s = before.since_s if before.state == "cut" else self._loop.time()
+        self.state = FederationLinkState(self.name, self.cluster, "cut", since_s, reason, "", before.services)
+        if before.state == "cut":
+            return
+        _log.warning("link %s to cluster %s is cut: %s", self.name, self.cluster, reason)
+        self._host.publish(ClusterLinkDown(since_s, self.name, self.cluster, reason))
+        self._stop_listening()
+        if self.offers:
+            self.offers = {name: (_cut_off(offer), remote_name) for name, (offer, remote_name) in self.offers.items()}
+            self._host.offers_changed(self)
+
+    def _current_connection(self) -> FederationClient | ReverseTunnel | None:
+        """Return the connection for new work. First replace it if its remote gateway drains, and there is another."""
+        connection = self._connection
+        if connection is not None and connection.is_draining and len(self._gateways) > 1:
+            self._put_last(connection.endpoint)
+            self._connection = self._dial()
+            self._spawn(connection.close_when_idle(_DRAIN_S))
+        return self._connection
+
+    def _put_last(self, gateway: str) -> None:
+        if gateway in self._gateways:
+            self._gateways.remove(gateway)
+            self._gateways.append(gateway)
+
+    def _abandon_connection(self, why: Error) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            self._spawn(connection.abandon(why))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the background. `close` waits for it briefly."""
+        self._closing.keep(start_task(work, self._loop, name="fdn-federation-close"))
+
+    # -- calls and casts
+
+    async def relay(self, job: Any) -> object:
+        """Forward one call or cast from the dispatcher to the remote cluster, and return its reply.
+
+        Raises:
+            Unreachable: The link is cut. The error names the link.
+            NotFound, Denied: `check_hop` forbids the hop.
+            Error: The remote cluster's own error.
+        """
+        envelope = job.envelope
+        visited = clusters_of(envelope.meta)
+        check_hop(visited, self.settings, self.name, envelope.to)
+        connection = self._current_connection()
+        if connection is None or self.state.state != "up":
+            raise self._cut_error(envelope.to)
+        target = self._target(envelope.to)
+        meta = self._meta(visited, envelope.meta)
+        payload = decode(envelope.body, PLAIN)
+        self.calls += 1
+        try:
+            if not isinstance(job, CallJob):
+                await connection.forward_cast(target, payload, meta)
+                return None
+            return await self._forward_call(connection, job, target, payload, meta)
+        except Unreachable as lost:
+            named = self._link_error(lost, envelope.to)
+            if named is lost:
+                raise
+            raise named from lost
+
+    async def _forward_call(
+        self,
+        connection: FederationClient | ReverseTunnel,
+        job: CallJob,
+        target: str,
+        payload: Any,
+        meta: Mapping[int, Any],
+    ) -> object:
+        """Forward a call. Return its reply, or `STREAMED` after relaying a streamed reply item by item."""
+        left_s = job.deadline_at - self._loop.time()
+        if left_s <= 0:
+            raise DeadlineExceeded(f"the deadline of {target} passed at the gateway", hint="it was not sent on")
+        sender, incoming = job.sender, job.incoming
+        if sender is None or (incoming is None and MetaKey.WINDOW not in (job.envelope.meta or {})):
+            return await connection.ask(target, payload, left_s, meta)
+        items = None if incoming is None else RequestItems(incoming, PLAIN)
+        async with connection.forward_stream(target, payload, items, left_s, meta) as reply:
+            if incoming is not None:
+                incoming.open()
+            try:
+                async for item in reply:
+                    body = encode(item)
+                    if reply.one:
+                        return body
+                    if not sender.try_send(body):
+                        await sender.send(body)
+            except Error as error:
+                if not sender.items:
+                    raise
+                await sender.end(encode(to_wire(self._link_error(error, job.envelope.to), node=self._host.node)))
+            else:
+                await sender.end()
+        return STREAMED
+
+    def _link_error(self, error: Error, to: str) -> Error:
+        """Return a remote error unchanged. For a lost connection, return an error that names the link."""
+        if error.node or not isinstance(error, Unreachable):
+            return error
+        sent = bool(error.facts.get("maybe_carried_out"))
+        return Unreachable(
+            f"the link {self.name} to cluster {self.cluster!r} was lost under {to}: {error.message}",
+            hint="it may have been carried out" if sent else "call again",
+            link=self.name,
+            **({"maybe_carried_out": True} if sent else {"not_begun": True}),
+        )
+
+    def _target(self, to: str) -> str:
+        """Return the remote name of the local target `to`."""
+        name = to if to in self.offers else to.rpartition(".")[0]
+        entry = self.offers.get(name)
+        if entry is None:
+            raise self._cut_error(to)
+        return entry[1] + to[len(name) :]
+
+    def _meta(self, visited: Sequence[str], meta: Mapping[int, Any] | None) -> dict[int, Any]:
+        """Return the metadata of a forwarded message, with this cluster added to the clusters that it has visited."""
+        kept = {int(key): meta[key] for key in _FORWARDED_META if key in meta} if meta else {}
+        return {**current_meta(), **kept, int(MetaKey.CLUSTERS): [*visited, self._host.cluster]}
+
+    def _cut_error(self, what: str) -> Unreachable:
+        """Return the error for a message that cannot be forwarded because the link is cut."""
+        state = self.state
+        return Unreachable(
+            f"{what} is in cluster {self.cluster!r}, and the link {self.name} has been cut for "
+            f"{self._loop.time() - state.since_s:.1f} s: {state.reason}",
+            hint="the gateway keeps redialling the link; `fdn federation ls` shows its state",
+            link=self.name,
+            not_begun=True,
+        )
+
+    # -- events
+
+    def _listen(self) -> None:
+        """Subscribe to the events to forward.
+
+        The link subscribes only while it is up, so the queue group otherwise gives the events to the other gateways.
+        """
+        self._stop_listening()
+        if not self._gateways:
+            return  # events travel only in the dialling direction
+        self._listeners = [
+            start_task(self._forward_events(pattern), self._loop, name=f"fdn-federation-{self.name}-{pattern}")
+            for pattern in self.settings.events
+        ]
+
+    def _stop_listening(self) -> None:
+        cancel(*self._listeners)
+
+    async def _forward_events(self, pattern: str) -> None:
+        try:
+            subscription = await self._host.subscribe(pattern, f"fdn.federation.{self.name}")
+        except Error as error:
+            _log.error("events of %s do not go over link %s: %s", pattern, self.name, error)
+            return
+        async with subscription as events:
+            async for event in events:
+                if isinstance(event, Gap):
+                    self._report_lost(pattern, "the events come too fast", event.count)
+                    continue
+                events._warn_of_receipt(f"cluster {self.cluster}")
+                try:
+                    await self._forward_event(event)
+                except Error as error:
+                    self._report_lost(pattern, error, 1)
+
+    def _report_lost(self, pattern: str, reason: object, count: int) -> None:
+        self.events_lost += count
+        self._host.caller.recorder.drops.report("event", pattern, f"link {self.name}: {reason}", count)
+
+    async def _forward_event(self, event: Event[Any]) -> None:
+        try:
+            check_hop(event.clusters, self.settings, self.name, event.subject)
+        except Error:
+            return  # not a loss: the event is not meant to cross this link
+        connection = self._current_connection()
+        if not isinstance(connection, FederationClient):
+            raise self._cut_error(event.subject)
+        meta: dict[int, Any] = {int(MetaKey.CLUSTERS): [*event.clusters, self._host.cluster]}
+        meta |= meta_to_forward(event)
+        await connection.forward_event(event.subject, event.payload, meta)
+        self.events += 1
+
+
+def _cut_off(offer: Offer) -> Offer:
+    assert offer.beyond is not None
+    return msgspec.structs.replace(offer, beyond=msgspec.structs.replace(offer.beyond, cut=True))

@@ -1,0 +1,99 @@
+"""A gateway's client of the remote cluster, through which it forwards this cluster's calls and events.
+
+It uses only the configured remote gateways, because other remote nodes may be unreachable from here. It never
+reconnects: when its connection is lost, everything in flight fails at once, and the `FederationLink` makes a new
+client.
+"""
+
+import time
+from collections.abc import AsyncIterable, Mapping
+from typing import Any, Final, TypeVar
+
+from fdn.client.client import Client
+from fdn.client.client_operations import Steps
+from fdn.client.streams import ClientStream
+from fdn.errors import Error, Unreachable
+
+__all__ = ("FederationClient",)
+
+T = TypeVar("T")
+_POLL_S: Final = 0.05
+
+
+class FederationClient(Client):
+    """One connection to a remote gateway. Each `meta` argument holds the metadata of the forwarded message."""
+
+    def __init__(self, gateways: tuple[str, ...], cluster: str, timeout_s: float, key_file: str) -> None:
+        super().__init__(*gateways, cluster=cluster, timeout=timeout_s, reconnect=False, key_file=key_file)
+        self._abandon_error: Error | None = None
+
+    async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
+        """Forward a call with one reply. `left_s` is the time until its deadline."""
+        return await self._run_steps(
+            self._operations.call(
+                target, payload, timeout=left_s, headers=None, retry=None, channel="data", send_options=meta
+            )
+        )
+
+    def forward_stream(
+        self, target: str, payload: Any, items: AsyncIterable[Any] | None, left_s: float, meta: Mapping[int, Any]
+    ) -> ClientStream:
+        """Forward a call whose request (`items`) or reply may be a stream."""
+        opening = self._operations.open(
+            target,
+            payload,
+            timeout=left_s,
+            headers=None,
+            streams_reply=True,
+            streams_request=items is not None,
+            send_options=meta,
+            total_timeout_s=left_s,
+        )
+        return ClientStream(self, opening, items, left_s)
+
+    async def forward_cast(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
+        """Forward a cast."""
+        await self._run_steps(self._operations.cast(target, payload, None, meta))
+
+    async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any]) -> None:
+        """Forward an event."""
+        await self._run_steps(self._operations.publish(subject, payload, None, meta))
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the remote gateway is draining, so that new work should go to another gateway."""
+        return self._core.node_drains
+
+    async def close_when_idle(self, timeout_s: float) -> None:
+        """Close once nothing is in flight, or after `timeout_s` at the latest."""
+        ends_at = time.monotonic() + timeout_s
+        while self._core.awaits_replies() and time.monotonic() < ends_at:
+            await self._run_steps(self._operations.sleep(_POLL_S))
+        await self.close()
+
+    async def abandon(self, why: Error) -> None:
+        """Fail everything in flight, and close. The remote node may be silent, so nothing is waited for."""
+        self._abandon_error = Unreachable(why.message, hint=why.hint)
+        self._core.on_lost(why, time.monotonic())
+        self._core.connection.changed.fire()  # wakes the operations that still wait for a connection
+        await self.close()
+
+    def _failure(self, error: BaseException) -> BaseException:
+        """Return an fdn error unchanged. The gateway only relays calls, so their errors keep `retryable`."""
+        return error if isinstance(error, Error) else super()._failure(error)
+
+    async def _run_steps(self, steps: Steps[T]) -> T:
+        return await super()._run_steps(self._unless_abandoned(steps))
+
+    def _unless_abandoned(self, steps: Steps[T]) -> Steps[T]:
+        """Run the steps of an operation, but fail it if it waits for a connection after `abandon`."""
+        try:
+            while True:
+                yield (wait := next(steps))
+                if self._abandon_error is not None and wait.signal is self._core.connection.changed:
+                    raise self._abandon_error  # otherwise it would redial until its deadline
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            steps.close()

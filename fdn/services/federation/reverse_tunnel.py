@@ -1,0 +1,263 @@
+"""A reverse tunnel, which carries calls back over a link that only one side can dial.
+
+The dialling side is a client of the other cluster, and serves a *gate* there, as any client may serve. The gate is two
+services, "federation.CLUSTER.ask" and "federation.CLUSTER.converse", which `ReverseGateway` implements. They take a
+call for any target, and make it in the dialling cluster.
+
+The passive side calls the gate through `ReverseTunnel`. That class has the methods of a `FederationClient`, so a link
+treats both alike.
+
+The gate admits only exported targets, because it makes its calls with a member's permissions. Wire format: spec 0001,
+section 4.20.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterable, AsyncIterator, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Final, Protocol
+
+from fdn.calls.caller import Caller
+from fdn.calls.retry import Retry
+from fdn.calls.stream_calls import OpenCall, StreamCaller
+from fdn.errors import Denied, Error, NotFound, Unreachable, may_have_run
+from fdn.messages.payloads import PLAIN, decode
+from fdn.runtime.data.send_options import SendOptions, clusters_of
+from fdn.scopes.context import forwarded_scope, scope_var
+from fdn.services.federation.export_summary import EXPORTS, GATE_PREFIX, ExportSummary, ServiceFilter
+from fdn.settings.federation import FederationSettings
+
+__all__ = ("ReverseGateway", "ReverseTunnel", "TunnelHost", "gate_of")
+
+_NO_RETRY: Final = Retry(0)
+_CAST_S: Final = 30.0  # the timeout for sending a cast on from the gate
+_IS_CAST: Final = "cast"  # a key in a request's meta; a gate before 0.4.0 ignores it, and makes a call
+
+
+class TunnelHost(Protocol):
+    """The node's services that both ends of the tunnel use.
+
+    Attributes:
+        node: The node's id.
+        loop: The event loop of the data plane.
+        caller: Makes calls.
+        streams: Makes streaming calls.
+    """
+
+    node: str
+    loop: asyncio.AbstractEventLoop
+    caller: Caller
+    streams: StreamCaller
+
+    def export_summary(self, payload: Any) -> ExportSummary:
+        """Return the reply to an `EXPORTS` request."""
+
+    def is_member(self, node: str) -> bool:
+        """Return whether a node belongs to this cluster."""
+
+
+def gate_of(cluster: str) -> str:
+    """Return the name of the gate through which the dialling cluster `cluster` is reached."""
+    return f"{GATE_PREFIX}{cluster}"
+
+
+class ReverseGateway:
+    """The dialling side of the tunnel. Its methods are the handlers that its client serves in the remote cluster.
+
+    Args:
+        link: The link's settings, whose `exports` list the targets that may be called.
+        cluster: The name of the remote cluster.
+        host: This node.
+    """
+
+    def __init__(self, link: FederationSettings, cluster: str, host: TunnelHost) -> None:
+        self._cluster = cluster
+        self._exports = ServiceFilter(link.exports)
+        self._host = host
+
+    async def handle_call(self, target: str, payload: object, meta: object, left_s: float) -> object:
+        """Serve a tunnelled call with one reply, a cast, or a request for the exports."""
+        if target == EXPORTS:
+            return self._host.export_summary(payload)
+        options = self._admit(target, meta, left_s)
+        with self._marking_errors():
+            if isinstance(meta, dict) and meta.get(_IS_CAST):
+                await self._host.caller.cast_with(target, payload, options)
+                return None
+            return await self._host.caller.call(target, payload, left_s, PLAIN, _NO_RETRY, options)
+
+    async def handle_stream(
+        self, target: str, payload: object, meta: object, left_s: float, has_items: bool, items: AsyncIterator[object]
+    ) -> AsyncIterator[object]:
+        """Serve a tunnelled streaming call.
+
+        Each yielded pair has a flag and an item. The flag is true if the handler has replied with one value instead of
+        a stream.
+        """
+        options = self._admit(target, meta, left_s)
+        with self._marking_errors():
+            call = await self._host.streams.open(target, payload, items if has_items else None, left_s, (), options)
+            try:
+                while (item := await _next_item(call, left_s)) is not None:
+                    yield item
+            finally:
+                call.close()
+
+    def _admit(self, target: str, meta: object, left_s: float) -> SendOptions:
+        """Admit a call, attribute its work to its original caller, and return the options for sending it on.
+
+        Raises:
+            Denied: The target is not exported.
+        """
+        if not self._exports.allows(target):
+            raise Denied(
+                f"{target[:200]!r} is not exported to this cluster", hint="`fdn federation export` changes that"
+            )
+        known = meta if isinstance(meta, dict) else {}
+        scope_var.set(forwarded_scope(known, self._host.loop.time() + left_s))
+        visited = clusters_of(known)
+        if self._cluster not in visited:  # the call came from that cluster, whatever its meta claims
+            visited += (self._cluster,)
+        return SendOptions(clusters=visited)
+
+    @contextlib.contextmanager
+    def _marking_errors(self) -> Any:
+        """Mark a local error with this node's id, so that the remote side does not mistake it for a lost link."""
+        try:
+            yield
+        except Error as error:
+            error.node = error.node or self._host.node
+            raise
+
+
+class ReverseTunnel:
+    """The passive side of the tunnel: sends calls to the remote gate. It has the methods of a `FederationClient`."""
+
+    endpoint = ""
+    is_draining = False
+
+    def __init__(self, cluster: str, host: TunnelHost) -> None:
+        self._cluster = cluster
+        self._gate = gate_of(cluster)
+        self._host = host
+        self._in_flight: set[asyncio.Timeout] = set()
+
+    async def call(self, target: str, payload: Any, *, channel: str, timeout: float) -> Any:
+        """Send a request that the remote gateway serves itself, such as `EXPORTS`."""
+        return await self.ask(target, payload, timeout, {})
+
+    async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
+        """Forward a call with one reply."""
+        async with self._detecting_loss():
+            request = [target, payload, meta, left_s]
+            return await self._host.caller.call(f"{self._gate}.ask", request, left_s, PLAIN, _NO_RETRY)
+
+    def forward_stream(
+        self, target: str, payload: Any, items: AsyncIterable[Any] | None, left_s: float, meta: Mapping[int, Any]
+    ) -> "_TunnelReplyStream":
+        """Forward a call whose request (`items`) or reply may be a stream."""
+        request = [target, payload, meta, left_s, items is not None]
+        return _TunnelReplyStream(self, f"{self._gate}.converse", request, items, left_s)
+
+    async def forward_cast(self, target: str, payload: Any, meta: Mapping[int, Any]) -> None:
+        """Forward a cast."""
+        async with self._detecting_loss():
+            await self._host.caller.cast(f"{self._gate}.ask", [target, payload, {**meta, _IS_CAST: True}, _CAST_S])
+
+    async def close_when_idle(self, timeout_s: float) -> None:
+        """Do nothing, because the remote side owns the connection."""
+
+    async def abandon(self, why: Error) -> None:
+        """Fail every call in flight."""
+        for each in self._in_flight:
+            each.reschedule(self._host.loop.time())
+
+    async def open(self, to: str, request: Sequence[Any], items: AsyncIterable[Any] | None, left_s: float) -> OpenCall:
+        """Open a call to the gate with streams in both directions."""
+        async with self._detecting_loss():
+            return await self._host.streams.open(to, request, _empty_stream() if items is None else items, left_s)
+
+    @contextlib.asynccontextmanager
+    async def _detecting_loss(self) -> AsyncIterator[None]:
+        """Track a call in flight, and report the loss of the tunnel as `Unreachable`.
+
+        The tunnel counts as lost if this cluster cannot find or reach the gate, or if `abandon` ends the call. An error
+        from a node of the remote cluster passes unchanged.
+        """
+        scope = asyncio.timeout(None)
+        self._in_flight.add(scope)
+        try:
+            async with scope:
+                yield
+        except (NotFound, Unreachable) as error:
+            if error.node and not self._host.is_member(error.node):
+                raise
+            raise self._no_tunnel_error(maybe_carried_out=bool(error.facts.get("maybe_carried_out"))) from error
+        except TimeoutError as error:
+            if not scope.expired():
+                raise
+            raise self._no_tunnel_error(maybe_carried_out=True) from error
+        finally:
+            self._in_flight.discard(scope)
+
+    def _no_tunnel_error(self, *, maybe_carried_out: bool) -> Unreachable:
+        lost = Unreachable(f"no gateway of cluster {self._cluster!r} has a connection to this one")
+        return may_have_run(lost) if maybe_carried_out else lost
+
+
+class _TunnelReplyStream:
+    """The reply stream of a tunnelled call, with the interface of a `ClientStream`.
+
+    Attributes:
+        one: Whether the handler has replied with one value instead of a stream.
+    """
+
+    def __init__(
+        self, tunnel: ReverseTunnel, to: str, request: Sequence[Any], items: AsyncIterable[Any] | None, left_s: float
+    ) -> None:
+        self.one = False
+        self._tunnel = tunnel
+        self._to = to
+        self._request = request
+        self._items = items
+        self._left_s = left_s
+        self._call: OpenCall | None = None
+
+    async def __aenter__(self) -> "_TunnelReplyStream":
+        self._call = await self._tunnel.open(self._to, self._request, self._items, self._left_s)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._call is not None:
+            self._call.close()
+            await self._call.wait_closed()
+
+    def __aiter__(self) -> "_TunnelReplyStream":
+        return self
+
+    async def __anext__(self) -> Any:
+        assert self._call is not None
+        async with self._tunnel._detecting_loss():
+            found = await _next_item(self._call, self._left_s)
+        if found is None:
+            raise StopAsyncIteration
+        _, (self.one, item) = found
+        return item
+
+
+async def _next_item(call: OpenCall, left_s: float) -> tuple[bool, Any] | None:
+    """Return a flag for a single-value reply and the next item, or None at the end of the stream."""
+    try:
+        body = await call.next_body(left_s)
+    except TimeoutError as late:
+        if isinstance(late, Error):
+            raise
+        raise call.time_out(left_s) from None
+    return None if body is None else (call.received.is_single_reply, decode(body, PLAIN))
+
+
+async def _empty_stream() -> AsyncIterator[Any]:
+    return
+    yield

@@ -1,0 +1,112 @@
+"""The persistence of one stream's durable groups and dead letters, as values in the stream's replicated state."""
+
+import asyncio
+import collections
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from fdn.services.log.records import StoredEvent
+from fdn.services.streams.consumers.durable_group import DurableGroup, GroupPosition
+
+if TYPE_CHECKING:
+    from fdn.services.streams.stream_leader import StreamLeader
+
+__all__ = ("DeadLetter", "GroupStore")
+
+_EMBEDDED_BYTES_MAX: Final = 256 * 1024
+_encode: Final = msgspec.msgpack.encode
+
+
+class DeadLetter(msgspec.Struct):
+    """An event that a group has given up. A large event stays in the log only, and `event` is None."""
+
+    sequence: int
+    subject: str
+    at: float
+    attempts: int
+    consumer: str
+    error: str
+    traceback: str
+    key: bytes
+    size: int
+    event: StoredEvent | None
+
+
+class GroupStore:
+    """Reads and writes the keys `group/NAME/0`, `unacked/NAME/SHARD` and `dead/NAME/SEQUENCE`."""
+
+    def __init__(self, leader: "StreamLeader", dead_bytes_max: int) -> None:
+        self._leader = leader
+        self._dead_bytes_left = dead_bytes_max
+        self._tables: dict[tuple[str, str], dict[int, bytes]] = collections.defaultdict(dict)
+        # changes that are not written yet; a refused write leaves them to the next one
+        self._unwritten: dict[str, bytes | None] = {}
+        for key, value in leader.state.items():
+            match key.split("/"):
+                case ["group" | "unacked" | "dead" as kind, group, number]:
+                    self._put(kind, group, int(number), value)
+        self._unwritten.clear()
+
+    def restore(self, now: float) -> dict[str, DurableGroup]:
+        """Return the stored groups by name."""
+        return {
+            name: DurableGroup(
+                msgspec.msgpack.decode(table[0], type=GroupPosition), self._tables["unacked", name].values(), now
+            )
+            for (kind, name), table in list(self._tables.items())
+            if kind == "group"
+        }
+
+    def save(self, name: str, group: DurableGroup, now: float) -> "asyncio.Future[None]":
+        """Write a group's changes and dead letters atomically.
+
+        The future completes when a majority has them on disk.
+        """
+        self._put("group", name, 0, _encode(group.position))
+        for number, shard in group.changed_shards(now).items():
+            self._put("unacked", name, number, shard)
+        return self._write()
+
+    def delete(self, name: str) -> "asyncio.Future[None]":
+        """Remove a group with its dead letters."""
+        for kind in ("group", "unacked", "dead"):
+            for number in list(self._tables[kind, name]):
+                self._put(kind, name, number, None)
+            del self._tables[kind, name]
+        return self._write()
+
+    def dead_sequences(self, name: str) -> list[int]:
+        """Return the sequence numbers of a group's letters, including those that are being retried."""
+        return sorted(self._tables["dead", name])
+
+    def letter(self, name: str, sequence: int) -> DeadLetter:
+        """Return a group's dead letter. `sequence` must be one of `dead_sequences`."""
+        return msgspec.msgpack.decode(self._tables["dead", name][sequence], type=DeadLetter)
+
+    def add_letter(self, name: str, letter: DeadLetter) -> bool:
+        """Add or replace a dead letter, for the next `save`. Return False if it exceeds `dead_bytes_max`."""
+        if letter.size > _EMBEDDED_BYTES_MAX:
+            letter.event = None
+        encoded = _encode(letter)
+        fits = len(encoded) <= self._dead_bytes_left or letter.sequence in self._tables["dead", name]
+        if fits:
+            self._put("dead", name, letter.sequence, encoded)
+        return fits
+
+    def drop_letter(self, name: str, sequence: int) -> None:
+        """Remove a letter, with the next `save`."""
+        self._put("dead", name, sequence, None)
+
+    def _put(self, kind: str, name: str, number: int, value: bytes | None) -> None:
+        former = self._tables[kind, name].pop(number, b"")
+        if value is not None:
+            self._tables[kind, name][number] = value
+        if kind == "dead":
+            self._dead_bytes_left += len(former) - len(value or b"")
+        self._unwritten[f"{kind}/{name}/{number}"] = value
+
+    def _write(self) -> "asyncio.Future[None]":
+        written = self._leader.write(self._unwritten)
+        self._unwritten = {}
+        return written

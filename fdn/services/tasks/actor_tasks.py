@@ -1,0 +1,76 @@
+"""Task functions for actors, the partitions' other tenant: atomic submission, and a check of a task's state.
+
+An actor submits a task as an entry in its partition's outbox. The entry commits with the actor's new state, and is then
+delivered at least once to the leader of the task's name.
+"""
+
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Error
+from fdn.services.partitions.tenant import OutboxEntry, partition_of
+from fdn.services.tasks.face.definition import definition_of
+from fdn.services.tasks.face.submission import StartTime, new_task, new_task_id
+from fdn.services.tasks.messages import TENANT, AddTasks, FindTask
+from fdn.services.tasks.requests import TaskInfo
+from fdn.values.durations import Duration
+from fdn.values.units import format_size
+
+__all__ = ("may_run_again", "refuse_ambiguous", "task_entry")
+
+_ARGUMENT_BYTES_MAX: Final = 256 * 1024
+
+
+def task_entry(
+    task: Callable[..., Any] | str,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    id: str,
+    after: Duration | None = None,
+    at: StartTime | None = None,
+    priority: int | None = None,
+    now: float | None = None,
+    is_constrained: bool = True,
+) -> OutboxEntry:
+    """Return the outbox entry that submits a task. No limit refuses it, and a duplicate changes nothing.
+
+    Raises:
+        BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
+    """
+    name, definition = definition_of(task)
+    wall = time.time if now is None else lambda: now
+    new = new_task(name, definition, args, kwargs, wall, is_constrained, id=id, after=after, at=at, priority=priority)
+    if len(new.packed) > _ARGUMENT_BYTES_MAX:
+        raise BadRequest(
+            f"the arguments of task {name} have {format_size(len(new.packed))}",
+            hint=f"a task that commits with other state takes {format_size(_ARGUMENT_BYTES_MAX)}; use node.submit",
+        )
+    message = AddTasks(name, [new], is_promised=True, order=new_task_id(), is_constrained=is_constrained)
+    return OutboxEntry(partition_of(name), TENANT, msgspec.msgpack.encode(message))
+
+
+def refuse_ambiguous(
+    task: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Collection[str]
+) -> None:
+    """Raise `BadRequest` if one of the given options may be meant for a parameter of the task's function."""
+    name, definition = definition_of(task)
+    for position, it in enumerate(definition.signature.stored.parameters.values() if definition else ()):
+        is_given = it.name in kwargs or (position < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
+        if it.name in options and not is_given:
+            raise BadRequest(
+                f"{it.name}= is both an option of submit and a parameter of task {name}",
+                hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
+            )
+
+
+async def may_run_again(send_request: Callable[[int, str, bytes], Awaitable[bytes]], name: str, task_id: str) -> bool:
+    """Return whether a task is unfinished or can be retried. Also return True if the request to its leader fails."""
+    try:
+        reply = await send_request(partition_of(name), TENANT, msgspec.msgpack.encode(FindTask(name, task_id)))
+    except Error:
+        return True
+    return any(it.state != "succeeded" for it in msgspec.msgpack.decode(reply, type=list[TaskInfo]))

@@ -1,0 +1,210 @@
+"""The periodic scheduler of one task name: it submits tasks by `cron` or `every`. Pure.
+
+A name has at most one *declared* schedule, from `@app.task`, and any number of *stored* schedules, from
+`tasks.schedule`.
+
+The runs of one schedule never overlap: while its last task has begun and not ended, the schedule is *held up*. Missed
+runs are coalesced into one task. A task of the schedule that still waits for its first run also covers the runs that
+fall due meanwhile.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from fdn.errors import Overloaded
+from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER, TaskStore
+from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
+from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
+from fdn.services.tasks.schedules import CLOCK_AHEAD_S, clamp_due, first_due, last_due, next_due, run_id
+from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings.work import DUE_RUN_DROPPED
+
+__all__ = ("PeriodicScheduler", "StoredSchedule", "timing_of")
+
+_ROWS: Final = "schedule"
+_LAST: Final = "last"
+
+
+class StoredSchedule(msgspec.Struct):
+    """The stored state of a schedule that `tasks.schedule` has added.
+
+    Attributes:
+        given: The schedule as it was submitted.
+        due_at: When the next run is due.
+        last_id: The id of the schedule's last task.
+        is_held_up: Whether the schedule is due, and waits for the end of that task.
+    """
+
+    given: NewSchedule
+    due_at: float
+    last_id: str = ""
+    is_held_up: bool = False
+
+
+def timing_of(schedule: NewSchedule) -> QueuePolicy:
+    """Return a schedule's times in the form of a declared schedule."""
+    return QueuePolicy(cron=schedule.cron, timezone=schedule.timezone, every_s=schedule.every_s)
+
+
+class PeriodicScheduler:
+    """Submits the tasks of one name's schedules when they are due.
+
+    Args:
+        submit: Stores a task. It takes the task, the current time, and the stored schedule's id or an empty string.
+    """
+
+    def __init__(self, store: TaskStore, settings: TaskSettings, submit: Callable[[NewTask, float, str], None]):
+        self._store = store
+        self._settings = settings
+        self._submit = submit
+
+    # -- the declared schedule
+
+    def declared_due_at(self) -> float:
+        """Return when `run_declared` has work."""
+        row = self._store.row
+        return row.schedule_at if row.schedule_at and not self._is_busy(row.scheduled_id, row.schedule_at) else math.inf
+
+    def run_declared(self, now: float) -> None:
+        """Submit one task for all due runs of the declared schedule, unless its previous task is unfinished."""
+        store, row = self._store, self._store.row
+        if self._is_busy(row.scheduled_id, row.schedule_at) or self._is_expiring(row.scheduled_id, now):
+            return
+        if self._has_ended(row.scheduled_id):
+            task = self._task_for(NewSchedule(store.name), row.policy, row.schedule_at, now)
+            row.scheduled_id = task.id
+            self._submit(task, now, "")
+        row.schedule_at = next_due(row.policy, row.schedule_at, now)
+        store.is_changed = True
+
+    def clamp_declared(self, now: float) -> None:
+        """Reschedule the declared schedule if a clock that was ahead has put its next run too far in the future."""
+        row = self._store.row
+        if row.schedule_at and (due_at := clamp_due(row.policy, row.schedule_at, now)) != row.schedule_at:
+            row.schedule_at = due_at
+            self._store.is_changed = True
+
+    # -- stored schedules
+
+    def clamp_stored(self, schedule_id: str, now: float) -> bool:
+        """Reschedule a stored schedule if a clock that was ahead has postponed its next run. Return whether it did."""
+        if (schedule := self.get(schedule_id)) is None:
+            return False
+        if (due_at := clamp_due(timing_of(schedule.given), schedule.due_at, now)) == schedule.due_at:
+            return False
+        self._index(schedule, False)
+        schedule.due_at = due_at
+        self._index(schedule, True)
+        return True
+
+    def get(self, schedule_id: str) -> StoredSchedule | None:
+        """Return a stored schedule, or None."""
+        stored = self._store.get_row(_ROWS, schedule_id)
+        return None if stored is None else msgspec.msgpack.decode(stored, type=StoredSchedule)
+
+    def page(self, after: str, limit: int) -> list[StoredSchedule]:
+        """Return the stored schedules whose ids follow `after`."""
+        return [it for it in map(self.get, self._store.row_ids(_ROWS, after, limit)) if it is not None]
+
+    def put(self, given: NewSchedule, now: float) -> None:
+        """Add or replace a schedule. With unchanged times, it keeps its due time.
+
+        Raises:
+            Overloaded: The name has too many schedules.
+        """
+        former, limit = self.get(given.id), self._settings.schedules_max
+        if former is None and self._store.row.schedules >= limit:
+            hint = "remove schedules, or raise the setting"
+            raise Overloaded(f"task {self._store.name} has tasks.schedules_max={limit} schedules", hint=hint)
+        is_unchanged = former is not None and timing_of(former.given) == timing_of(given)
+        due_at = former.due_at if former and is_unchanged else first_due(timing_of(given), now)
+        if former is not None and not is_unchanged and former.due_at < now:
+            self._store.warnings[DUE_RUN_DROPPED] = "a stored schedule gets other times, and drops an overdue run"
+        self.remove(given.id)
+        last_id = former.last_id if former else (self._store.get_row(_LAST, given.id) or b"").decode()
+        self._store.put_row(_LAST, given.id, None)
+        self._index(StoredSchedule(given, due_at, last_id), True)
+
+    def remove(self, schedule_id: str) -> bool:
+        """Delete a schedule, and return whether there was one. Its last task stays."""
+        if (schedule := self.get(schedule_id)) is not None:
+            self._index(schedule, False)
+            if not self._has_ended(schedule.last_id):  # a new schedule with this id must not overlap that task
+                self._store.put_row(_LAST, schedule_id, schedule.last_id.encode())
+        return schedule is not None
+
+    def run(self, schedule_id: str, now: float) -> None:
+        """Submit the task of a stored schedule that is due, or mark the schedule as held up."""
+        if (schedule := self.get(schedule_id)) is None:
+            return
+        self._index(schedule, False)
+        schedule.is_held_up = self._is_busy(schedule.last_id, schedule.due_at) or self._is_expiring(
+            schedule.last_id, now
+        )
+        if not schedule.is_held_up:
+            if self._has_ended(schedule.last_id):
+                task = self._task_for(schedule.given, timing_of(schedule.given), schedule.due_at, now)
+                schedule.last_id = task.id
+                self._submit(task, now, schedule_id)
+            schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
+        self._index(schedule, True)
+
+    def on_end(self, record: TaskRecord, now: float) -> None:
+        """Resume the stored schedule that an ended task has held up, if there is one."""
+        if self._store.get_row(_LAST, record.schedule) == record.id.encode():
+            self._store.put_row(_LAST, record.schedule, None)
+        if (schedule := self.get(record.schedule)) is not None and schedule.is_held_up:
+            self._index(schedule, False)
+            schedule.is_held_up = False
+            if schedule.due_at > now + CLOCK_AHEAD_S:  # it was already due, even if the clock was ahead then
+                schedule.due_at = now
+            self._index(schedule, True)
+
+    def _task_for(self, given: NewSchedule, timing: QueuePolicy, due_at: float, now: float) -> NewTask:
+        """Return one task for all runs from `due_at` up to `now`. Its expiry counts from the latest of those runs.
+
+        Its id contains the time of the first run, or of the latest if the first has expired. A task that has already
+        expired is still stored, so that lists and counts show its expiry.
+        """
+        policy = self._store.row.policy
+        task = NewTask(packed=given.packed, is_checked=given.is_checked, headers=given.headers)
+        if policy.expires_s:
+            lifetime_s = policy.expires_s + (policy.debounce_s or 0.0)
+            latest_at = last_due(timing, due_at, now)
+            task.expires_at = latest_at + lifetime_s
+            due_at = latest_at if due_at + lifetime_s <= now else due_at
+        task.id = run_id(given.id, due_at)
+        return task
+
+    def _index(self, schedule: StoredSchedule, is_set: bool) -> None:
+        """Store a schedule with its timer or overdue entry, or delete both if `is_set` is false."""
+        store, schedule_id = self._store, schedule.given.id
+        store.put_row(_ROWS, schedule_id, msgspec.msgpack.encode(schedule) if is_set else None)
+        if schedule.is_held_up:
+            store.overdue_schedules.mark(schedule.due_at, schedule_id, is_set)
+        else:
+            store.timers.mark(schedule.due_at, SCHEDULE_TIMER + schedule_id, is_set)
+        store.row.schedules += 1 if is_set else -1
+        store.is_changed = True
+
+    def _is_busy(self, last_id: str, due_at: float) -> bool:
+        """Return whether a schedule's last task holds the schedule up.
+
+        A task that was ready at `due_at`, and has never begun, does not: it covers the run that is due.
+        """
+        if (last := self._store.get(last_id)) is None or (last.state in ENDED and not last.holder):
+            return False
+        return last.state != "waiting" or last.started_at > 0 or last.stamp > stamp_of(due_at)
+
+    def _is_expiring(self, last_id: str, now: float) -> bool:
+        """Return whether a waiting task's expiry is overdue, as after an outage.
+
+        Such a task cannot cover a later run.
+        """
+        return (last := self._store.get(last_id)) is not None and last.state == "waiting" and 0 < last.expires_at <= now
+
+    def _has_ended(self, last_id: str) -> bool:
+        return (last := self._store.get(last_id)) is None or (last.state in ENDED and not last.holder)

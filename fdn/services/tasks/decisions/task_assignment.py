@@ -1,0 +1,409 @@
+"""Assignment of one task name's waiting tasks to nodes, within its concurrency and rate limits. Pure.
+
+Each node that runs the name keeps a *pull* open at the leader: a long poll that states its slots and its declared
+options. `Granter` adds *grants* to the replies of those pulls, in priority order, each for the least loaded node.
+
+Nodes may declare different options, as during a rollout. The options of the youngest node, which is the one that
+started last, apply to the whole name.
+"""
+
+import dataclasses
+import heapq
+import math
+from collections.abc import Callable
+from typing import Final
+
+from fdn.services.tasks.decisions.crashes import grant_of
+from fdn.services.tasks.decisions.key_limits import KeyLimits
+from fdn.services.tasks.decisions.parked_tasks import ParkedTaskRouter
+from fdn.services.tasks.decisions.reindexing import Reindexer
+from fdn.services.tasks.decisions.shared_limits import settle_share
+from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.messages import PullReply, PullTasks
+from fdn.services.tasks.records import QueuePolicy, TaskRecord
+from fdn.services.tasks.requests import ENDED, STATES
+from fdn.services.tasks.schedules import first_due
+from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings.work import DUE_RUN_DROPPED, SCHEDULE_STOPPED, UNIQUE_KEY_CHANGED, WORKFLOW_CONCURRENCY
+
+__all__ = ("STEP_MAX", "Granter", "Puller")
+
+STEP_MAX: Final = 256  # tasks that one step moves or grants, so that the loop stays responsive
+_GRANT_BYTES_MAX: Final = 1024 * 1024
+_LONG_HISTORY: Final = 50  # history entries from which a replay on another node costs more than an uneven load
+_REINDEX_WAIT_S: Final = 0.25  # time for which no task starts while the waiting tasks are reindexed
+_PULLS_WAIT_S: Final = 5.0  # time within which the pulls of all running nodes reach a new leader
+_Load = tuple[float, bool, str]
+
+
+@dataclasses.dataclass(slots=True)
+class Puller:
+    """The leader's state for one node that pulls this name's tasks.
+
+    Attributes:
+        pull: The node's last pull.
+        reply: The reply being collected while the pull is open; None once it was sent.
+        opened_at: When the pull arrived.
+    """
+
+    pull: PullTasks
+    reply: PullReply | None
+    opened_at: float
+
+
+class Granter:
+    """Tracks the nodes of one task name, adopts the youngest node's options, and adds grants to the open pulls.
+
+    Args:
+        requeue: Makes a parked task an ordinary waiting task.
+        leader: The id of this node.
+        may_serve: Returns whether the access rules let a node id run the tasks. They may change during a long poll.
+
+    Attributes:
+        parked: Routes parked tasks to nodes whose code may fit them.
+        keys: The limits for each value of `per`.
+        pullers: The nodes that run the tasks, by node id.
+        reply_ready: The nodes whose pull is ready for its reply. The driver sends the replies, and empties this set.
+        step_at: When `step` has work even if no request arrives.
+        suspended: The ids of workflows that have freed their share of `concurrency` for a wait, under this leader.
+    """
+
+    def __init__(
+        self,
+        store: TaskStore,
+        settings: TaskSettings,
+        requeue: Callable[[TaskRecord, float], None],
+        leader: str,
+        may_serve: Callable[[str], bool],
+    ) -> None:
+        self._may_serve = may_serve
+        self._leader = leader
+        self._store = store
+        self._settings = settings
+        self._requeue = requeue
+        # a heap of the open pulls with free slots; `_least_loaded` drops outdated entries
+        self._loads: list[_Load] = []
+        self._ids_by_name: dict[str, str] = {}  # node ids by name
+        self._has_youngest = False
+        self._is_parked_first = False
+        self._pulls_known_at = 0.0
+        self._reindex_wait_until = 0.0
+        self._granted_at = math.nan
+        self._review_at = math.inf
+        self.parked = ParkedTaskRouter(store, self.pulls)
+        self.keys = KeyLimits(store)
+        self._reindexer = Reindexer(store, self.keys)
+        self.pullers: dict[str, Puller] = {}
+        self.reply_ready: dict[str, None] = {}
+        self.suspended: set[str] = set()
+        self.step_at = math.inf
+
+    def pulls(self) -> list[PullTasks]:
+        """Return the last pull of each node that takes tasks."""
+        return [it.pull for it in self.pullers.values() if it.pull.slots]
+
+    def open(self, node: str, puller: Puller, now: float) -> None:
+        """Register a node's pull, which replaces its previous pull."""
+        pull, row = puller.pull, self._store.row
+        former = self.pullers.get(node)
+        if not pull.slots or (former is None and not self._has_youngest):
+            self._review_options(now)
+        if former is None or not (former.pull.slots and pull.slots) or former.pull.started_at != pull.started_at:
+            self.parked.on_nodes_changed()
+        self.pullers[node] = puller
+        self._ids_by_name[pull.node_name] = node
+        self._push_load(node)
+        if puller.reply is not None and (puller.reply.grants or puller.reply.revoked):
+            self.reply_ready[node] = None
+        self._store.set_runner(node, pull.generation if pull.slots else None)
+        if pull.slots and pull.started_at >= row.policy_at:
+            self._adopt_policy(node, now)
+
+    def on_members(self, is_alive: Callable[[str, int], bool], now: float) -> None:
+        """Forget the nodes that have died, left or restarted."""
+        for node in [node for node, generation in self._store.runners.items() if not is_alive(node, generation)]:
+            self._store.set_runner(node, None)
+        for node in [node for node, it in self.pullers.items() if not is_alive(node, it.pull.generation)]:
+            self._ids_by_name.pop(self.pullers.pop(node).pull.node_name, None)
+            self.reply_ready[node] = None
+            self.parked.on_nodes_changed()
+            self._review_options(now)
+
+    def on_release(self, record: TaskRecord) -> None:
+        """Update the key's count and the holder's load when a grant ends."""
+        self.keys.on_stop(record)
+        self._push_load(record.holder)
+
+    def on_suspended(self, task_id: str) -> None:
+        """Record a suspended workflow, for the warning about `concurrency`.
+
+        Keeping `concurrency` ids is enough to show that a start exceeds the limit.
+        """
+        policy = self._store.row.policy
+        if not policy.per and len(self.suspended) < policy.concurrency:
+            self.suspended.add(task_id)
+
+    def refund_start(self, record: TaskRecord) -> None:
+        """Refund a start to `rate` and `key_rate`, because the task's function was not called.
+
+        `rate` gets no refund if another task has started since: the next start would follow that task too closely.
+        """
+        row = self._store.row
+        self.keys.end_cooldown(record.key)
+        if record.started_at == self._granted_at and row.policy.rate:
+            if row.share is not None:
+                row.share.wasted = row.share.used
+            else:
+                row.next_start_at -= row.policy.gap_s
+            self._store.is_changed = True
+
+    def revoke(self, record: TaskRecord) -> None:
+        """Notify a task's holder to stop the run. A holder without an open pull is notified on its next pull."""
+        if (puller := self.pullers.get(record.holder)) and puller.reply is not None:
+            puller.reply.revoked.append(record.stamp)
+            self.reply_ready[record.holder] = None
+
+    def is_full(self) -> bool:
+        """Return whether the running tasks take all of `concurrency`, or all slots."""
+        policy = self._store.row.policy
+        return not self._free_slots(1) or (not policy.per and 0 < policy.concurrency <= len(self._store.held))
+
+    def step(self, now: float) -> None:
+        """Grant a bounded number of tasks."""
+        store, row = self._store, self._store.row
+        if self._review_at <= now:
+            self._review_at = math.inf
+            nodes = (node for node, it in self.pullers.items() if it.pull.slots)
+            if youngest := max(nodes, key=lambda node: self.pullers[node].pull.started_at, default=None):
+                self._adopt_policy(youngest, now)
+            self._has_youngest = youngest is not None
+        self.step_at = self._review_at
+        if self._reindexer.step(now):
+            self.step_at = now
+            if row.policy.is_ordered or now < self._reindex_wait_until:  # an earlier task may not be reindexed yet
+                return
+        if self.parked.step():
+            self.step_at = now
+        if not row.paused_at and (store.count("waiting") or self.parked):
+            if row.next_start_at > now:
+                row.next_start_at = row.policy.clamp_next_start(row.next_start_at, now)
+            # Alternate between parked and ready tasks. Skip parked tasks while a timer is due: one may have expired.
+            routes = bool(self.parked) and store.timers.earliest > now
+            steps = (
+                (self._grant_parked, self._grant_waiting)
+                if self._is_parked_first
+                else (self._grant_waiting, self._grant_parked)
+            )
+            if [step for step in (steps if routes else (self._grant_waiting,)) if step(now)]:
+                self.step_at = now
+            elif row.next_start_at > now:
+                self.step_at = min(self.step_at, row.next_start_at)
+        if row.policy.shared or row.share is not None:
+            if row.policy.per and not self._find_startable():
+                self.step_at = now
+            settle_share(store, self._credits_wanted(), now)
+
+    def _review_options(self, now: float) -> None:
+        """Schedule a check for the youngest node.
+
+        A new leader first waits for the pulls of all nodes. Otherwise an older node's options would apply briefly.
+        """
+        self._pulls_known_at = self._pulls_known_at or now + _PULLS_WAIT_S
+        self._review_at = max(now, self._pulls_known_at)
+
+    def _adopt_policy(self, node: str, now: float) -> None:
+        """Make a node's declared options the name's policy, and reset the state that depends on changed options."""
+        pull = self.pullers[node].pull
+        row, old, new = self._store.row, self._store.row.policy, pull.policy
+        if (pull.started_at, new) == (row.policy_at, old):
+            return
+        if (new.cron, new.timezone, new.every_s) != (old.cron, old.timezone, old.every_s):
+            self._warn_of_schedule(pull, now)
+            row.schedule_at = first_due(new, now)
+        is_rekeyed = old.unique is not None and new.unique is not None and _has_other_key(old, new)
+        if is_rekeyed and any(self._store.count(it) for it in STATES if it not in ENDED):
+            detail = f"node {pull.node_name} changes the key of unique=, so new tasks miss the unfinished ones"
+            self._store.warnings[UNIQUE_KEY_CHANGED] = detail
+        if new.rate != old.rate:
+            row.next_start_at = 0.0
+        if new.key_limits != old.key_limits:
+            self._reindexer.restart()
+            self._reindex_wait_until = now + _REINDEX_WAIT_S
+        row.policy = new
+        row.policy_at = pull.started_at
+        row.policy_by = pull.worker or node
+        self._store.is_changed = True
+
+    def _warn_of_schedule(self, pull: PullTasks, now: float) -> None:
+        """Warn if adopting a node's options drops an overdue run, or stops the schedule.
+
+        No warning is due if a younger node removes the schedule and no running node declares one: that is intended.
+        """
+        row, warnings = self._store.row, self._store.warnings
+        if pull.policy.has_schedule:
+            if 0 < row.schedule_at < now:
+                warnings[DUE_RUN_DROPPED] = f"node {pull.node_name} changes the schedule, and drops an overdue run"
+        elif pull.started_at < row.policy_at or any(it.policy.has_schedule for it in self.pulls()):
+            warnings[SCHEDULE_STOPPED] = f"the schedule stops, because node {pull.node_name} declares none"
+
+    def _starts_allowed(self, now: float) -> int:
+        """Return the number of tasks that the limits of the whole name let start now."""
+        row, policy, capacity = self._store.row, self._store.row.policy, STEP_MAX
+        if policy.concurrency and not policy.per:
+            capacity = min(capacity, policy.concurrency - len(self._store.held))
+        if policy.shared:
+            return min(capacity, row.share.credits if row.share and row.share.limit == policy.shared else 0)
+        return min(capacity, policy.starts_due(row.next_start_at, now)) if policy.rate_starts else capacity
+
+    def _find_startable(self) -> bool:
+        """Block the tasks at the queue's head whose keys must wait, so that no shared credit is requested for them.
+
+        Return False if the step's limit was reached before a startable task or the end of the queue.
+        """
+        for _ in range(STEP_MAX):
+            first = next(filter(None, map(self._store.get, self._store.ready_ids(1))), None)
+            if first is None or not self.keys.block_if_limited(first):
+                return True
+        return False
+
+    def _credits_wanted(self) -> int:
+        """Return the number of credits to request: the tasks that only the shared limit holds back."""
+        routed = bool(self.parked) and any(self.parked.has_work_for(it) for it in self.pulls())
+        limit = 0 if self._store.row.paused_at else min(self._store.count("waiting") + routed, STEP_MAX)
+        capacity = self._free_slots(limit)
+        return min(capacity, len(self._store.ready_ids(capacity)) + routed)
+
+    def _free_slots(self, limit: int) -> int:
+        free = 0
+        for node, it in self.pullers.items():
+            if free >= limit:
+                break
+            free += 0 if it.pull.room == 0 else max(0, it.pull.slots - self._held_by(node))
+        return min(free, limit)
+
+    def _held_by(self, node: str) -> int:
+        return len(self._store.held_by.get(node, ()))
+
+    def _free_capacity(self, node: str) -> int:
+        """Return the number of tasks that a node's open pull can still take."""
+        puller = self.pullers.get(node)
+        if puller is None or puller.reply is None:
+            return 0
+        if puller.pull.stands and not puller.reply.grants and not self._may_serve(node):
+            puller.reply, self.reply_ready[node] = None, None  # the node's next pull gets the refusal
+            return 0
+        free = puller.pull.slots - self._held_by(node)
+        return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.reply.grants))
+
+    def _load_of(self, node: str) -> _Load:
+        """Return a node's sort key for granting. The leader wins a tie, because its grant needs no message."""
+        return self._held_by(node) / self.pullers[node].pull.slots, node != self._leader, node
+
+    def _push_load(self, node: str) -> None:
+        """Push a node's current load onto the heap, and compact the heap if it has grown."""
+        if len(self._loads) > 2 * len(self.pullers) + 16:
+            self._loads = sorted({it for it in self._loads if self._is_current(it)})
+        if (puller := self.pullers.get(node)) is not None and puller.reply is not None and puller.pull.slots:
+            heapq.heappush(self._loads, self._load_of(node))
+
+    def _is_current(self, load: _Load) -> bool:
+        return self._free_capacity(load[-1]) > 0 and load == self._load_of(load[-1])
+
+    def _least_loaded(self) -> str:
+        """Return the id of the node that gets the next task, or an empty string."""
+        while self._loads and not self._is_current(self._loads[0]):
+            heapq.heappop(self._loads)
+        return self._loads[0][-1] if self._loads else ""
+
+    def _grant_parked(self, now: float) -> bool:
+        """Grant parked tasks to nodes that have not tried them. Return whether one was requeued to wait for its key."""
+        store, policy, has_requeued = self._store, self._store.row.policy, False
+        for node, puller in self.pullers.items():
+            ids = self.parked.take(puller.pull)
+            for _, task_id in zip(range(min(self._free_capacity(node), self._starts_allowed(now))), ids, strict=False):
+                if (record := store.get(task_id)) is None:
+                    continue
+                store.workflows.mark("p", record.id, False)
+                record.error = b""
+                record.key = self.keys.key_of(record)
+                if policy.per and not self.keys.admits(record):
+                    self._requeue(record, now)
+                    has_requeued = True
+                else:
+                    self._assign(record, node, now)
+                    record.ready_stamp = record.stamp
+                    self._is_parked_first = False
+        return has_requeued
+
+    def _grant_waiting(self, now: float) -> bool:
+        """Grant waiting tasks to the least loaded open pulls. Return whether work is left for another step."""
+        store, policy = self._store, self._store.row.policy
+        capacity, size, scanned = self._starts_allowed(now), 0, 0
+        while capacity > 0 and scanned < STEP_MAX and (node := self._least_loaded()):
+            limit = min(capacity, STEP_MAX - scanned, max(self._free_capacity(node), scanned))
+            ids = store.ready_ids(limit)
+            for task_id in ids:
+                if not (node := self._least_loaded()):
+                    return False
+                record = store.get(task_id)
+                if size > _GRANT_BYTES_MAX or (record is not None and 0 < record.expires_at <= now):
+                    return True
+                if record is None or record.is_blocked or (policy.per and self.keys.block_if_limited(record)):
+                    continue
+                self._assign(record, (record.node and self._last_node(record)) or node, now)
+                self._is_parked_first = True
+                size += len(record.packed)
+                capacity -= 1
+            scanned += len(ids)
+            if not ids or (len(ids) < limit and not policy.per):  # a key's next task may have joined the queue
+                break
+        return scanned >= STEP_MAX
+
+    def _last_node(self, record: TaskRecord) -> str:
+        """Return the node that last ran a workflow with a long history, if it has a free slot; else an empty string.
+
+        That node may still have the workflow in memory, which saves a replay.
+        """
+        head, node = self._store.workflows.find(record.id), self._ids_by_name.get(record.node, "")
+        return node if head is not None and head.steps >= _LONG_HISTORY and self._free_capacity(node) > 0 else ""
+
+    def _assign(self, record: TaskRecord, node: str, now: float) -> None:
+        """Assign a task to a node under a new fencing token, and charge the start to the limits."""
+        store, row, puller = self._store, self._store.row, self.pullers[node]
+        assert puller.reply is not None
+        store.unindex(record)
+        record.state, record.holder, record.node, record.started_at = "running", node, puller.pull.node_name, now
+        record.generation, record.pull = puller.pull.generation, puller.pull.number
+        record.ready_stamp, record.stamp, record.progress = record.stamp, store.next_stamp(now), None
+        record.turn = 0
+        store.index(record)
+        self.keys.on_start(record, now)
+        if self.suspended:
+            self.suspended.discard(record.id)
+            if not row.policy.per and 0 < row.policy.concurrency < len(store.held) + len(self.suspended):
+                detail = f"a workflow starts beyond concurrency={row.policy.concurrency}, while another one waits"
+                store.warnings[WORKFLOW_CONCURRENCY] = detail
+        if row.policy.shared and row.share is not None:
+            row.share.used += 1
+        elif row.policy.rate_starts:
+            row.next_start_at = row.policy.next_start_at(row.next_start_at, now)
+        self._granted_at = now
+        grant = grant_of(record, self._settings)
+        grant.is_fresh = store.workflows.find(record.id) is None
+        grant.has_bare_keys = record.has_bare_keys
+        puller.reply.grants.append(grant)
+        self.reply_ready[node] = None
+        self._push_load(node)
+
+
+def _has_other_key(old: QueuePolicy, new: QueuePolicy) -> bool:
+    """Return whether the new options give equal submissions another unique key than the old options.
+
+    A client worker reports only its positional parameters, so only those are compared if one side is a client.
+    """
+
+    def parts(policy: QueuePolicy) -> tuple[set[str], tuple[str, ...]]:
+        every = policy.takes if old.takes and new.takes else policy.parameters
+        return {it.strip("*=") for it in policy.unique or every or ()} - {""}, policy.unique_headers
+
+    return parts(old) != parts(new)

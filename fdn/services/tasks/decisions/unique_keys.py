@@ -1,0 +1,146 @@
+"""Deduplication of submissions by unique key (`unique=`), and debouncing (`debounce=`). Pure.
+
+A submission normally *merges* into the unfinished task with the same key, and no new task is stored. Under `debounce`,
+that task takes the new arguments and a later start.
+
+Some tasks cannot merge: a schedule's run, a workflow's child, a retried task, or a debounced submission whose
+predecessor is running. So each key has a stored FIFO queue of its unfinished tasks. Invariant: only the first task of
+that queue may run, so two tasks with one key never run at once.
+"""
+
+from typing import Final
+
+import msgspec
+
+from fdn.services.tasks.arguments import apply_declared_times, canonical_key, legacy_encodings, unique_key
+from fdn.services.tasks.decisions.key_aliases import KeyAliases
+from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.records import TaskRecord
+from fdn.services.tasks.requests import ENDED, NewTask
+
+__all__ = ("DIGEST_CHARACTERS", "UniqueKeys", "debounced_until", "expiry_of")
+
+# the longest postponement, in multiples of the debounce, so that steady submissions cannot starve a task
+_POSTPONED_MAX: Final = 10
+DIGEST_CHARACTERS: Final = 32
+_decode = msgspec.msgpack.Decoder(list[str]).decode
+
+
+def debounced_until(task: NewTask, submitted_at: float, now: float) -> float:
+    """Return the start time of a task that was first submitted at `submitted_at`, and last by `task`."""
+    debounce_s = task.debounce_s or 0.0
+    return max(now + task.after_s, task.at, min(now + debounce_s, submitted_at + _POSTPONED_MAX * debounce_s))
+
+
+def expiry_of(task: NewTask, target: TaskRecord | None, now: float) -> float:
+    """Return when a submission expires, or 0 for never. If it merges into `target`, the later expiry applies."""
+    own = task.expires_at or (task.expires_s and debounced_until(task, now, now) + task.expires_s)
+    return own if target is None else own and target.expires_at and max(own, target.expires_at)
+
+
+class UniqueKeys:
+    """The stored queue of unfinished tasks for each unique key of one task name."""
+
+    def __init__(self, store: TaskStore) -> None:
+        self._store = store
+        self._aliases = KeyAliases(store, "unique", lambda key: bool(self._queued_ids(key)))
+
+    def resolve_key(self, task: NewTask) -> str:
+        """Apply the declared options that a submission lacks, and resolve `task.unique` to a key if one applies.
+
+        Returns:
+            The key's canonical form if that differs from the key, and otherwise an empty string.
+        """
+        policy, given = self._store.row.policy, task.unique
+        apply_declared_times(task, policy)
+        if not given and policy.unique is None and task.debounce_s is None:
+            return ""
+        declared = policy.unique or ()
+        derivations = [(policy, () if given is True else declared)]
+        # either a literal key, or one that the submitter's function or stub has derived from the arguments
+        if isinstance(given, str) and given:
+            stub = msgspec.structs.replace(policy, defaults=(), unique_headers=())
+            derivations = [*derivations, (policy, ()), (stub, ())] if len(given) == DIGEST_CHARACTERS else []
+        for known, parameters in derivations:
+            packed = self._store.arguments(task, parameters)
+            own = unique_key(task, packed, known, parameters)
+            if own == given or isinstance(given, bool) or not given:
+                if task.filled and not self._queued_ids(own):
+                    former = (unique_key(task, it, known, parameters) for it in legacy_encodings(task, policy))
+                    if key := next(filter(self._queued_ids, former), ""):
+                        task.unique = key
+                        return ""
+                canonical = canonical_key(task, packed, policy, parameters)
+                task.unique = self._aliases.key_for(canonical if policy.unique_headers else own, canonical)
+                return canonical if canonical != task.unique else ""
+        return ""
+
+    def resolved_copy(self, task: NewTask) -> NewTask:
+        """Return a copy of a submission after `resolve_key`, without leaving an alias for its key."""
+        task = msgspec.structs.replace(task)
+        self.resolve_key(task)
+        self._aliases.release(str(task.unique))
+        return task
+
+    def refresh_key(self, record: TaskRecord) -> None:
+        """Give an ended task that is retried the key under which equal tasks are queued now."""
+        if record.unique and not record.holder:
+            canonical = record.canonical or record.unique
+            record.unique = self._aliases.key_for(record.unique, canonical)
+            record.canonical = canonical if canonical != record.unique else ""
+
+    def merge_target(self, task: NewTask) -> TaskRecord | None:
+        """Return the unfinished task into which a submission merges, or None.
+
+        Under `debounce`, that task must be able to take new arguments.
+        """
+        ids = self._queued_ids(str(task.unique))
+        last = self._store.get(ids[-1]) if ids else None
+        if last is None or last.state in ENDED or self._store.workflows.head(last.id).is_cancelling:
+            return None
+        is_fixed = not self._is_replaceable(last) or (last.schedule and not last.errors)
+        return None if task.debounce_s is not None and is_fixed else last
+
+    def stale_retry(self, key: str) -> tuple[TaskRecord, TaskRecord] | None:
+        """Return a key's first task and its last task with newer arguments, if the first waits for a retry."""
+        ids = self._queued_ids(key)
+        first = self._store.get(ids[0]) if ids[1:] else None
+        if first is None or not first.errors or not self._is_replaceable(first):
+            return None
+        later = filter(None, map(self._store.get, ids[1:]))
+        newer = [it for it in later if it.debounced_at > max(first.submitted_at, first.debounced_at)]
+        return (first, newer[-1]) if newer else None
+
+    def first(self, key: str) -> str:
+        """Return the id of the first task in a key's queue, or an empty string."""
+        return next(iter(self._queued_ids(key)), "")
+
+    def join(self, record: TaskRecord) -> bool:
+        """Append a task to its key's queue, unless it is there. Return whether it is the first."""
+        ids = self._queued_ids(record.unique)
+        if record.id not in ids:
+            ids.append(record.id)
+            self._save(record.unique, ids)
+        return ids[0] == record.id
+
+    def leave(self, record: TaskRecord) -> TaskRecord | None:
+        """Remove an ended task from its key's queue. Return the task that becomes the first as a result, or None."""
+        ids = self._queued_ids(record.unique)
+        self._save(record.unique, [it for it in ids if it != record.id])
+        self._aliases.release(record.unique)
+        return self._store.get(ids[1]) if ids[1:] and ids[0] == record.id else None
+
+    def _is_replaceable(self, record: TaskRecord) -> bool:
+        """Return whether a task's arguments can be replaced: no run, history or parent may depend on them."""
+        workflows = self._store.workflows
+        head = workflows.head(record.id)
+        return not (
+            record.holder or head.parent or (record.started_at and head.is_workflow) or workflows.is_parked(record.id)
+        )
+
+    def _queued_ids(self, key: str) -> list[str]:
+        stored = self._store.get_row("unique", key)
+        return [] if stored is None else _decode(stored)
+
+    def _save(self, key: str, ids: list[str]) -> None:
+        self._store.put_row("unique", key, msgspec.msgpack.encode(ids) if ids else None)

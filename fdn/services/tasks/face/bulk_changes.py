@@ -1,0 +1,49 @@
+"""Bulk cancellation and retry of the tasks that a list query selects, for `node.tasks` and the dashboard."""
+
+import collections
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from fdn.services.tasks.requests import CancelTasks, ListTasks, RetryTasks
+from fdn.services.tasks.time_filter import TaskTimeFilter
+from fdn.system_requests.typed import Request
+
+__all__ = ("cancel_or_retry_all",)
+
+
+async def cancel_or_retry_all(
+    send_request: Callable[[Request[Any]], Awaitable[Any]],
+    kind: type[CancelTasks | RetryTasks],
+    query: ListTasks,
+    now: float,
+    pages_max: float = math.inf,
+) -> tuple[int, int]:
+    """Cancel or retry each task that `query` lists.
+
+    A cancellation proceeds page by page. A retry first reads all pages, because the tasks must become ready in the
+    order of their submission. `query.before` stays set if `pages_max` has cut the search short.
+
+    Returns:
+        The number of changed tasks, and the number of listed tasks that were skipped by `TaskTimeFilter.skips`.
+    """
+    found = collections.defaultdict[str, list[tuple[float, int, str]]](list)
+    time_filter = TaskTimeFilter(query.since, query.until, now)
+    count = skipped = pages = 0
+    while True:
+        page = await send_request(query)
+        pages += 1
+        query.before = page.next
+        for info in page.tasks:
+            if time_filter.skips(info):
+                skipped += 1
+            else:
+                found[info.name].append((info.submitted_at, -len(found[info.name]), info.id))
+        is_last = not page.next or pages >= pages_max
+        while found and (is_last or kind is CancelTasks):
+            name, tasks = found.popitem()
+            ids = [task_id for _, _, task_id in sorted(tasks)]
+            for start in range(0, len(ids), query.limit):
+                count += len(await send_request(kind(name, ids[start : start + query.limit])))
+        if is_last:
+            return count, skipped

@@ -1,0 +1,325 @@
+"""The submitter's side of task requests: retries across failovers, batching, and waits for results.
+
+On an asyncio port, the submissions of concurrent callers share one request, and so do their waits.
+
+*Early waits* save a round trip. If all submitters of a name's previous batch awaited their results at once, the next
+batch is sent together with a wait for its results. Such a wait may overtake its submission. So it covers only generated
+ids, which no older task can have. It is trusted only if it reports a success; any other outcome is read again.
+"""
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, Self, TypeVar
+
+import msgspec
+
+from fdn.errors import (
+    BadRequest,
+    Conflict,
+    DeadlineExceeded,
+    Error,
+    NotFound,
+    Overloaded,
+    Unreachable,
+)
+from fdn.scopes.background import TaskSet
+from fdn.services.tasks.face.submission import new_task_id
+from fdn.services.tasks.requests import (
+    INLINE_BYTES_MAX,
+    PAGE_MAX,
+    AwaitTasks,
+    EnqueueTasks,
+    IdempotentTaskRequest,
+    ListGroup,
+    NewTask,
+    PauseTasks,
+    PutSchedule,
+    PutTaskChunk,
+    ReadTaskChunk,
+    StoredFile,
+    SubmitTasks,
+    TaskEnd,
+)
+from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of
+from fdn.services.tasks.warning_rejections import accept_warning
+from fdn.system_requests.reason_codes import reason_of, unknown_field
+from fdn.system_requests.retry import with_retries
+from fdn.system_requests.typed import Port, Request
+
+__all__ = ("TaskSender",)
+
+_A = TypeVar("_A")
+_RETRY_TIMEOUT_S_MIN: Final = 1.0
+_BACKOFF_S: Final = 0.2
+_LOST_NODES_MAX: Final = 3
+_OLD_NODE_S: Final = 60.0  # time for which requests omit a field, after a node of an earlier release has refused it
+# the fields that older nodes refuse, each with the default value that keeps it off the wire
+_NEWER_FIELDS: Final = {"order": "", "accepts": None}
+_POLLS_UNPACED: Final = 256
+_IDS_UNPACED: Final = 64
+_IDS_PER_END: Final = 4
+_PACE_S: Final = 0.02
+# length of an early wait's first poll; short, because a node keeps it open even if no caller wants the result
+_EARLY_WAIT_S: Final = 0.5
+_BATCH_BYTES_MAX: Final = 512 * 1024
+_NEED_UPGRADE: Final = (EnqueueTasks, PauseTasks, PutSchedule, ListGroup)  # version 0.2.0 lacks these requests
+_Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
+# a task, the future of its stored id, and whether its id is generated
+_Submission = tuple[NewTask, "asyncio.Future[str]", bool]
+
+
+class TaskSender:
+    """Sends the task requests of one port. On an asyncio port, concurrent calls share a request."""
+
+    def __init__(self, port: Port) -> None:
+        self._port = port
+        self._submissions: dict[str, list[_Submission]] = {}
+        # the early wait of each task in the batch just sent, or None without one; by name and id
+        self._early_waits: dict[tuple[str, str], asyncio.Future[TaskEnd] | None] = {}
+        self._awaited_name = ""  # the last name whose submitters have all awaited their results at once
+        self._waits: dict[str, _Waiters] = {}
+        self._omitted_until = dict.fromkeys(_NEWER_FIELDS, -math.inf)
+        self._background = TaskSet("fdn-tasks-send")
+
+    @classmethod
+    def of(cls, port: Port) -> Self:
+        """Return the port's sender."""
+        return port.cached_handle(cls, cls)
+
+    async def send_request(self, request: Request[_A], timeout_s: float | None = None) -> _A:
+        """Send a request. Retry it if a client's node is lost, or if the node gives up before the port's timeout.
+
+        Unlike `Port.send_request`, it gives each of three further nodes the whole timeout, so a submission outlasts a
+        restart. An idempotent request gets its request id here, so that all attempts share it.
+        """
+        now = self._port.steady()
+        if isinstance(request, IdempotentTaskRequest):
+            request.order = new_task_id() if now >= self._omitted_until["order"] else ""
+        accepts: list[str] = []
+        if hasattr(request, "accepts"):
+            request.accepts = accepts if now >= self._omitted_until["accepts"] else None
+        ends_at = now + (timeout_s or self._port.timeout_s)
+        self._port.declare_retried(request.NAME)
+        losses = itertools.count(1)
+
+        def is_unanswered(error: Error) -> bool:
+            nonlocal timeout_s
+            if isinstance(error, DeadlineExceeded):
+                timeout_s = ends_at - self._port.steady() - _BACKOFF_S
+                return timeout_s >= _RETRY_TIMEOUT_S_MIN
+            return isinstance(error, Unreachable) and next(losses) <= _LOST_NODES_MAX
+
+        return await with_retries(
+            lambda: self._negotiate(request, accepts, timeout_s), _BACKOFF_S, when=is_unanswered, clock=self._port
+        )
+
+    async def _negotiate(self, request: Request[_A], accepts: list[str], timeout_s: float | None) -> _A:
+        """Send a request, and resend it without a field that an older node refuses, or with a warning accepted."""
+        while True:
+            try:
+                return await self._port.send_once(request, timeout_s)
+            except BadRequest as error:
+                if (field := unknown_field(error)) not in _NEWER_FIELDS:
+                    raise
+                setattr(request, field, _NEWER_FIELDS[field])
+                self._omitted_until[field] = self._port.steady() + _OLD_NODE_S
+            except Conflict as error:
+                accept_warning(error, accepts, self._port.warnings)
+            except NotFound as error:
+                if isinstance(request, _NEED_UPGRADE) and reason_of(error) == "unknown_request":
+                    hint = "if it runs version 0.2.0, upgrade all nodes, and run `fdn upgrade confirm`"
+                    raise Conflict(error.message, hint=hint) from None
+                raise
+
+    async def submit(self, name: str, task: NewTask, *, has_generated_id: bool = False) -> str:
+        """Store one task, and return its id, or the id of the task into which it has merged."""
+        if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
+            return (await self.submit_all(name, [task]))[0]
+        stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        is_first = name not in self._submissions
+        self._submissions.setdefault(name, []).append((task, stored, has_generated_id))
+        if is_first:  # only after the append, because an eager task factory starts the coroutine at once
+            self._background.spawn(self._send_submissions(name))
+        return await stored
+
+    async def submit_all(self, name: str, tasks: Sequence[NewTask]) -> list[str]:
+        """Store tasks in order, each after the upload of its large arguments, and return their ids."""
+        for task in tasks:
+            if len(task.packed) > INLINE_BYTES_MAX:
+                task.file = file_of(task.packed)
+                for index, data in chunks_of(task.packed):
+                    await self.send_request(PutTaskChunk(name, task.file, index, data))
+                task.packed = outline_of(task.packed)
+        ids = []
+        for start, end in _batches(tasks):
+            ids += await self.send_request(_submission(name, list(tasks[start:end])))
+        return ids
+
+    async def download(self, name: str, file: StoredFile) -> bytes:
+        """Return the content of a file."""
+        return join_file_chunks(
+            file, [await self.send_request(ReadTaskChunk(name, file, index)) for index in range(file.chunks)]
+        )
+
+    async def wait(self, name: str, task_id: str, timeout_s: float | None) -> TaskEnd | None:
+        """Wait for a task's outcome. Return None after `timeout_s`."""
+        ends_at = math.inf if timeout_s is None else self._port.steady() + timeout_s
+        # a short wait skips the batching, so that it still gets one reply
+        if self._port.blocks or (timeout_s is not None and timeout_s < 1):
+            return next(iter(await self.poll(name, [task_id], ends_at)), None)
+        early = self._early_waits.pop((name, task_id), None)
+        if early is not None and not (early.done() and early.exception()):
+            end = await (early if timeout_s is None else _within(early, timeout_s))
+            if end is None or end.state == "succeeded":
+                return end
+        ended: asyncio.Future[TaskEnd] = asyncio.get_running_loop().create_future()
+        is_first = name not in self._waits
+        self._waits.setdefault(name, {}).setdefault(task_id, []).append(ended)
+        if is_first:
+            self._background.spawn(self._send_waits(name))
+        return await (ended if timeout_s is None else _within(ended, ends_at - self._port.steady()))
+
+    async def poll(self, name: str, ids: list[str], ends_at: float, *, once: bool = False) -> list[TaskEnd]:
+        """Long-poll until a task in `ids` has ended, and return the outcomes.
+
+        Return an empty list at `ends_at`, or with `once` after one long poll.
+        """
+        poll = functools.partial(AwaitTasks, name, ids)
+        return await self._port.watch(poll, lambda ends: ends or once, timeout_s=ends_at - self._port.steady())
+
+    async def _send_submissions(self, name: str) -> None:
+        """Send a name's queued submissions, one request at a time. Those that arrive meanwhile form the next batch."""
+        waiting = self._submissions[name]
+        try:
+            while waiting:
+                _, end = next(_batches([task for task, _, _ in waiting[: PAGE_MAX + 1]]))
+                if batch := [each for each in waiting[:end] if not each[1].done()]:
+                    await self._send_with_waits(name, batch)
+                del waiting[:end]
+        finally:
+            for _, stored, _ in self._submissions.pop(name):
+                stored.cancel()
+
+    async def _send_with_waits(self, name: str, batch: list[_Submission]) -> None:
+        """Send a batch, with an early wait if the submitters of the previous batch would have used one."""
+        loop = asyncio.get_running_loop()
+        ids = [task.id for task, _, has_generated_id in batch if has_generated_id]
+        is_early = name == self._awaited_name and len(self._background) < _POLLS_UNPACED
+        waiters: _Waiters = {task_id: [loop.create_future()] for task_id in ids} if is_early else {}
+        self._early_waits.update({(name, task_id): waiters[task_id][0] if waiters else None for task_id in ids})
+        if waiters:
+            self._watch(name, waiters, is_early=True)
+        try:
+            await self._send_batch(name, batch)
+        finally:
+            if ids and not loop.is_closed():
+                # deferred, so that the submitters can claim their waits first
+                loop.call_soon(self._drop_unused_waits, name, ids)
+
+    def _drop_unused_waits(self, name: str, ids: list[str]) -> None:
+        """Cancel the early waits that no submitter has claimed, and decide whether the next batch gets any."""
+        unused = [self._early_waits.pop((name, task_id)) for task_id in ids if (name, task_id) in self._early_waits]
+        self._awaited_name = "" if unused else name
+        for early in filter(None, unused):
+            early.cancel()  # which also keeps the error of a failed poll out of the log
+
+    async def _send_batch(self, name: str, batch: list[_Submission]) -> None:
+        """Submit a batch, and resolve the future of each submission."""
+        failure: Exception | None = None
+        ids = [""] * len(batch)
+        try:
+            ids = await self.send_request(_submission(name, [task for task, _, _ in batch]))
+        except Exception as error:
+            failure = error
+        # bisect the batch, so that only the refused tasks fail
+        if len(batch) > 1 and isinstance(failure, Conflict | BadRequest | Overloaded):
+            await self._send_batch(name, batch[: len(batch) // 2])
+            await self._send_batch(name, batch[len(batch) // 2 :])
+            return
+        for (_, stored, _), task_id in zip(batch, ids, strict=True):
+            _settle(stored, failure or task_id)
+
+    async def _send_waits(self, name: str) -> None:
+        """Start the polls for a name's queued waits, one for each page of ids."""
+        if (excess := len(self._background) - _POLLS_UNPACED) > 0:  # a node limits one caller's open requests
+            await asyncio.sleep(excess * _PACE_S)
+        waiting = list(self._waits.pop(name).items())
+        for start in range(0, len(waiting), PAGE_MAX):
+            self._watch(name, dict(waiting[start : start + PAGE_MAX]))
+
+    def _watch(self, name: str, waiters: _Waiters, *, is_early: bool = False) -> None:
+        """Poll for a batch of tasks until none of its callers waits any more."""
+        task = self._background.spawn(self._poll_for(name, waiters, is_early))
+        futures = [future for each in waiters.values() for future in each]
+
+        def follow_one(_: object = None) -> None:
+            while futures and futures[-1].done():
+                futures.pop()
+            if futures:
+                futures[-1].add_done_callback(follow_one)
+            else:
+                task.cancel()
+
+        follow_one()
+
+    async def _poll_for(self, name: str, waiters: _Waiters, is_early: bool) -> None:
+        failure: Exception = Error("the wait for a task's result was interrupted")
+        try:
+            if is_early:
+                with contextlib.suppress(Error):  # the polls below retry through an outage, or raise the error again
+                    request = AwaitTasks(name, list(waiters), _EARLY_WAIT_S)
+                    _settle_ends(waiters, await self._port.send_once(request, _EARLY_WAIT_S + self._port.timeout_s))
+            while ids := [task_id for task_id, each in waiters.items() if not all(map(asyncio.Future.done, each))]:
+                ends = await self.poll(name, ids, math.inf, once=True)
+                _settle_ends(waiters, ends)
+                # Each poll makes the leader read all polled tasks, so sleep after a poll that returned few outcomes.
+                if len(waiters) > _IDS_UNPACED + _IDS_PER_END * len(ends):
+                    await asyncio.sleep(_PACE_S)
+        except Exception as error:
+            failure = error
+        finally:
+            for future in itertools.chain.from_iterable(waiters.values()):
+                _settle(future, failure)
+
+
+def _submission(name: str, tasks: list[NewTask]) -> SubmitTasks:
+    return (EnqueueTasks if any(task.needs_upgrade for task in tasks) else SubmitTasks)(name, tasks)
+
+
+async def _within(ended: "asyncio.Future[TaskEnd]", timeout_s: float) -> TaskEnd | None:
+    try:
+        await asyncio.wait([ended], timeout=timeout_s)
+        return ended.result() if ended.done() else None
+    finally:
+        ended.cancel()
+
+
+def _settle_ends(waiters: _Waiters, ends: list[TaskEnd]) -> None:
+    for end in ends:
+        for future in waiters.pop(end.id, ()):
+            _settle(future, end)
+
+
+def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:
+    if future.done():
+        return
+    if isinstance(outcome, Exception):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
+
+
+def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:
+    """Split tasks into batches that fit one request, and yield the start and end index of each."""
+    start = size = 0
+    for place, task in enumerate(tasks):
+        if place - start == PAGE_MAX or size > _BATCH_BYTES_MAX:
+            yield start, place
+            start, size = place, 0
+        size += len(task.packed) + (len(msgspec.msgpack.encode(task.filled)) if task.filled else 0)
+    if tasks:
+        yield start, len(tasks)

@@ -1,0 +1,770 @@
+"""The driver of the task queues on a partition's leader: request dispatch, long polls, timers and group commit.
+
+The partitions create one `TaskLeader` for each partition that this node leads, as the *tenant* for tasks. The decisions
+themselves are pure, in `fdn.services.tasks.decisions`, with one `TaskQueue` for each task name.
+
+A request is applied at once, to a write buffer. Then one *tick* per iteration of the event loop steps the affected
+queues, and commits all their changes in one write.
+
+Invariant: no reply is sent before the state that it shows is committed. Even a read waits for a commit, which proves
+that this node still leads. A *stable* reply, which would be true under every later leader, needs only the latest write
+to be committed.
+"""
+
+import asyncio
+import contextvars
+import functools
+import logging
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader, Overloaded, Unreachable
+from fdn.scopes.background import cancel
+from fdn.services.log.long_polls import LONG_POLL_S
+from fdn.services.partitions.tenant import OutboxEntry, partition_of
+from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.child_tasks import keep_merged_child, may_be_retried, release_child
+from fdn.services.tasks.decisions.shared_limits import SharedLimits, take_credits
+from fdn.services.tasks.decisions.task_queue import TaskQueue
+from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER
+from fdn.services.tasks.decisions.task_views import counts_of, info_of, outcome_of, scan_tasks, schedule_info
+from fdn.services.tasks.decisions.write_buffer import PendingRows
+from fdn.services.tasks.maintenance_pacer import MaintenancePacer
+from fdn.services.tasks.messages import PULL_WAIT_S, PullReply
+from fdn.services.tasks.records import HEADER, NEVER, SEPARATOR, prefix_end, record_key
+from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskEnd
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.value_encoding import too_large
+from fdn.services.tasks.warning_rejections import reused_id, warning_rejection
+from fdn.services.tasks.worker.deadlocks import trace_waits
+from fdn.warnings import WarningKind
+from fdn.warnings.log import WarningLog
+from fdn.warnings.work import EXPIRED_TASK_RETRIED, SIGNAL_ID_REUSED
+
+if TYPE_CHECKING:
+    from fdn.services.partitions.tenant import Table
+
+__all__ = ("TaskLeader",)
+
+_log = logging.getLogger("fdn.services.tasks.leader")
+_WRITE_BYTES_MAX: Final = 1024 * 1024
+_REPLY_BYTES_MAX: Final = 512 * 1024
+_RECHECK_S: Final = 30.0  # the longest timer, because the wall clock may be set while a timer waits
+_FINAL_S: Final = 1.0  # time after a task's success in which no other leader can have given its id to a new task
+_FIRST_PULL_S: Final = 2.0  # time within which a node that has started during a failover sends its first pull
+_GATHERED_IDS_MIN: Final = 8  # a wait for fewer tasks gets its reply at the first outcome
+_GATHER_S_MAX: Final = 0.05
+_DROP_MAX: Final = 1000
+_SCHEDULES_MAX: Final = 50  # in one reply
+_LATER: Final = object()
+_Reply: TypeAlias = "asyncio.Future[bytes]"
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
+
+
+class _OpenWait(msgspec.Struct):
+    """An open long poll. `ends` holds the outcomes of the tasks in `ids` that await the reply, by id."""
+
+    timer: asyncio.TimerHandle
+    name: str
+    ids: list[str]
+    opened_at: float
+    ends: dict[str, TaskEnd] = {}
+
+
+class TaskLeader:
+    """Handles the requests for the task names of one partition, for the duration of one leadership.
+
+    Args:
+        generation_of: Returns the current boot generation of a member, or 0 if that is unknown.
+        allows: Returns whether the access rules let a member do an action to a subject. None in a cluster without keys.
+        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+        has_stopped: Takes a node id, a generation and a time. Returns whether that process has since stopped on
+            purpose, and not crashed.
+        node: The id of this node.
+        pacer: Paces the maintenance of all leaders on this node.
+
+    Attributes:
+        queues: The queue of each task name.
+        began_at: The start of this leadership, in seconds since 1970.
+    """
+
+    def __init__(
+        self,
+        table: "Table",
+        settings: TaskSettings,
+        wall: Callable[[], float],
+        generation_of: Callable[[str], int],
+        allows: Callable[[str, str, str], bool] | None = None,
+        is_upgraded: Callable[[], bool] = lambda: True,
+        has_stopped: Callable[[str, int, float], bool] = lambda node, generation, since: False,
+        node: str = "",
+        pacer: MaintenancePacer | None = None,
+        warnings: WarningLog | None = None,
+    ) -> None:
+        self._node = node
+        self._warnings = warnings or WarningLog()
+        self._pacer = pacer or MaintenancePacer()
+        self._is_upgraded = is_upgraded
+        self._has_stopped = has_stopped
+        self._table, self._settings, self._wall = table, settings, wall
+        self._generation_of, self._allows = generation_of, allows
+        self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
+        self._rows = PendingRows(table)
+        names = [key.removeprefix("n/") for key in self._rows.scan("n/", prefix_end("n/"), 2**31)]
+        self.queues = {name: self._open(name) for name in names}
+        self._limits = SharedLimits(self._rows, self._may_serve, self._warnings.warn)
+        self._alive: frozenset[str] = frozenset()
+        self._boots = self._known_boots()
+        self._touched = dict.fromkeys(names)  # the names that the next tick steps
+        self._step_at: dict[str, float] = {}
+        # the names whose last step has left maintenance undone; the timer steps one at a time
+        self._backlogged: dict[str, None] = {}
+        self._replies: list[tuple[_Reply, bytes | Error]] = []
+        # Replies that stay true under every later leader. They wait for the latest write, and need no commit of their
+        # own.
+        self._stable_replies: list[tuple[_Reply, bytes | Error]] = []
+        self._outbox: list[OutboxEntry] = []
+        self._pulls: dict[str, dict[str, _Reply]] = {}  # the open pulls, by name and node
+        # The long polls for a task's end, by name and id. An id followed by `SEPARATOR` watches every change of a
+        # workflow.
+        self._watchers: dict[tuple[str, str], list[_Reply]] = {}
+        self._waits: dict[_Reply, _OpenWait] = {}
+        self._pending_tick: asyncio.Handle | None = None
+        self._written: asyncio.Future[None] | None = None  # the commit of the latest write
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._awaits_members = False  # whether a holder that is declared dead is in its grace period
+        self._is_closed = False
+        self._pulls_known_at = self._loop.time() + _FIRST_PULL_S * (table.epoch > 1)
+        self._warned: set[tuple[str, str]] = set()  # a name, and the option that the warning was about
+        self.began_at = self._ticked_at = wall()
+        self._schedule_tick()  # stored timers and limits may be due
+
+    def handle_request(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
+        """Apply a request at once, and return the future of its reply, which is set after the commit."""
+        reply: _Reply = self._loop.create_future()
+        try:
+            message = _decode(request)
+        except (ValueError, RecursionError) as error:
+            hint = "compare the versions of fdn on the nodes"
+            reply.set_exception(BadRequest(f"the request for tasks cannot be read: {error}", hint=hint))
+            return reply
+        if message.name in self.queues:
+            self._touched[message.name] = None
+        try:
+            if request_id := getattr(message, "order", ""):
+                self._replies.append((reply, self._apply_once(sender, message, reply, request_id)))
+            elif (value := self._apply(sender, message, reply)) is not _LATER:
+                self._replies.append((reply, _encode(value)))
+        except Error as error:
+            self._replies.append((reply, error))
+        self._checkpoint()
+        self._schedule_tick()
+        return reply
+
+    def on_members(self, alive: frozenset[str]) -> None:
+        """Free the tasks of the members that have died or restarted."""
+        self._alive = alive
+        if all(self._is_alive(*it) for it in self._boots) and not self._awaits_members:
+            return
+        for name, queue in self.queues.items():
+            self._touched[name] = None
+            gone = [it for it in queue.store.held.values() if not self._is_alive(it.holder, it.generation)]
+            latest = {it.holder: it for it in sorted(gone, key=lambda it: it.started_at)}
+            left = {node for node, it in latest.items() if self._has_stopped(node, it.generation, it.started_at)}
+            queue.on_members(self._is_alive, left.__contains__, self._wall())
+        self._boots = self._known_boots()
+        self._awaits_members = not all(self._is_alive(*it) for it in self._boots)
+        self._schedule_tick()
+
+    def _known_boots(self) -> set[tuple[str, int]]:
+        """Return the id and the generation of each node that pulls or holds tasks of any queue."""
+        boots: set[tuple[str, int]] = set()
+        for queue in self.queues.values():
+            boots.update(queue.store.runners.items(), ((it.holder, it.generation) for it in queue.store.held.values()))
+            boots.update((node, it.pull.generation) for node, it in queue.pullers.items() if not it.pull.slots)
+        return boots
+
+    def holders(self) -> set[str]:
+        """Return the nodes that run tasks."""
+        return {node for queue in self.queues.values() for node in queue.store.held_by}
+
+    def on_restarts(self) -> None:
+        """Free the tasks of the members that have restarted without being declared dead."""
+        if any(node in self._alive and not self._is_alive(node, generation) for node, generation in self._boots):
+            self.on_members(self._alive)
+
+    def close(self) -> None:
+        """End the leadership. The requesters retry their open requests at the next leader."""
+        self._is_closed = True
+        cancel(self._pending_tick, self._timer, *(it.timer for it in self._waits.values()))
+        for reply in [*self._waits, *(reply for reply, _ in self._replies + self._stable_replies)]:
+            reply.cancel()
+
+    def idle_s(self) -> float:
+        """Return the seconds until the next planned step; 0 while a task runs."""
+        if self._pending_tick is not None or any(
+            queue.store.held or _is_pulling(queue) for queue in self.queues.values()
+        ):
+            return 0.0
+        return self._next_step_at() - self._wall()
+
+    def on_clock(self) -> None:
+        """Step the names that are due by the wall clock. Called by the timer, and after a jump of the clock."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at, now = None, math.inf, self._wall()
+        deferred = self._backlogged.keys() - {next(iter(self._backlogged), "")}
+        self._touched.update((name, None) for name, at in self._step_at.items() if at <= now and name not in deferred)
+        self._schedule_tick()
+
+    # -- requests
+
+    def _apply_once(self, sender: str, message: messages.ToTaskLeader, reply: _Reply, request_id: str) -> bytes:
+        """Apply an idempotent request once, and store its reply with its effects. A duplicate gets the stored reply.
+
+        The stored request id includes the message's class name, so renaming such a class changes a stored format.
+        """
+        request_id = SEPARATOR.join((type(message).__name__, message.name, request_id))
+        if (first := self._table.reply_cache.find(request_id)) is not None:
+            return first
+        value = self._apply(sender, message, reply)
+        encoded = _encode(value)
+        # An empty reply of these two is not stored: task ids deduplicate `AddTasks`, and an unfinished `DropQueue` is
+        # sent again to continue.
+        if value or not isinstance(message, messages.AddTasks | messages.DropQueue):
+            for key, row in self._table.reply_cache.store(request_id, encoded).items():
+                self._rows.put(key, row)
+        return encoded
+
+    def _apply(self, sender: str, message: messages.ToTaskLeader, reply: _Reply) -> Any:
+        """Apply one request, and return the value of its reply, or `_LATER` if the reply is queued elsewhere."""
+        name, now = message.name, self._wall()
+        queue = self.queues.get(name)
+        selected = ([queue] if queue else []) if name else list(self.queues.values())
+        match message:
+            case messages.AddTasks():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                is_promised = message.is_promised
+                queue, refusal = self._queue(name, is_promised), self._table.refusal
+                merged = queue.add(
+                    message.tasks,
+                    now,
+                    refusal,
+                    is_promised=is_promised,
+                    may_merge=True,
+                    is_constrained=message.is_constrained,
+                    on_warning=functools.partial(self._reject_or_warn, message.accepts, f"task {name}"),
+                )
+                return merged or None
+            case messages.AddTasksOnce():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                key = f"receipt/{name}{SEPARATOR}{message.outbox}"
+                if (receipt := msgspec.msgpack.decode(self._rows.get(key) or _encode([]))) != message.expected:
+                    return receipt
+                self._apply(sender, messages.AddTasks(name, message.tasks), reply)
+                self._rows.put(key, _encode(message.receipt))
+                return message.receipt
+            case messages.ReportRuns():
+                return [it.token for it in message.reports if queue is None or not queue.report(sender, it, now)]
+            case messages.PullTasks():
+                self._authorize(sender, "serve", f"fdn.task.{name}")
+                return self._pull(sender, message, reply, now)
+            case messages.AwaitEnds():
+                return self._await_outcomes(queue, message, reply)
+            case messages.StoreTaskChunk():
+                self._authorize(sender, "serve" if message.is_result else "call", f"fdn.task.{name}")
+                if message.file.size > self._settings.value_bytes_max:
+                    raise too_large(name, message.file.size, self._settings.value_bytes_max)
+                if not message.is_result and (refusal := self._table.refusal) is not None:
+                    raise refusal
+                self._queue(name).store.files.put(message.file, message.index, message.data, now)
+            case messages.LoadTaskChunk():
+                if queue is None:
+                    raise NotFound(f"no task is named {name!r}")
+                return queue.store.files.read(message.file, message.index)
+            case messages.FindTask():
+                prefix = record_key(message.id, "")
+                self._save()
+                names = (
+                    [name] if name else [key[len(prefix) :] for key in self._rows.scan(prefix, prefix_end(prefix), 8)]
+                )
+                found = [(it, self.queues[it].store.get(message.id)) for it in names if it in self.queues]
+                return [
+                    info_of(self.queues[it].store, record, is_full=True) for it, record in found if record is not None
+                ]
+            case messages.ScanTasks():
+                return scan_tasks((each.store for each in selected), message.query, now)
+            case messages.CountQueues():
+                return [counts_of(each, now) for each in selected]
+            case messages.SteerTasks():
+                self._authorize(sender, "write", f"fdn.task/{name}")
+                is_early = message.action == "cancel" and self._loop.time() < self._pulls_known_at
+                if is_early and queue is not None and any(map(queue.may_skip_undos, message.ids)):
+                    raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
+                if message.action == "retry" and queue and any(queue.is_expired(it, now) for it in message.ids):
+                    detail = "a retry runs a task after its expires="
+                    self._reject_or_warn(message.accepts, f"task {name}", EXPIRED_TASK_RETRIED, detail)
+                change = TaskQueue.cancel if message.action == "cancel" else TaskQueue.retry
+                return [task_id for task_id in message.ids if queue is not None and change(queue, task_id, now)]
+            case messages.DropQueue():
+                self._authorize(sender, "write", f"fdn.task/{name}")
+                return queue is None or self._drop(queue)
+            case messages.SetPause() | messages.ChangeSchedule() | messages.LoadSchedules() | messages.LoadGroup():
+                return self._apply_to_name(sender, queue, message, now)
+            case messages.ReportWaits():
+                if queue is not None:
+                    queue.waits[sender] = message.waits
+            case messages.TraceWaits():
+                return trace_waits(message, queue, self._limits)
+            case messages.RequestCredits():
+                self._authorize(sender, "call", f"fdn.task.{message.sharer}")
+                self._limits.on_request(message, now)
+            case messages.IssueCredits():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                if queue is not None:
+                    take_credits(queue.store, message)
+            case messages.AddChild():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                self._queue(name, True).add_child(message, now)
+            case messages.DeliverSignal() if message.start is not None:
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                return self._apply_to_workflow(sender, self._queue(name), message, now)
+            case messages.AwaitWorkflowReply():
+                return self._await_workflow_reply(queue, message, reply)
+            case messages.RequestChildRelease():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                if queue is None or not may_be_retried(queue.store, message.link):
+                    self._post([messages.ReleaseChild(message.child, message.child_id, message.link.sequence)])
+            case _ if queue is not None:
+                return self._apply_to_workflow(sender, queue, message, now)
+            case messages.DeliverSignal() | messages.RewindFlow() | messages.LoadSteps():
+                raise NotFound(f"no workflow is named {name!r}")
+        return None
+
+    def _apply_to_name(self, sender: str, queue: TaskQueue | None, message: messages.ToTaskLeader, now: float) -> Any:
+        """Apply a request about a name's pause, stored schedules or groups."""
+        name = message.name
+        match message:
+            case messages.SetPause():
+                self._authorize(sender, "write", f"fdn.task/{name}")
+                if queue is None:
+                    raise NotFound(f"no task is named {name!r}", hint="`fdn task stats` lists the names")
+                return queue.pause(message.is_paused, now)
+            case messages.ChangeSchedule() if message.schedule is not None:
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                if (refusal := self._table.refusal) is not None:
+                    raise refusal
+                self._queue(name).scheduler.put(message.schedule, now)
+            case messages.ChangeSchedule():
+                self._authorize(sender, "write", f"fdn.task/{name}")
+                return queue is not None and queue.scheduler.remove(message.id)
+            case messages.LoadSchedules():
+                page = [] if queue is None else queue.scheduler.page(message.after, _SCHEDULES_MAX)
+                return [schedule_info(name, it) for it in page]
+            case messages.LoadGroup():
+                return GroupPage() if queue is None else self._group(queue, message)
+        return None
+
+    def _group(self, queue: TaskQueue, message: messages.LoadGroup) -> GroupPage:
+        ids, following = message.ids, ""
+        if message.group:
+            self._save()
+            prefix = f"r/{message.group}/"
+            keys = self._rows.scan(prefix + message.after + "\0", prefix_end(prefix), PAGE_MAX)
+            numbers = (key[len(prefix) :].partition(SEPARATOR)[0] for key in keys)
+            ids = [f"{message.group}/{it}" for it in numbers if it.isdecimal()]
+            following = keys[-1][len(prefix) :] if len(keys) == PAGE_MAX else ""
+        records = [it for it in map(queue.store.get, ids) if it is not None]
+        size = max((it.group_size for it in records), default=0)
+        return GroupPage(
+            {it.id: it.state for it in records}, following, size, {it.id: it.merges for it in records if it.merges}
+        )
+
+    def _apply_to_workflow(self, sender: str, queue: TaskQueue, message: messages.ToTaskLeader, now: float) -> Any:
+        """Apply a request about one workflow, or about one of its children."""
+        name, workflows = message.name, queue.store.workflows
+        match message:
+            case messages.LoadSteps():
+                if (record := queue.store.get(message.id)) is None:
+                    raise NotFound(f"no task {name} has the id {message.id!r}")
+                page = workflows.page(message.id, message.after)
+                page.head.submitted_at = record.submitted_at
+                page.head.has_bare_keys = record.has_bare_keys
+                page.head.is_constrained = record.is_constrained
+                page.now = now
+                if message.has_arguments:
+                    page.packed, page.file = record.packed, record.file
+                return page
+            case messages.ReportWorkflowNote():
+                self._authorize(sender, "serve", f"fdn.task.{name}")
+                queue.store_workflow_note(message)
+            case messages.RecordRuns():
+                return [self._apply_to_workflow(sender, queue, it, now) for it in message.records]
+            case messages.RecordSteps():
+                record = queue.store.held.get(message.token)
+                if record is None or record.holder != sender:
+                    return None
+                if record.state != "running":
+                    if workflows.record_late(record.id, message, now) and record.state == "cancelled":
+                        queue.retry(record.id, now, messages.RewindFlow(name, record.id, "", False, undo=True))
+                    return None
+                # the workflow has begun to have effects, so it must not expire if its run is interrupted
+                if record.expires_at:
+                    record.expires_at = 0.0
+                    queue.store.touch(record)
+                for step in message.steps:
+                    if step.kind == "child":
+                        self._authorize(sender, "call", f"fdn.task.{step.name}")
+                return workflows.record(record.id, message, now, record.is_constrained)
+            case messages.DeliverSignal():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                if (refusal := self._table.refusal) is not None:
+                    raise refusal
+                if is_id_reused := workflows.inbox.is_id_reused(message):
+                    place, detail = reused_id(name, message.signal)
+                    self._reject_or_warn(message.accepts, place, SIGNAL_ID_REUSED, detail)
+                queue.signal(message, now)
+                return is_id_reused or None
+            case messages.RewindFlow():
+                self._authorize(sender, "write", f"fdn.task/{name}")
+                return queue.retry(message.id, now, message)
+            case messages.CancelChild():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                link = workflows.head(message.id).parent
+                if (
+                    link is not None
+                    and link.sequence == message.sequence
+                    and not keep_merged_child(queue.store, message.id, link)
+                ):
+                    queue.cancel(message.id, now, may_skip=False)
+            case messages.ReleaseChild():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                release_child(queue.store, message)
+            case messages.EndChild():
+                self._authorize(sender, "call", f"fdn.task.{name}")
+                if workflows.end_child(message, now):
+                    queue.wake(message.link.id, now)
+        return None
+
+    def _authorize(self, sender: str, act: str, subject: str) -> None:
+        if self._allows is not None and not self._allows(sender, act, subject):
+            raise Denied(f"node {sender} may not {act} {subject}", hint="`fdn acl ls` shows the rules")
+
+    def _may_serve(self, peer: str, name: str) -> bool:
+        return self._allows is None or self._allows(peer, "serve", f"fdn.task.{name}")
+
+    def _reject_or_warn(self, accepts: list[str] | None, place: str, kind: WarningKind, detail: str) -> None:
+        """Reject a request because of a warning, unless its sender accepts that warning. Call it before any effect.
+
+        If `accepts` is None, the sender cannot handle such a rejection, so the leader logs the warning itself.
+        """
+        if accepts is None:
+            self._warnings.warn(kind, place, detail)
+        elif kind.id not in accepts:
+            raise warning_rejection(kind, place, detail)
+
+    def _queue(self, name: str, is_promised: bool = False) -> TaskQueue:
+        if name not in self.queues:
+            if len(self.queues) >= self._settings.names_max and not is_promised:
+                raise Overloaded(
+                    f"the partition of task {name} has tasks.names_max={self._settings.names_max} names",
+                    hint="put ids into id= instead of the name, and remove old names with tasks.forget",
+                )
+            self.queues[name] = self._open(name)
+            self.queues[name].store.is_changed, self._touched[name] = True, None
+        return self.queues[name]
+
+    def _open(self, name: str) -> TaskQueue:
+        may_serve = functools.partial(self._may_serve, name=name)
+        return TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded, self._node, may_serve)
+
+    def _is_alive(self, node: str, generation: int) -> bool:
+        return node in self._alive and generation >= self._generation_of(node)
+
+    def _pull(self, node: str, pull: messages.PullTasks, reply: _Reply, now: float) -> Any:
+        """Open a node's pull as a long poll, which ends the node's previous pull."""
+        queue = self._queue(pull.name)
+        if not self._is_alive(node, pull.generation):
+            # these tasks were taken back from the node
+            if gone := [token for token in pull.running if token not in queue.store.held]:
+                return PullReply(revoked=gone)
+            raise Unreachable(f"the leader of task {pull.name} takes node {node} for dead")
+        if not queue.pull(node, pull, now):
+            return PullReply()
+        self._boots.add((node, pull.generation))
+        pulls = self._pulls.setdefault(pull.name, {})
+        if (former := pulls.get(node)) is not None:
+            self._end_wait(former, PullReply())
+        pulls[node] = reply
+        # a leaving node waits for this reply, so it gets it at once
+        wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0
+        if pull.stands:
+            wait_s = LONG_POLL_S
+            reply.add_done_callback(functools.partial(self._on_pull_abandoned, pull.name, node), context=self._context)
+        self._wait(reply, wait_s, pull.name, [], functools.partial(self._end_pull, pull.name, node, wait_s > 0))
+        return _LATER
+
+    def _on_pull_abandoned(self, name: str, node: str, reply: _Reply) -> None:
+        """End an idle node's long poll that the node has stopped renewing."""
+        if self._pulls[name].get(node) is reply and not self._is_closed:
+            self._end_pull(name, node, True)
+
+    def _end_pull(self, name: str, node: str, may_be_stable: bool = False) -> None:
+        """Reply to a node's open pull. With `may_be_stable`, an empty reply needs no commit of its own."""
+        queue, pull_reply = self.queues.get(name), None
+        if queue is not None and (puller := queue.pullers.get(node)) is not None:
+            pull_reply, puller.reply = puller.reply, None
+            if pull_reply is not None:
+                pull_reply.waited_s = self._wall() - puller.opened_at
+        is_empty = pull_reply is not None and not pull_reply.grants and not pull_reply.revoked
+        self._end_wait(self._pulls[name].pop(node), pull_reply or PullReply(), is_stable=is_empty and may_be_stable)
+
+    def _await_outcomes(self, queue: TaskQueue | None, message: messages.AwaitEnds, reply: _Reply) -> Any:
+        """Reply with the outcomes of the tasks that have ended, or open a long poll if none has."""
+        ends: list[TaskEnd] = []
+        is_final = True
+        final_from = math.inf if queue is None else self._wall() - min(queue.policy.keep_s, _FINAL_S)
+        for task_id in message.ids:
+            record = None if queue is None else queue.store.get(task_id)
+            if record is None or record.state in ENDED:
+                ends.append(TaskEnd(task_id, "unknown") if record is None else outcome_of(record))
+                is_final &= record is not None and record.state == "succeeded" and record.finished_at > final_from
+        if ends and is_final:
+            self._stable_replies.append((reply, _encode(_bounded(ends))))
+            return _LATER
+        if ends or not message.wait_s:
+            return _bounded(ends)
+        ids = list(dict.fromkeys(message.ids))
+        for task_id in ids:
+            self._watchers.setdefault((message.name, task_id), []).append(reply)
+        self._wait(reply, message.wait_s, message.name, ids, functools.partial(self._end_wait, reply, []))
+        return _LATER
+
+    def _await_workflow_reply(
+        self, queue: TaskQueue | None, message: messages.AwaitWorkflowReply, reply: _Reply
+    ) -> Any:
+        """Reply to an update or a query, or open a long poll that ends at the workflow's next change."""
+        if queue is None or (record := queue.store.get(message.id)) is None:
+            raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
+        workflow_reply = queue.store.workflows.reply_to(message, record.state)
+        if workflow_reply.state != "pending" or not message.wait_s:
+            return workflow_reply
+        self._watchers.setdefault((message.name, watched := message.id + SEPARATOR), []).append(reply)
+        self._wait(reply, message.wait_s, message.name, [watched], functools.partial(self._end_wait, reply, None))
+        return _LATER
+
+    def _wait(self, reply: _Reply, seconds: float, name: str, ids: list[str], expire: Callable[[], None]) -> None:
+        timer = self._loop.call_later(seconds, expire, context=self._context)
+        self._waits[reply] = _OpenWait(timer=timer, name=name, ids=ids, opened_at=self._loop.time())
+
+    def _gather(self, reply: _Reply, found: list[TaskEnd]) -> None:
+        """Add outcomes to a long poll. Reply at once, or briefly wait for more if the poll covers many tasks.
+
+        Several nodes run a batch, and each reports separately. Separate replies would also split the submitter's next
+        batch, and each fragment costs its own commits.
+        """
+        wait = self._waits[reply]
+        is_first = not wait.ends
+        for end in found:
+            wait.ends.setdefault(end.id, end)
+
+        def send_reply() -> None:  # the commits of these outcomes began during the poll, which proves the leadership
+            self._end_wait(reply, _bounded([*wait.ends.values()]), is_stable=True)
+
+        if len(wait.ends) == len(wait.ids) or len(wait.ids) < _GATHERED_IDS_MIN:
+            self._end_wait(reply, _bounded([*wait.ends.values()]))
+        elif is_first:
+            wait.timer.cancel()
+            delay_s = min(2 * (self._loop.time() - wait.opened_at), _GATHER_S_MAX)
+            wait.timer = self._loop.call_later(delay_s, send_reply, context=self._context)
+
+    def _end_wait(self, reply: _Reply, value: Any, *, is_stable: bool = False) -> None:
+        """Close a long poll, and queue its reply. `is_stable` marks a reply that needs no commit of its own."""
+        wait = self._waits.pop(reply)
+        wait.timer.cancel()
+        for task_id in wait.ids:
+            (watchers := self._watchers[wait.name, task_id]).remove(reply)
+            if not watchers:
+                del self._watchers[wait.name, task_id]
+        (self._stable_replies if is_stable else self._replies).append((reply, _encode(value)))
+        self._schedule_tick()
+
+    def _drop(self, queue: TaskQueue) -> bool:
+        """Delete a batch of a name's ended tasks, and the name itself with the last batch.
+
+        Return whether it is gone.
+        """
+        store = queue.store
+        if nodes := sorted(node.rpartition("-")[0] for node in store.runners):
+            raise Conflict(f"node {nodes[0]} runs task {store.name}", hint="remove the task from its app first")
+        if queue.unfinished or store.held:
+            raise Conflict(f"task {store.name} has unfinished tasks", hint="cancel them first")
+        for state in ENDED:
+            for record in store.oldest(state, _DROP_MAX):
+                store.delete(record)
+        for _, subject in (timers := store.timers.first(_DROP_MAX)):
+            (queue.scheduler.remove if subject[0] == SCHEDULE_TIMER else queue.granter.keys.end_cooldown)(subject[1:])
+        if timers or any(store.count(state) for state in ENDED):
+            return False
+        store.files.sweep(math.inf)
+        store.forget_ties(NEVER, 2**31)
+        receipts = f"receipt/{store.name}{SEPARATOR}"
+        for key in (f"n/{store.name}", *self._rows.scan(receipts, prefix_end(receipts), 2**31)):
+            self._rows.put(key, None)
+        for by_name in (self.queues, self._touched, self._step_at, self._backlogged):
+            by_name.pop(store.name, None)
+        return True
+
+    # -- ticks
+
+    def _schedule_tick(self) -> None:
+        if self._pending_tick is None and not self._is_closed:
+            self._pending_tick = self._loop.call_soon(self._tick, context=self._context)
+
+    def _tick(self) -> None:
+        """Step each affected queue, complete its long polls, commit, and set the timer for the next due work."""
+        now = self._wall()
+        if now < self._ticked_at - 1:  # the clock was set back
+            self._touched.update(dict.fromkeys(self.queues))
+            self._limits.on_clock_set_back()
+            self.began_at = min(self.began_at, now)
+        self._ticked_at = now
+        began, is_maintenance = self._loop.time(), True
+        names_due = sum(self._step_at.get(name, now) <= now for name in self._touched)
+        try:
+            for name in list(self._touched):
+                queue = self.queues[name]
+                queue.step(now, max(1, names_due))
+                has_replies = bool(queue.granter.reply_ready)
+                is_maintenance &= not has_replies
+                self._complete_waits(name, queue)
+                self._warn_of_headers(name, queue)
+                while queue.store.warnings:
+                    kind, detail = queue.store.warnings.popitem()
+                    self._warnings.warn(kind, f"task {name}", detail)
+                self._step_at[name] = queue.next_step_at()
+                self._backlogged.pop(name, None)
+                if self._step_at[name] <= now and not has_replies:
+                    self._backlogged[name] = None
+                self._checkpoint()
+            if self._limits.step_at <= now:
+                self._limits.step(now)
+            self._commit()
+        finally:
+            self._pending_tick = None
+        self._touched.clear()
+        if (at := self._next_step_at()) < self._timer_at and not self._is_closed:
+            if self._timer is not None:
+                self._timer.cancel()
+            if at > now:
+                delay_s = min(at - now + 1e-5, _RECHECK_S)
+            else:
+                delay_s = self._pacer.next_delay_s(began, self._loop.time()) if is_maintenance else 0.0
+            self._timer, self._timer_at = self._loop.call_later(delay_s, self.on_clock, context=self._context), at
+
+    def _warn_of_headers(self, name: str, queue: TaskQueue) -> None:
+        if (headers := queue.mixed_headers) and (name, "unique") not in self._warned:
+            self._warned.add((name, "unique"))
+            text = (
+                "task %s has merged submissions that differ in the header %s; to keep them apart, "
+                'add "%s" to unique= of @app.task. A text in unique= of submit is a literal key: '
+                "put the header's value into it"
+            )
+            _log.warning(text, name, ", ".join(headers), HEADER + headers[0], extra={"task": name})
+        if (header := queue.granter.keys.missing_header) and (name, "per") not in self._warned:
+            self._warned.add((name, "per"))
+            text = 'task %s has per="%s", but a submission lacks that header; all such submissions share one key'
+            _log.warning(text, name, HEADER + header, extra={"task": name})
+
+    def _next_step_at(self) -> float:
+        return min(min(self._step_at.values(), default=math.inf), self._limits.step_at)
+
+    def _complete_waits(self, name: str, queue: TaskQueue) -> None:
+        """Reply to the pulls and long polls that a queue's step has completed, and log the unread signals."""
+        for node in queue.granter.reply_ready:
+            if node in self._pulls.get(name, ()):
+                self._end_pull(name, node)
+        queue.granter.reply_ready.clear()
+        ends: dict[_Reply, list[TaskEnd]] = {}
+        for record in queue.ended:
+            if record.state in ENDED:
+                for reply in self._watchers.get((name, record.id), ()):
+                    ends.setdefault(reply, []).append(outcome_of(record))
+        queue.ended.clear()
+        while queue.store.workflows.ended_with_unread:
+            task_id, unread = queue.store.workflows.ended_with_unread.pop(0)
+            words = ", ".join(f"{it} ({count:,})" for it, count in unread.items())
+            _log.warning("workflow %s %s has ended without reading: %s", name, task_id, words, extra={"task": name})
+        for reply, found in ends.items():
+            self._gather(reply, found)
+        while queue.store.workflows.changed:
+            for reply in [*self._watchers.get((name, queue.store.workflows.changed.popitem()[0] + SEPARATOR), ())]:
+                self._end_wait(reply, None)
+
+    def _save(self) -> None:
+        for name in self._touched:
+            (store := self.queues[name].store).save()
+            if store.workflows.outbox:
+                self._post(store.workflows.outbox)
+        if self._limits.outbox:
+            self._post(self._limits.outbox)
+
+    def _post(self, outbox: list[messages.ToTaskLeader]) -> None:
+        self._outbox += [OutboxEntry(partition_of(it.name), messages.TENANT, _encode(it)) for it in outbox]
+        outbox.clear()
+
+    def _checkpoint(self) -> None:
+        """Commit early if the write buffer has grown large."""
+        if self._rows.size > _WRITE_BYTES_MAX:
+            self._commit()
+
+    def _commit(self) -> None:
+        self._write()
+        if self._stable_replies:
+            stable, self._stable_replies = self._stable_replies, []
+            self._written = self._written or self._table.write({})
+            self._written.add_done_callback(functools.partial(_deliver, stable), context=self._context)
+
+    def _write(self) -> None:
+        self._save()
+        changes, replies, self._replies = self._rows.take(), self._replies, []
+        outbox, self._outbox = self._outbox, []
+        if changes or replies or outbox:
+            commit = self._written = self._table.write(changes, outbox)
+            commit.add_done_callback(functools.partial(_deliver, replies), context=self._context)
+
+
+def _deliver(replies: list[tuple[_Reply, bytes | Error]], commit: "asyncio.Future[None]") -> None:
+    """Send the replies of a finished commit. If the commit has failed, cancel them, so that the requesters retry."""
+    is_lost = commit.cancelled() or commit.exception() is not None
+    for reply, value in replies:
+        if is_lost:
+            reply.cancel()
+        elif reply.done():
+            continue
+        elif isinstance(value, Error):
+            reply.set_exception(value)
+        else:
+            reply.set_result(value)
+
+
+def _is_pulling(queue: TaskQueue) -> bool:
+    """Return whether tasks wait while a node is between two pulls, so that a grant is imminent."""
+    return bool(queue.store.count("waiting")) and any(
+        puller.reply is None and puller.pull.slots for puller in queue.pullers.values()
+    )
+
+
+def _bounded(ends: list[TaskEnd]) -> list[TaskEnd]:
+    """Truncate a list of outcomes to fit one message. The requester polls again for the rest."""
+    size = 0
+    for count, end in enumerate(ends):
+        size += len(end.packed) + (len(_encode(end.error)) if end.error else 0)
+        if size > _REPLY_BYTES_MAX:
+            return ends[:count]
+    return ends

@@ -1,0 +1,115 @@
+"""The state of task runs on a worker node: what all its runners share, and what each run holds."""
+
+import asyncio
+import dataclasses
+import functools
+import math
+import random
+from collections.abc import Awaitable, Callable, Mapping
+
+from fdn.errors import (
+    Conflict,
+    Error,
+)
+from fdn.messages.spans import SpanRing
+from fdn.runner.function_runner import Runner
+from fdn.runner.slots import HeldSlots, Slots
+from fdn.scopes.background import cancel
+from fdn.services.tasks import messages
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.messages import RunReport, TaskGrant
+from fdn.services.tasks.requests import TaskProgress
+from fdn.services.tasks.settings import TaskSettings
+from fdn.warnings.log import WarningLog
+
+__all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "upgrade_required")
+
+
+def upgrade_required(feature: str) -> Error:
+    """Return the refusal of a feature that a node of version 0.2.0 would ignore."""
+    hint = "upgrade all nodes, and run `fdn upgrade confirm`"
+    return Conflict(f"{feature} needs the confirmed upgrade to version 0.3.0", hint=hint)
+
+
+def _loop_time() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@dataclasses.dataclass(eq=False)
+class RunnerHost:
+    """The dependencies and the shared state of all `TaskRunner`s on one node.
+
+    Attributes:
+        send_request: Sends a message to the leader of its name, with a timeout in seconds, and returns the encoded
+            reply.
+        supplied: The values that functions get by annotation.
+        quarantine: Admits one task at a time that is suspected of crashes, so that a crash has only one possible cause.
+        clock: Returns monotonic seconds that include a suspension of the machine.
+        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+        takes_retry_arguments: Returns whether every node reads the new arguments of a retry, as version 0.5.0 does.
+        worker: The client worker that has declared a runner's options, as the access rules name it; or empty.
+    """
+
+    node: str
+    node_name: str
+    generation: Callable[[], int]
+    started_at: float
+    settings: TaskSettings
+    send_request: Callable[[messages.ToTaskLeader, float], Awaitable[bytes]]
+    rng: random.Random
+    supplied: Mapping[type, object] = dataclasses.field(default_factory=dict)
+    spans: SpanRing = dataclasses.field(default_factory=SpanRing)
+    quarantine: Slots = dataclasses.field(default_factory=lambda: Slots(1, lent_max=math.inf))
+    runner: Runner = dataclasses.field(default_factory=Runner)
+    clock: Callable[[], float] = _loop_time
+    is_upgraded: Callable[[], bool] = lambda: True
+    warnings: WarningLog = dataclasses.field(default_factory=WarningLog)
+    worker: str = ""
+    takes_retry_arguments: Callable[[], bool] = lambda: True
+
+    @functools.cached_property
+    def slots(self) -> Slots | None:
+        """The slots of `tasks.concurrency`, which the tasks and steps of all names share; None without that limit."""
+        return (
+            Slots(self.settings.concurrency, lent_max=math.inf, is_strict=True) if self.settings.concurrency else None
+        )
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class HeldRun:
+    """One run on this node, from the arrival of its grant until the leader has acknowledged its last report.
+
+    Attributes:
+        grant: The leader's assignment of the task to this node, with the fencing token.
+        holding: The slots that the run occupies.
+        valid_at: The latest time on `RunnerHost.clock` at which the grant is known to have been valid.
+        is_ending: Whether the run has ended, or is being stopped.
+        probation: After a crash, the asyncio task that reports that this run has outlived its probation.
+    """
+
+    grant: TaskGrant
+    holding: HeldSlots
+    valid_at: float
+    task: "asyncio.Task[RunReport] | None" = None
+    context: TaskContext | None = None
+    is_ending: bool = False
+    progress: TaskProgress | None = None
+    progress_timer: asyncio.TimerHandle | None = None
+    probation: "asyncio.Task[None] | None" = None
+
+    def flag_cancelled(self) -> None:
+        """Set `TaskContext.is_cancelled`, which a function on a thread can poll."""
+        if self.context is not None:
+            self.context.is_cancelled = True
+
+    def stop(self) -> None:
+        self.is_ending = True
+        self.flag_cancelled()
+        cancel(self.task)
+
+
+class RunInterrupted(Exception):
+    """Ends a run that has neither a result nor an error, such as the run of a workflow that only waits."""
+
+    def __init__(self, report: RunReport) -> None:
+        self.report = report

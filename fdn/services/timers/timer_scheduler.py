@@ -1,0 +1,416 @@
+"""The scheduler of a node's timers: functions that run at an interval or by a cron expression.
+
+A timer never overlaps with itself: runs that fall due during a run are skipped and counted. A run that raises is logged
+and counted, and the next run starts as scheduled.
+
+Interval timers follow the event loop's monotonic clock. Cron timers follow the wall clock, and cope with its being set.
+"""
+
+import asyncio
+import collections
+import contextvars
+import datetime
+import inspect
+import itertools
+import logging
+import random
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.handlers.injection import injectable_parameters
+from fdn.messages.meters import Meter
+from fdn.messages.spans import SpanRing
+from fdn.runtime.clocks.schedule import Schedule
+from fdn.runtime.parts.part_stats import TimersStats
+from fdn.runtime.parts.trends import counted, rough_duration
+from fdn.scopes.background import cancel, start_task
+from fdn.scopes.context import Context, Scope, new_span, new_trace, scope_var
+from fdn.scopes.process_exits import ends_task
+from fdn.values.exception_reports import log_failure
+from fdn.warnings.problems import Problem
+
+if TYPE_CHECKING:
+    from fdn.coordination.key_value.kv import Guarding
+    from fdn.services.timers.singleton_progress import TimerProgress
+
+__all__ = ("Timers", "TimersStats")
+
+_log = logging.getLogger("fdn.runtime.timers")
+# The wall clock may be set while a cron timer waits, so it is read again at least this often.
+_RECHECK_S: Final = 60.0
+_STEP_S: Final = 1.0  # if the wall clock goes back by less than this, the timer just waits longer
+_SET_BACK_S: Final = 3600.0  # if the wall clock goes back by less than this, a job at a fixed time is not repeated
+_LEASE_RECHECK_S: Final = 0.5
+_CATCH_UP_TRIES_MAX: Final = 2  # so that a run that crashes its node does not crash node after node
+_RECENT_RUNS: Final = 10
+_FAILURES_MIN: Final = 3
+_HANGING_S: Final = 300.0  # a run counts as hanging after this time, if the timer has had to skip a run for it
+_FAILING_HOLD_S: Final = 30.0  # a problem is reported after this time, in which a frequent timer may recover
+
+
+class Timers:
+    """All timers of one node.
+
+    Args:
+        node_name: The node's name, for each run's `fdn.Context`.
+        node: The node's id, for each run's `fdn.Context`.
+        loop: Runs the timers, and is the clock of interval timers.
+        wall: The clock of cron timers: returns the seconds since 1970.
+        rng: The source of jitter.
+        injected: The values that handlers can request by annotation, by type. `fdn.Context` is always available.
+        spans: Records the span of each run.
+    """
+
+    def __init__(
+        self,
+        node_name: str,
+        node: str,
+        loop: asyncio.AbstractEventLoop,
+        wall: Callable[[], float],
+        rng: random.Random,
+        injected: Mapping[type, object],
+        spans: SpanRing | None = None,
+    ) -> None:
+        self._spans = spans or SpanRing()
+        self._node_name = node_name
+        self._node = node
+        self._loop = loop
+        self._wall = wall
+        self._rng = rng
+        self._injected = injected
+        self._timers: list[_Timer] = []
+
+    def add(
+        self,
+        name: str,
+        handler: Callable[..., Any],
+        schedule: Schedule,
+        jitter_s: float = 0.0,
+        at_once: bool = False,
+        may_run: Callable[[], bool] = lambda: True,
+        may_wait: Callable[[], bool] = lambda: False,
+        progress: "TimerProgress | None" = None,
+    ) -> "_Timer":
+        """Add a timer that runs `handler` by `schedule`, once `start` is called.
+
+        Args:
+            name: The timer's name.
+            handler: The function to run.
+            schedule: When runs are due.
+            jitter_s: The longest random delay of a run.
+            at_once: Whether the first run is due at the start.
+            may_run: Returns whether this node may run the timer now. If not, a due run is dropped.
+            may_wait: Returns whether a run that `may_run` refuses should wait instead of being dropped.
+            progress: Stores each finished run of a singleton timer.
+
+        Raises:
+            ConfigError: The handler has a parameter that the node cannot supply.
+        """
+        wanted = injectable_parameters(f"timer {name}", handler, {*self._injected, Context})
+        given = {parameter: self._injected[kind] for parameter, kind in wanted.items() if kind is not Context}
+        contexts = [parameter for parameter, kind in wanted.items() if kind is Context]
+        clock = self._wall if schedule.by_wall_clock else self._loop.time
+
+        def call() -> Any:
+            trace, span = new_trace(), new_span()
+            scope_var.set(Scope(trace, span))  # the calls of one run share a trace
+            context = Context(
+                node=self._node_name,
+                node_id=self._node,
+                caller=self._node,
+                target=name,
+                trace_id=trace.hex(),
+                span_id=span.hex(),
+                deadline_at=float("inf"),
+            )
+            return handler(**given, **dict.fromkeys(contexts, context))
+
+        meter = Meter("timer.in", name, self._loop.time, self._spans)
+        timer = _Timer(name, call, schedule, jitter_s, at_once, may_run, self._loop, clock, self._rng, meter)
+        timer.may_wait, timer.progress, timer.wall = may_wait, progress, self._wall
+        self._timers.append(timer)
+        return timer
+
+    def start(self) -> None:
+        """Schedule the first run of each timer: at its first due time, or now if it has `at_once`."""
+        for timer in self._timers:
+            timer.start()
+
+    async def drain(self) -> None:
+        """Start no further run, and wait for the running ones. The caller must set a timeout."""
+        tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
+        if tasks:
+            await asyncio.wait(tasks)
+
+    async def close(self) -> None:
+        """Start no further run, and cancel the running ones."""
+        tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
+        cancel(*tasks)
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def problems(self) -> Iterator[Problem]:
+        """Report each timer whose last run failed, or whose runs fail often."""
+        for timer in self._timers:
+            if (problem := timer.problem(self._node_name)) is not None:
+                yield problem
+
+    def idle_s(self) -> float:
+        """Return the seconds until the next run; 0 while a run is in progress."""
+        return min((timer.idle_s() for timer in self._timers), default=float("inf"))
+
+    def skip(self, seconds: float) -> None:
+        """Adjust the timers after a test has advanced the wall clock by `seconds`, but not the loop's clock."""
+        for timer in self._timers:
+            timer.skip(seconds)
+
+    def stats(self) -> TimersStats:
+        return TimersStats(
+            timers=len(self._timers),
+            running=sum(timer.task is not None for timer in self._timers),
+            runs=sum(timer.n_runs for timer in self._timers),
+            failed=sum(timer.n_failed for timer in self._timers),
+            skipped=sum(timer.n_skipped + timer.missed() for timer in self._timers),
+        )
+
+
+class _Timer:
+    """One timer. `task` is the run in progress, and None between runs."""
+
+    may_wait: Callable[[], bool]
+    progress: "TimerProgress | None"
+    wall: Callable[[], float]
+
+    def __init__(
+        self,
+        name: str,
+        call: Callable[[], Any],
+        schedule: Schedule,
+        jitter_s: float,
+        at_once: bool,
+        may_run: Callable[[], bool],
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float],
+        rng: random.Random,
+        meter: Meter,
+    ) -> None:
+        self._meter = meter
+        self._name = name
+        self._call = call
+        self._schedule = schedule
+        self._jitter_s = jitter_s
+        self._at_once = at_once
+        self._may_run = may_run
+        self._loop = loop
+        self._clock = clock
+        self._rng = rng
+        self._handle: asyncio.TimerHandle | None = None
+        self._stopped = False
+        self._due = self._begins_at = 0.0
+        self._last_due: float | None = None
+        # the scheduled catch-up run: its original due time, and its attempt number
+        self._catch_up: tuple[float, int] | None = None
+        # The last reading of the timer's clock, and its offset from the loop's clock at that moment.
+        self._checked_at = self._offset = 0.0
+        self.task: asyncio.Task[None] | None = None
+        self.n_runs = self.n_failed = self.n_skipped = 0
+        # the error types of the last runs; "" for a success
+        self._errors: collections.deque[str] = collections.deque(maxlen=_RECENT_RUNS)
+
+    def start(self) -> None:
+        now = self._clock()
+        self._plan(now if self._at_once else self._schedule.first(now))
+
+    async def take_over(self, hold: "Guarding") -> None:
+        """Continue from the stored progress, after this node has won the timer's election.
+
+        Any number of missed runs collapse into one catch-up run, which starts now.
+        """
+        assert self.progress is not None
+        if self.task is not None:  # a run from this node's previous term is still ending
+            await asyncio.wait([self.task])
+        next_run = await self.progress.read(hold, self.wall())
+        if self._stopped:
+            return
+        if next_run is None:
+            await self.progress.write(self._to_wall_time(self._due))
+            return
+        due = next_run.due if self._schedule.by_wall_clock else next_run.due - self.wall() + self._clock()
+        when = datetime.datetime.fromtimestamp(next_run.due, datetime.UTC).isoformat(timespec="seconds")
+        now, self._catch_up = self._clock(), None
+        if due > now:
+            due = min(due, self._schedule.first(self._schedule.first(now)))  # the former holder's clock may be wrong
+        elif next_run.tries >= _CATCH_UP_TRIES_MAX:
+            self.n_skipped += 1
+            _log.warning("timer %s gives up the run due at %s, which was interrupted too often", self._name, when)
+            due = self._schedule.after(due, now)[0]
+            await self.progress.write(self._to_wall_time(due))
+        else:
+            missed = self._schedule.after(due, now)[1]
+            self.n_skipped += missed
+            _log.warning("timer %s makes up the run due at %s, and skips %d later runs", self._name, when, missed)
+            due, self._catch_up = now, (next_run.due, next_run.tries + 1)
+        if not self.stop_waiting():
+            self._plan(due)
+
+    def stop_waiting(self) -> bool:
+        """Cancel the scheduled run, and return whether the timer has stopped."""
+        cancel(self._handle)
+        self._handle = None
+        return self._stopped
+
+    def stop(self) -> bool:
+        """Start no further run, and return whether one is in progress."""
+        self._stopped = True
+        self.stop_waiting()
+        return self.task is not None
+
+    def missed(self) -> int:
+        """Return the number of runs that the run in progress has displaced so far."""
+        return 0 if self.task is None else self._schedule.after(self._due, self._clock())[1]
+
+    def problem(self, node: str) -> Problem | None:
+        """Return a problem if a run hangs or the last runs have failed.
+
+        The failures of a singleton timer are reported only by the node that holds it now.
+        """
+        facts: dict[str, Any] = {"subject": f"{self._name}@{node}", "look": f"fdn logs {node}", "node": node}
+        if (missed := self.missed()) and (age_s := self._clock() - self._begins_at) > _HANGING_S:
+            return Problem(
+                kind="timer_failing",
+                sentence=f"a run of timer {self._name} on {node} has not ended after {rough_duration(age_s)}",
+                reason=f"the timer has skipped {counted(missed, 'run')} meanwhile",
+                numbers={"skipped_runs": missed, "running_s": round(age_s, 1)},
+                hold_s=_FAILING_HOLD_S,
+                **facts,
+            )
+        errors = [each for each in self._errors if each]
+        in_a_row = len(list(itertools.takewhile(bool, reversed(self._errors))))
+        is_frequent = len(errors) >= _FAILURES_MIN and any(list(self._errors)[-_FAILURES_MIN:])
+        if not (in_a_row or is_frequent) or self._stopped or not self._may_run():
+            return None
+        failed, runs = (in_a_row, in_a_row) if in_a_row == len(errors) else (len(errors), len(self._errors))
+        which = "its last run" if runs == 1 else f"{failed} of its last {runs} runs"
+        return Problem(
+            kind="timer_failing",
+            sentence=f"timer {self._name} on {node} failed in {which}",
+            reason=f"it raised {errors[-1]}",
+            numbers={"failed_runs": failed, "total_runs": runs},
+            hold_s=_FAILING_HOLD_S,
+            **facts,
+        )
+
+    def idle_s(self) -> float:
+        if self.task is not None:
+            return 0.0
+        return float("inf") if self._handle is None else self._begins_at - self._clock()
+
+    def skip(self, seconds: float) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+            if not self._schedule.by_wall_clock:
+                self._due -= seconds
+                self._begins_at -= seconds
+            if not self._handle_clock_step(was_waiting=True):
+                self._wait()
+
+    def _to_wall_time(self, at: float) -> float:
+        """Convert a time on the timer's clock to wall time."""
+        return at if self._schedule.by_wall_clock else at - self._clock() + self.wall()
+
+    def _plan(self, due: float) -> None:
+        self._due = due
+        self._begins_at = due + self._rng.uniform(0.0, self._jitter_s)
+        self._wait()
+
+    def _wait(self) -> None:
+        self._checked_at = self._clock()
+        self._offset = self._checked_at - self._loop.time()
+        delay_s = max(0.0, self._begins_at - self._checked_at)
+        if self._schedule.by_wall_clock:
+            delay_s = min(delay_s, _RECHECK_S)
+        self._handle = self._loop.call_later(delay_s, self._on_wake)
+
+    def _handle_clock_step(self, was_waiting: bool) -> bool:
+        """Reschedule a cron timer if the wall clock was set back since the last reading. Return whether it did."""
+        if not self._schedule.by_wall_clock:
+            return False
+        back_s = self._offset + self._loop.time() - self._clock()
+        if back_s < _STEP_S:
+            return False
+        keeps = self._schedule.fixed_time and back_s < _SET_BACK_S
+        effect = "repeats no run" if keeps else "goes by the new time"
+        _log.warning("the clock was set back by %.0f s; timer %s %s", back_s, self._name, effect)
+        if keeps:
+            return False
+        due = self._schedule.first(self._checked_at - back_s if was_waiting else self._clock())
+        self._plan(self._schedule.first(due) if due == self._last_due else due)
+        return True
+
+    def _on_wake(self) -> None:
+        """Start the run if it is due and allowed. Otherwise wait longer, or drop the run."""
+        if self._handle_clock_step(was_waiting=True):
+            return
+        now = self._clock()
+        if now < self._begins_at:
+            self._wait()
+            return
+        self._last_due = self._due
+        if not self._may_run():
+            if self.may_wait():
+                self._handle = self._loop.call_later(_LEASE_RECHECK_S, self._on_wake)
+            else:
+                self._catch_up = None
+                self._plan(self._schedule.after(self._due, now)[0])
+        else:
+            self._handle = None
+            self.n_runs += 1
+            self.task = start_task(
+                self._run(), self._loop, name=f"fdn-timer-{self._name}", context=contextvars.copy_context()
+            )
+            self.task.add_done_callback(self._on_run_ended)
+
+    async def _run(self) -> None:
+        catch_up, self._catch_up = self._catch_up, None
+        if self.progress is not None and catch_up is not None:
+            await self.progress.write(*catch_up)
+            if not self._may_run():  # the lease has become unsafe during the write
+                self._catch_up = catch_up
+                return
+        began = self._loop.time()
+        try:
+            result = self._call()
+            if inspect.isawaitable(result):
+                await result
+            self._meter.done(began, scope_var.get(), "")
+            self._errors.append("")
+        except BaseException as error:
+            if self._stopped if isinstance(error, asyncio.CancelledError) else ends_task(error):
+                raise
+            # A cancellation that the timer did not request is the handler's failure: it has awaited something that was
+            # cancelled.
+            self.n_failed += 1
+            self._errors.append(type(error).__name__)
+            self._meter.failed(began, scope_var.get(), "", error)
+            log_failure(_log, error, "timer %s failed", self._name, timer=self._name)
+        if self.progress is not None and self.may_wait():  # without the lease, a successor repeats the run
+            await self.progress.write(self._to_wall_time(self._schedule.after(self._due, self._clock())[0]))
+
+    def _on_run_ended(self, task: "asyncio.Task[None]") -> None:
+        """Schedule the next run after one has ended, and count the runs that were skipped meanwhile."""
+        self.task = None
+        if self._stopped or self._handle_clock_step(was_waiting=False):
+            return
+        if self._catch_up is not None:
+            self._wait()
+            return
+        due, missed = self._schedule.after(self._due, self._clock())
+        if missed:
+            self.n_skipped += missed
+            _log.warning(
+                "timer %s: %d skipped, because the run before was not done, or the machine asleep",
+                self._name,
+                missed,
+                extra={"timer": self._name, "skipped": missed},
+            )
+        self._plan(due)

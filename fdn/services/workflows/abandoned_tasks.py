@@ -1,0 +1,58 @@
+"""Forced termination of an unloaded workflow's tasks when their code swallows every cancellation.
+
+A loop around a bare `except` does that. No exception can end such a task. It also blocks the event loop, because each
+operation raises without yielding. So the operation suspends the task, and `abandon` marks it as cancelled without
+resuming it. The task's awaiters, and the event loop's shutdown, can then proceed.
+"""
+
+import asyncio
+import collections
+import contextlib
+import sys
+from collections.abc import Iterable
+from typing import Any, Final
+
+__all__ = ("RefusedCalls", "abandon")
+
+# After the unloading, a task that exceeds this number of operations, or this time, is swallowing its cancellation.
+_REFUSALS_MAX: Final = 100
+_REFUSALS_S_MAX: Final = 5.0
+
+
+class RefusedCalls:
+    """Counts the operations that the tasks of one pass call after its unloading. A clean-up calls only a few."""
+
+    def __init__(self, began_at: float, tasks: "list[asyncio.Task[Any]]") -> None:
+        self._began_at = began_at
+        self._tasks = tasks
+        self._counts = collections.Counter[object]()
+
+    def add(self, task: "asyncio.Task[Any]", now: float) -> "list[asyncio.Task[Any]]":
+        """Count one refused operation of the running task, and return the tasks that must be abandoned."""
+        self._counts[task] += 1
+        is_overdue = now - self._began_at > _REFUSALS_S_MAX and sys.exception() is None
+        if self._counts[task] > (1 if is_overdue else _REFUSALS_MAX):
+            return [task]
+        # The second condition detects a loop that starts a new task for each call.
+        if is_overdue or len(self._counts) > _REFUSALS_MAX * (1 + len(self._tasks)):
+            return [task, *(it for it in self._tasks if it.cancelling())]
+        return []
+
+
+def abandon(tasks: Iterable[Any]) -> None:
+    """Mark suspended tasks as cancelled, and close their coroutines. Call it outside any task."""
+    tasks = [it for it in tasks if not it.done() and it._fut_waiter is not None and not it._fut_waiter.done()]
+    for task in tasks:
+        waiter = task._fut_waiter
+        for callback, _ in waiter._callbacks or ():
+            if getattr(callback, "__self__", None) is task:
+                waiter.remove_done_callback(callback)
+    # Such code also swallows `GeneratorExit`, and Python would print that error at each unloading.
+    hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
+    try:
+        for task in tasks:
+            asyncio.Future.cancel(task)
+            with contextlib.suppress(Exception, asyncio.CancelledError, BaseExceptionGroup):
+                task.get_coro().close()
+    finally:
+        sys.unraisablehook = hook

@@ -1,0 +1,125 @@
+"""The task runner for one workflow name on this node. Each run resumes a cached pass, or starts a replay."""
+
+import contextlib
+import contextvars
+import weakref
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Denied
+from fdn.runner.function_runner import Runner
+from fdn.scopes.context import Scope
+from fdn.services.tasks.face.definition import TaskDefinition
+from fdn.services.tasks.messages import RecordSteps, ReportWorkflowNote, TaskGrant, ToTaskLeader
+from fdn.services.tasks.value_encoding import pack_value, too_large
+from fdn.services.tasks.worker.run_state import RunInterrupted
+from fdn.services.tasks.worker.task_runner import HeldRun, RunnerHost, TaskRunner
+from fdn.services.workflows.call_identity import build_of
+from fdn.services.workflows.flow import Flow
+from fdn.services.workflows.replay import Replay
+from fdn.services.workflows.step_batcher import StepBatcher
+from fdn.services.workflows.steps import StepWorkers
+from fdn.services.workflows.warning_reporter import FlowWarningReporter
+from fdn.services.workflows.workflow_cache import FlowCache
+from fdn.services.workflows.workflow_pass import WorkflowPass
+
+__all__ = ("WorkflowRunner",)
+
+_UNLOAD_S: Final = 0.5
+_caches: "weakref.WeakKeyDictionary[Runner, FlowCache]" = weakref.WeakKeyDictionary()  # one for each node
+
+
+class WorkflowRunner(TaskRunner):
+    """A `TaskRunner` that runs its function through a `Replay`, and supplies it with `fdn.Flow`."""
+
+    def __init__(self, definition: TaskDefinition, host: RunnerHost) -> None:
+        super().__init__(definition, host)
+        self._build = build_of(definition.function)
+        self._steps = StepWorkers(definition, host)
+        self._batcher = StepBatcher(host.send_request, self._background.spawn)
+        self._reporter = FlowWarningReporter(self._name, host.warnings, self._send_note)
+        self._cache = _caches.setdefault(host.runner, FlowCache(host.settings))
+
+    async def close(self) -> None:
+        await super().close()
+        await self._cache.clear(self._name, _UNLOAD_S)
+        await self._steps.close()
+
+    def _on_progress(self, run: HeldRun, done: float, total: float | None, message: str) -> None:
+        # Use an empty context, so that the progress timer does not count as one of the workflow's timers.
+        contextvars.Context().run(super()._on_progress, run, done, total, message)
+
+    def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
+        # Each pass decodes its own arguments. Even if they are invalid, the workflow's history may owe undos.
+        return {}
+
+    async def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
+        settings = self._host.settings
+
+        async def play(replay: WorkflowPass) -> Any:
+            def supply(kind: type) -> object:
+                return replay.flow if kind is Flow else self._supply(run, scope, kind)
+
+            replay.flow = Flow(replay, self._definition, self._steps, supply, run.grant.is_constrained)
+            try:
+                warn = self._host.warnings.warn if run.grant.is_unvalidated and not replay.history.steps else None
+                arguments = self._signature.read(packed, checks=run.grant.is_constrained, warn=warn)
+            except BadRequest as error:
+                if replay.history.steps:
+                    raise
+                raise RunInterrupted(self._mismatch_report(run.grant, error)) from None
+            result = await self._call(run, arguments, supply)
+            self._sample(result)
+            # Encode now, before another branch mutates the result, and while a failure can still run the undos.
+            stored = pack_value(f"the result of task {self._name}", result)
+            if len(stored) > settings.value_bytes_max:
+                raise too_large(self._name, len(stored), settings.value_bytes_max)
+            return msgspec.Raw(stored)
+
+        replay = await self._resume_cached(run)
+        replay = replay or Replay(
+            self._name, run.grant, self._build, settings, self._send_request, self._reporter, self._definition.limit_s
+        )
+        try:
+            return await replay.run(play)
+        finally:
+            if replay.is_loaded and self._takes_more and run.holding.blocked is None and run.probation is None:
+                self._cache.put(replay, run)
+            elif replay.is_loaded:
+                await replay.unload()
+
+    async def _send_request(self, message: ToTaskLeader) -> Any:
+        """Send a message to the leader, in a batch if possible. Otherwise send it alone, and retry until the reply."""
+        batched = self._batcher.add(message) if isinstance(message, RecordSteps) and self.held > 1 else None
+        return (batched and await batched) or await self._request_with_retry(message, Denied)
+
+    def _send_note(self, note: ReportWorkflowNote) -> None:
+        async def send() -> None:
+            with contextlib.suppress(BadRequest, Denied):  # a leader of an earlier release keeps no notes
+                await self._request_with_retry(note, BadRequest, Denied)
+
+        if not self._is_closed:
+            self._background.spawn(send())
+
+    async def _resume_cached(self, run: HeldRun) -> Replay | None:
+        """Return the cached pass of a run's workflow, if that pass can continue. Unload a pass that cannot."""
+        if (loaded := self._cache.take((self._name, run.grant.id))) is None:
+            return None
+        can_resume = False
+        try:
+            can_resume = run.probation is None and await loaded.replay.resume(run.grant)
+        finally:
+            if not can_resume:
+                await loaded.replay.unload()
+        if not can_resume:
+            return None
+        # The workflow's code still references the previous run's slot holding and context, so the new run takes them
+        # over.
+        run.holding.give_back(self._slots)
+        run.holding = loaded.run.holding
+        run.holding.take_now(self._slots)
+        if (context := loaded.run.context) is not None:
+            vars(context).update(vars(self._new_context(run)))
+            run.context = context
+        return loaded.replay

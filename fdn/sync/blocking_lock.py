@@ -1,0 +1,71 @@
+"""The lock of `fdn.sync.Client`: the blocking form of `fdn.client.client_lock.ClientClaim`."""
+
+import threading
+from types import TracebackType
+from typing import TYPE_CHECKING, Self, cast
+
+from fdn.client.client_lock import BaseClaim
+from fdn.coordination.locks.with_blocks import block_place
+from fdn.sync.blocking import at_once
+from fdn.values.durations import Duration
+
+if TYPE_CHECKING:
+    from fdn.coordination.requests.messages import LineShown
+
+__all__ = ("ClientClaim",)
+
+_reserving = threading.Lock()
+
+
+class ClientClaim(BaseClaim):
+    """A lock of `fdn.sync.Client`: `with client.lock("nightly-job") as lock`.
+
+    A thread renews the lease. `fdn.Lock` describes the guarantees. This object is both the lock and its hold.
+    """
+
+    def __enter__(self) -> "ClientClaim":
+        return cast("ClientClaim", at_once(self._enter(block_place(threading.get_ident()))))
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        at_once(self._exit(block_place(threading.get_ident()), error))
+
+    def acquire(self, timeout: Duration | None = None) -> bool:
+        """Wait for the lock, and return True. A claim with `waits=False` returns False instead of waiting.
+
+        Raises:
+            DeadlineExceeded: The lock did not become free within `timeout`. The request is withdrawn.
+            Conflict: Other users give this name different parameters.
+            NoQuorum: No majority of the voters is reachable.
+        """
+        return bool(at_once(self._acquire(timeout)))
+
+    def try_acquire(self) -> "ClientClaim | None":
+        """Take the lock without waiting, or return None. Use the result in `with`, or release it."""
+        return cast("ClientClaim | None", at_once(self._try_acquire()))
+
+    def look(self) -> "LineShown | None":
+        """Return the holders and waiters, or None if the lock is unused."""
+        return cast("LineShown | None", at_once(self._inspect()))
+
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Return True as soon as the lock is lost or released, or False after `timeout`."""
+        return bool(self._acquisition.port.client._run_steps(self._acquisition.wait_lost_steps(timeout)))
+
+    def release(self, *, done: bool = True) -> bool:
+        """Release the lock. Return False if it was already lost. `done=False` returns an item to its queue.
+
+        Raises:
+            Error: The cluster did not answer. The lock becomes free when its lease expires.
+        """
+        return bool(at_once(self._acquisition.release(done, self._timeout)))
+
+    def close(self) -> None:
+        """Release the lock if it is held. An unreleased item returns to its queue."""
+        if self._acquisition.in_use:
+            self.release(done=False)
+
+    def _reserve(self) -> Self:
+        with _reserving:
+            return super()._reserve()

@@ -1,0 +1,177 @@
+"""Typed system requests: `Request` and its decorator. The `Port` that sends them is re-exported here.
+
+A system request goes to one of fdn's own parts instead of a user's service. A handle that sends its requests through a
+port works on all four API variants: `Node`, `Client` and their blocking forms.
+
+```python
+@request("fdn.notes.get", Permission("read", "notes/{name}"), "read")
+class GetNote(Request[str]):
+    name: str
+
+
+text = await port.send_request(GetNote("todo"))
+```
+
+On the wire, a request is its name and a map of its fields. Its declaration says whether a retry is safe:
+
+    read           It changes nothing.
+    idempotent     A duplicate changes nothing more, and gets an equally good reply.
+    deduplicated   It carries a request id, by which the receiver recognises a duplicate.
+    never          A duplicate could act twice, or undo another caller's later change.
+
+A handle has no retry loop of its own. It uses `Port.send_request`, `Port.watch`, or
+`fdn.system_requests.retry.with_retries` with the port as its clock. This module is not public API.
+"""
+
+import functools
+import typing
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self
+
+import msgspec
+
+from fdn.errors import BadRequest, Error
+from fdn.parts import Permission
+from fdn.system_requests.port import Port, RetrySafety
+
+__all__ = ("A", "Port", "Request", "RetrySafety", "plain", "request")
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    A = TypeVar("A", covariant=True, default=Any)
+else:
+    from typing import TypeVar
+
+    A = TypeVar("A", covariant=True)
+
+_Kind = TypeVar("_Kind", bound="type[Request[Any]]")
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+
+
+class Request(msgspec.Struct, Generic[A], omit_defaults=True):
+    """A system request whose reply has the type `A`. Declare each subclass with the decorator `request`.
+
+    A field that has its default value is not sent. Give every new field a default, so that older nodes still accept the
+    request. An unknown field from a member is ignored. An unknown field from a client is refused, so that a misspelt
+    option is not silently dropped.
+    """
+
+    NAME: ClassVar[str]
+    PERMISSION: ClassVar[Permission]
+    RETRY_SAFETY: ClassVar[RetrySafety]
+    IS_AUDITED: ClassVar[bool]
+    TRUSTS_OWN_NODE: ClassVar[bool]
+
+    def to_payload(self) -> Any:
+        """Return the fields as plain values.
+
+        Raises:
+            BadRequest: A field cannot be encoded.
+        """
+        try:
+            return plain(self)
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise BadRequest(f"{self.NAME} cannot be sent: {error}", hint="check the types of the arguments") from None
+
+    @classmethod
+    def from_payload(cls, payload: Any) -> Self:
+        """Build a request from plain values, and ignore unknown fields.
+
+        Raises:
+            BadRequest: The payload does not match the request's fields.
+        """
+        try:
+            read: Self = msgspec.convert(payload or {}, cls)
+        except msgspec.ValidationError as error:
+            hint = f"{cls.NAME} takes a map of {', '.join(cls.__struct_encode_fields__) or 'no fields'}"
+            raise BadRequest(f"the request cannot be read: {error}", hint=hint) from error
+        return read
+
+    @classmethod
+    def from_client(cls, payload: Any) -> Self:
+        """Build a client's request from plain values, and refuse unknown fields.
+
+        Raises:
+            BadRequest: The payload does not match the request's fields, or has an unknown field at any depth.
+        """
+        read = cls.from_payload(payload)
+        # the command line adds this field to any request
+        _refuse_unknown(cls.NAME, payload, read, exempt_key="timeout_s")
+        return read
+
+    def read_reply(self, reply: Any) -> A:
+        """Convert the plain values of a reply to the type `A`.
+
+        Raises:
+            Error: The reply does not match that type.
+        """
+        try:
+            typed: A = msgspec.convert(reply, _reply_type(type(self)))
+        except msgspec.ValidationError as error:
+            hint = "compare the versions of fdn on both sides"
+            raise Error(f"the answer to {self.NAME} cannot be read: {error}", hint=hint) from error
+        return typed
+
+
+def _refuse_unknown(name: str, given: Any, decoded: Any, exempt_key: str = "") -> None:
+    """Raise `BadRequest` if the plain value `given` has a key that its typed form `decoded` lacks.
+
+    The top-level key `exempt_key` is exempt.
+    """
+    if isinstance(decoded, msgspec.Struct) and isinstance(given, dict):
+        known = decoded.__struct_encode_fields__
+        for key, value in given.items():
+            if key not in known and key != exempt_key:
+                hint = f"expected {', '.join(known) or 'no fields'}"
+                field = str(key)[:100]
+                raise BadRequest(
+                    f"{name} has the unknown field `{field}`", hint=hint, reason="unknown_field", field=field
+                )
+            if key != exempt_key and type(value) in (dict, list):
+                _refuse_unknown(name, value, getattr(decoded, decoded.__struct_fields__[known.index(key)]))
+    elif isinstance(decoded, list | tuple) and decoded and isinstance(decoded[0], msgspec.Struct):
+        for each_given, each_decoded in zip(given, decoded, strict=True):
+            _refuse_unknown(name, each_given, each_decoded)
+
+
+def request(
+    name: str,
+    permission: Permission,
+    retry_safety: RetrySafety,
+    *,
+    audited: bool = False,
+    trusts_own_node: bool = False,
+) -> Callable[[_Kind], _Kind]:
+    """Return the class decorator that declares a subclass of `Request`.
+
+    Args:
+        name: The name on the wire. It begins with the prefix in the part's entry in `fdn.parts`.
+        permission: The permission that a requester needs in a cluster with keys.
+        retry_safety: Whether, and why, the port may retry the request.
+        audited: Write the request to the audit log also when it is allowed.
+        trusts_own_node: Skip the permission check when a node's own handle sends the request.
+    """
+
+    def declare(kind: _Kind) -> _Kind:
+        kind.NAME = name
+        kind.PERMISSION = permission
+        kind.RETRY_SAFETY = retry_safety
+        kind.IS_AUDITED = audited
+        kind.TRUSTS_OWN_NODE = trusts_own_node
+        return kind
+
+    return declare
+
+
+def plain(value: Any) -> Any:
+    """Return a value as it would arrive over the network, by encoding and decoding it."""
+    return _decode(_encode(value))
+
+
+@functools.cache
+def _reply_type(kind: type) -> Any:
+    """Return the reply type `A` of a request class. Each generic base passes its only argument on to `Request`."""
+    bases = (base for each in kind.__mro__ for base in vars(each).get("__orig_bases__", ()))
+    return next(typing.get_args(base)[0] for base in bases if issubclass(typing.get_origin(base) or object, Request))

@@ -1,0 +1,444 @@
+"""The methods of a node that call services: `call`, `cast`, `stream` and `proxy`.
+
+These are hot paths. When the node starts, it binds each to the shortest code path that its configuration allows.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, overload
+
+import msgspec
+
+from fdn.assembly.builder import Assembly
+from fdn.calls.proxy import make_proxy
+from fdn.calls.reply_stream import Stream
+from fdn.calls.retry import Retry
+from fdn.calls.stream_calls import Items, OpenCall
+from fdn.client.decoded import UNTYPED
+from fdn.errors import BadRequest
+from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, delivery_guarantees
+from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
+from fdn.messages.observers import observed, observed_eagerly
+from fdn.messages.payloads import PLAIN, decode, decoder_for
+from fdn.registry.matching import parse_match
+from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
+from fdn.scopes.context import nested, scope_var
+from fdn.scopes.scope_blocks import ScopeBlock
+from fdn.settings.policy import Policy
+from fdn.values.durations import Duration, to_seconds
+from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
+from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+__all__ = ("NodeCallMethods",)
+
+
+_Call = Callable[
+    [str, Any, float | None, "msgspec.msgpack.Decoder[Any]", Retry | None, SendOptions | None], Coroutine[Any, Any, Any]
+]  # target, payload, timeout, result decoder, retry, options
+
+
+class NodeCallMethods(Assembly):
+    """The methods of a node that call services."""
+
+    __slots__ = ()
+    _call: _Call
+    _inner_call: _Call  # the call that follows the interceptors
+    _cast: Callable[[str, Any], Awaitable[None]]
+    _cast_with: Callable[[str, Any, SendOptions], Awaitable[None]]
+
+    @overload
+    def cast(self, target: str, payload: Any = None) -> Awaitable[None]: ...
+
+    @overload
+    def cast(
+        self,
+        target: str,
+        payload: Any = None,
+        *,
+        delivery: DeliveryClass | None = None,
+        confirm: bool = False,
+        key: Key | None = None,
+        priority: int | None = None,
+        latest: str | None = None,
+        when_full: WhenFull | None = None,
+        match: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        copy: bool = True,
+    ) -> Awaitable[None]: ...
+
+    def cast(self, target: str, payload: Any = None, **options: Any) -> Awaitable[None]:
+        """Send a one-way message to one instance of a service. The default delivery is at most once.
+
+        One task's casts to one service begin in sending order, whatever their size, unless they differ in `priority`.
+        The sender waits under back-pressure.
+
+        Args:
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            delivery: `at_most_once`, `at_least_once` or `effectively_once`. The last two redeliver an unhandled cast to
+                another instance when its receiver dies or leaves.
+            confirm: Wait until every receiver has queued the message. Implies at-least-once delivery.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
+            latest: A conflation name. The message replaces an unsent message with this name and the same destination.
+            when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`, or
+                `delivery.when_full` with `delivery`.
+            match: Selects instances, such as `gpu & zone=eu`. Do not combine it with `delivery`.
+            headers: Baggage for the handler and for every message that the handler sends.
+            copy: False lends the payload's arrays and buffers to the node, which saves one copy. Do not change them
+                before `flush`. By default, the receiver gets them as they were when the send returned.
+
+        Raises:
+            NotFound: No node offers `target`.
+            Unreachable: No instance is reachable, or the chosen node was lost.
+            BadRequest: An argument is invalid, or the payload cannot be encoded.
+            Overloaded: The send queue is full, and `when_full` is `refuse`.
+        """
+        if get_ident() != self._thread:
+            raise self._misuse_error()
+        if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
+            if headers := options.pop("headers", None):
+                return with_headers(headers, self._cast_by_options, target, payload, **options)
+            return self._cast_by_options(target, payload, **options)
+        cast = self._cast  # CPython calls a local faster than a function that is an attribute
+        return cast(target, payload)
+
+    async def cast_many(self, target: str, payloads: Iterable[Any]) -> None:
+        """Cast each payload in order, as a loop over `cast` would, but with less work for each message.
+
+        The handler gets one payload at a time. The node's loop reads `payloads`, and stops under back-pressure.
+
+        Raises:
+            Error: As `cast` raises it. The payloads before the failed one were sent.
+        """
+        self._check_running()
+        if self._cast == self._caller.cast:
+            await self._caller.cast_many(target, payloads, self.cast)
+        else:  # interceptors, observers and the choice of a lane must see each message
+            for payload in payloads:
+                await self.cast(target, payload)
+
+    def call(
+        self,
+        target: str,
+        payload: Any = None,
+        *,
+        returns: "TypeForm[T]" = UNTYPED,
+        timeout: Duration | None = None,
+        retry: Retry | int | None = None,
+        items: Items | None = None,
+        key: Key | None = None,
+        priority: int | None = None,
+        when_full: WhenFull | None = None,
+        match: str | None = None,
+        policy: Policy | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Coroutine[object, None, T]:
+        """Call a service on one of its instances, and return the result. Calls are load-balanced.
+
+        Args:
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            returns: The type of the result. None returns plain values.
+            timeout: The time limit for all attempts together. None uses `calls.timeout_s`. An earlier `fdn.deadline`
+                wins.
+            retry: Retries on other instances after transient errors. The handler may then run more than once. The value
+                replaces a policy's `retries`, within the policy's budget.
+            items: A request stream: an iterable or async iterable, read as fast as the handler reads. A generator is
+                closed at the end. A blocking iterable blocks the loop. An exception from `items` fails the call and
+                cancels the handler. A call with `items` is never retried.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable. Retries ignore the key.
+            priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
+            when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            policy: Replaces the service's configured policy. Calls with `items` ignore it.
+            headers: Baggage for the handler and for every message that the handler sends.
+
+        Raises:
+            DeadlineExceeded: No reply came in time. The handler is cancelled.
+            RemoteError: The handler raised. A note holds the remote traceback.
+            NotFound: No node offers `target`.
+            Unreachable: No instance is reachable, or the chosen node was lost.
+            Overloaded: A queue on the sender or receiver is full.
+            BadRequest: An argument, the payload or the result is invalid.
+        """
+        if get_ident() != self._thread:
+            raise self._misuse_error()
+        if timeout is not None:
+            timeout = check_timeout(timeout)
+        decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
+        tries = Retry(retry) if isinstance(retry, int) else retry
+        options = self._no_options
+        if key is not None or priority is not None or when_full is not None or match is not None:
+            options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
+        if items is not None:
+            if policy is not None or (tries is not None and tries.attempts):
+                detail = "retry= and policy= have no effect, because items cannot be sent twice"
+                self._warnings.warn_or_refuse(MESSAGE_OPTION_IGNORED, f"the call of {target}", detail)
+            if headers:
+                return with_headers(headers, self._call_with_items, target, payload, decoder, timeout, items, options)
+            return self._call_with_items(target, payload, decoder, timeout, items, options)
+        if headers:
+            return with_headers(
+                headers, self._call_intercepted, target, payload, timeout, decoder, tries, options, policy
+            )
+        if policy is not None:
+            return self._call_intercepted(target, payload, timeout, decoder, tries, options, policy)
+        call = self._call
+        return call(target, payload, timeout, decoder, tries, options)  # not awaited here, which saves one coroutine
+
+    def stream(
+        self,
+        target: str,
+        payload: Any = None,
+        *,
+        items: Items | None = None,
+        returns: "TypeForm[T] | None" = None,
+        timeout: Duration | None = None,
+        key: Key | None = None,
+        priority: int | None = None,
+        when_full: WhenFull | None = None,
+        match: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Stream[T]:
+        """Call an async generator handler, and iterate over its items.
+
+        ```python
+        async for n in node.stream("math.countdown", 3, returns=int): ...
+        ```
+
+        The first read sends the call. Reads raise the errors of `call`. A handler with a single reply yields one item.
+
+        Args:
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            items: A request stream, which is sent while the reply is read.
+            returns: The type of each item. None yields plain values.
+            timeout: The longest wait for each item. None uses `calls.timeout_s`. Use `fdn.deadline` to limit the whole
+                stream.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
+            when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            headers: Baggage for the handler and for every message that the handler sends.
+        """
+        timeout = check_timeout(timeout)
+        self._check_running()
+        decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
+        timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
+        options = self._no_options
+        if key is not None or priority is not None or when_full is not None or match is not None:
+            options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
+        tried: list[str] = []
+        opener = functools.partial(self._open_call, target, payload, items, timeout_s, options, tried)
+        if headers:
+            opener = functools.partial(with_headers, headers, opener)
+        return Stream(target, opener, decoder, timeout_s, self._loop, tried)
+
+    def proxy(
+        self,
+        protocol: Callable[..., T],
+        name: str,
+        *,
+        retry: Retry | int | None = None,
+        timeout: Duration | None = None,
+        balance: str | None = None,
+        policy: Policy | None = None,
+        match: str | None = None,
+    ) -> T:
+        """Return a typed proxy whose methods call the service `name`.
+
+        ```python
+        class Math(Protocol):
+            async def add(self, a: int, b: int) -> int: ...
+            def countdown(self, n: int) -> AsyncIterator[int]: ...
+
+
+        math = node.proxy(Math, "math")
+        assert await math.add(2, 3) == 5
+        async for n in math.countdown(3): ...
+        ```
+
+        A method that returns an `AsyncIterator` streams its reply. A parameter of that type sends a request stream.
+        Declare `__call__` for a function service. Creating a proxy sends nothing.
+
+        Args:
+            protocol: A Protocol, or any class with annotated methods.
+            name: The service. Append `@NODE` to pick a node.
+            retry: Retries on other instances after transient errors. The handler may then run more than once. The value
+                replaces a policy's `retries`, within the policy's budget.
+            timeout: The time limit for each call or stream item. None uses `calls.timeout_s`.
+            balance: The load balancing strategy. It overrides the policy's `balance`.
+            policy: Replaces the service's configured policy. Calls with `items` ignore it.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+
+        Raises:
+            BadRequest: `match` has a syntax error.
+            ConfigError: A member of `protocol` cannot be called remotely, or `balance` is unknown.
+        """
+        return self._proxy(self, protocol, name, retry, timeout, balance, policy, match)
+
+    def _proxy(
+        self,
+        verbs: Any,
+        protocol: Callable[..., T],
+        name: str,
+        retry: Retry | int | None = None,
+        timeout: Duration | None = None,
+        balance: str | None = None,
+        policy: Policy | None = None,
+        match: str | None = None,
+    ) -> T:
+        """Build a proxy that sends through `verbs`, which is this node or its blocking form."""
+        blocking = verbs is not self
+        if match is not None:
+            parse_match(match)
+        if balance is not None:
+            base_policy = (
+                policy or self.settings.services.get(name.partition("@")[0]) or self.settings.services.get("*")
+            )
+            policy = dataclasses.replace(base_policy or Policy(), balance=balance)
+        # `protocol` is not a `type[T]`, because mypy refuses a Protocol where it expects a concrete class.
+        proxy: T = make_proxy(verbs, protocol, name, retry, to_seconds("timeout", timeout), policy, match, blocking)  # type: ignore[arg-type]
+        return proxy
+
+    # -- the send path
+
+    def _enable_calls(self) -> None:
+        """Bind `call` and `cast` to the shortest code paths that the settings, observers and interceptors allow."""
+        cast = observed_eagerly(self._observer, "cast.out", self._caller.cast)
+        cast_with = observed(self._observer, "cast.out", self._caller.cast_with)
+        self._send_acked_cast = observed(
+            self._observer, "cast.out", self._recorder.timed("cast.out", self._acked_delivery.cast)
+        )
+        self._inner_call = self._resilient_caller.call if self.settings.services else self._caller.call
+        self._call, self._cast, self._cast_with = self._inner_call, cast, cast_with
+        if self.settings.data.parallelism > 1:
+            self._cast = lambda target, payload: cast_with(target, payload, NO_OPTIONS)
+        if self._interceptors:
+            self._send = compose_one_way(self._interceptors, cast, cast_with)
+            self._cast = self._cast_with = self._cast_intercepted
+            self._call = self._call_intercepted
+
+    def _disable_calls(self) -> None:
+        """Make `call` and `cast` raise, because the node is not running."""
+        self._cast = self._cast_with = self._call = self._refuse_send
+
+    def _cast_by_options(
+        self,
+        target: str,
+        payload: Any,
+        *,
+        delivery: DeliveryClass | None = None,
+        confirm: bool = False,
+        key: Key | None = None,
+        priority: int | None = None,
+        latest: str | None = None,
+        when_full: WhenFull | None = None,
+        match: str | None = None,
+        copy: bool = True,
+    ) -> Awaitable[None]:
+        """Send a cast that has options. It selects acknowledged delivery or the at-most-once path."""
+        if delivery is not None or confirm:
+            if match is not None:
+                raise BadRequest(f"match={match!r} with delivery", hint="leave out one of the two")
+            options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)
+            guarantees = delivery_guarantees(delivery, None, confirm, options)
+            if guarantees is not None:
+                return self._cast_acked(target, payload, guarantees)
+        if key is None and priority is None and latest is None and when_full is None and match is None and copy:
+            return self._cast(target, payload)
+        options = send_options(key, priority, latest, when_full, self.settings.data.when_full, match, copy)
+        return self._cast_with(target, payload, options)
+
+    async def _cast_acked(self, target: str, payload: Any, guarantees: DeliveryGuarantees) -> None:
+        """Send a cast with acknowledged delivery, through the interceptors if there are any."""
+        self._check_running()
+        if not self._interceptors:
+            await self._send_acked_cast(target, payload, guarantees)
+            return
+        send = compose_send(self._interceptors, lambda out: self._send_acked_cast(out.target, out.payload, guarantees))
+        await send(Outgoing(target, payload, is_call=False, timeout_s=None))
+
+    async def _cast_intercepted(self, target: str, payload: Any, options: SendOptions | None = None) -> None:
+        """Send an at-most-once cast through the interceptors."""
+        await self._send(Outgoing(target, payload, False, None, options=options or self._no_options))
+
+    async def _call_intercepted(
+        self,
+        target: str,
+        payload: Any,
+        timeout: float | None,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+        tries: Retry | None,
+        options: SendOptions | None,
+        policy: Policy | None = None,
+    ) -> Any:
+        """Send a call through the interceptors, under `policy` if it is given."""
+        self._check_running()
+        call: Callable[..., Awaitable[Any]] = self._inner_call
+        if policy is not None:
+            call = functools.partial(self._resilient_caller.call, policy=policy)
+        return await compose_send(
+            self._interceptors,
+            lambda out: call(out.target, out.payload, out.timeout_s, decoder, tries, out.options),
+        )(Outgoing(target, payload, is_call=True, timeout_s=timeout, options=options))
+
+    async def _open_call(
+        self,
+        target: str,
+        payload: Any,
+        items: Items | None,
+        timeout_s: float,
+        options: SendOptions | None,
+        tried: Sequence[str] = (),
+    ) -> OpenCall:
+        """Open a streaming call through the interceptors. Close each opened call that they do not return."""
+        self._check_running()
+        if not self._interceptors:
+            return await self._streams.open(target, payload, items, timeout_s, tried, options)
+        opened: list[OpenCall] = []
+        chosen: OpenCall | None = None
+
+        async def open_stream(out: Outgoing) -> OpenCall:
+            opened.append(await self._streams.open(out.target, out.payload, items, timeout_s, tried, out.options))
+            return opened[-1]
+
+        outgoing = Outgoing(target, payload, True, timeout_s, is_stream=True, options=options)
+        try:
+            chosen = await compose_send(self._interceptors, open_stream)(outgoing)
+        finally:  # an interceptor may fail, or be cancelled, after `proceed` has opened a call
+            for call in opened:
+                if call is not chosen:
+                    call.close()
+        return chosen
+
+    async def _call_with_items(
+        self,
+        target: str,
+        payload: Any,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+        timeout: float | None,
+        items: Items,
+        options: SendOptions | None,
+    ) -> Any:
+        """Make a call with a request stream, and return its single reply."""
+        timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
+        outer = nested(scope_var.get())
+        ends_at = self._loop.time() + timeout_s
+        # Unlike `fdn.deadline`, a timeout gives no expiry to the casts and events of the handler and of `items`.
+        with ScopeBlock(scope_var, outer, nested(outer, until=min(ends_at, outer.until or ends_at))):
+            call = await self._open_call(target, payload, items, timeout_s, options)
+            try:
+                return decode(await call.single_reply(timeout_s), decoder)
+            finally:
+                call.close()
+                await call.wait_closed()

@@ -1,0 +1,327 @@
+"""The scheduler of `node.map` and of executors: it finds a function's nodes, and runs chunks of calls on them.
+
+A *chunk* is a batch of calls that one worker runs. It goes to the node with the lowest load per worker, through the
+service `fdn.map`. The chunk of a dead worker or node is split in halves and retried, which isolates a call that kills
+its worker. A call may therefore run more than once.
+"""
+
+import asyncio
+import builtins
+import functools
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from fdn.errors import (
+    BadRequest,
+    Cancelled,
+    DeadlineExceeded,
+    Error,
+    NotFound,
+    Overloaded,
+    RemoteError,
+    Unreachable,
+    WorkerDied,
+    WorkerTimeout,
+    from_wire,
+)
+from fdn.messages.payloads import decode, decoder_for, encode
+from fdn.scopes.background import cancel, done_within, start_task
+from fdn.values import annotations
+from fdn.workers.task_options import warn_of_options
+
+if TYPE_CHECKING:
+    from fdn.node import Node
+
+__all__ = ("ChunkScheduler", "ItemFailure", "RegisteredFunction", "registered")
+
+_log = logging.getLogger("fdn.workers")
+_CHUNK_S: Final = 0.05
+_CHUNK_ITEMS_MAX: Final = 512
+_CHUNK_BYTES_MAX: Final = 1024 * 1024
+_ATTEMPTS_MAX: Final = 3  # attempts of a call that is alone in its chunk when its worker dies
+_POLL_S: Final = 0.25  # between two polls of the members
+_REPROBE_S: Final = 5.0  # before a node that lacked the function is probed again
+_PLAIN_SLOTS: Final = 4  # concurrent calls to a service without worker processes
+
+Call = tuple[Sequence[Any], Mapping[str, Any]]
+
+
+class ItemFailure(NamedTuple):
+    """The error of one call, among results."""
+
+    error: BaseException
+
+
+class RegisteredFunction(NamedTuple):
+    """A function that nodes know by name, with the arguments of a `functools.partial`."""
+
+    name: str
+    function: Callable[..., Any] | None = None
+    arguments: tuple[Any, ...] = ()
+    keywords: Mapping[str, Any] = {}
+
+    def call(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Call:
+        """Return a call with the partial's arguments."""
+        return (*self.arguments, *arguments), {**self.keywords, **keywords}
+
+
+def registered(function: Callable[..., Any] | str) -> RegisteredFunction:
+    """Return the name under which a function is a service or a task.
+
+    Raises:
+        BadRequest: The function is neither.
+    """
+    if isinstance(function, str):
+        return RegisteredFunction(function.strip())
+    if isinstance(function, functools.partial):
+        return registered(function.func)._replace(arguments=function.args, keywords=function.keywords)
+    name = getattr(function, "__fdn_service__", "") or getattr(getattr(function, "__fdn_task__", None), "name", "")
+    if not name:
+        raise BadRequest(
+            f"{getattr(function, '__qualname__', None) or repr(function)[:80]} is not a registered function",
+            hint='declare it with @app.service("NAME", processes=N) or @app.task(processes=N); '
+            "or use node.executor(local=True), which runs any function on this machine",
+        )
+    return RegisteredFunction(name, function)
+
+
+class ChunkScheduler:
+    """Schedules the chunks of one function on the nodes that have it.
+
+    Attributes:
+        chunk_items: The recommended number of calls per chunk, from their run times and sizes so far.
+        on_slots: Called when a probe for a node's number of workers has ended.
+    """
+
+    def __init__(self, node: "Node", function: RegisteredFunction) -> None:
+        self._node, self._name, self._function = node, function.name, function.function
+        self._loop = asyncio.get_running_loop()
+        self._returns = _return_type(function.function)
+        self._reply = decoder_for(_reply_type(self._returns))
+        self.chunk_items = 1
+        self.on_slots: Callable[[], None] = lambda: None
+        self._slots: dict[str, int] = {}
+        self._plain: set[str] = set()  # nodes that serve the function without worker processes
+        self._busy: dict[str, int] = {}
+        self._probe_at: dict[str, float] = {}
+        self._probes: set[asyncio.Task[None]] = set()
+        self._polled_at = -math.inf
+        self._last_error: Error | None = None
+        self._acquire_lock = asyncio.Lock()
+        self._changed = asyncio.Event()
+
+    @property
+    def slots(self) -> int:
+        """The number of the function's workers on all nodes, as far as it is known."""
+        return sum(self._slots.values()) or 1
+
+    async def run(self, calls: Sequence[Call], begin: Callable[[], bool] = lambda: True) -> list[Any]:
+        """Run a chunk, and return a result or an `ItemFailure` for each call.
+
+        Args:
+            begin: Called once when a worker is free. If it returns False, nothing runs, and the result is empty.
+
+        Raises:
+            Error: No node can run the function.
+        """
+        deaths = 0
+        while True:
+            node = await self._acquire()
+            try:
+                if not begin():
+                    return []
+                begin = lambda: True  # noqa: E731
+                outcomes = await (self._call_plainly if node in self._plain else self._send)(node, calls)
+                break
+            except (BadRequest, WorkerTimeout) as error:
+                failure: Error = error
+                deaths = _ATTEMPTS_MAX
+            except (WorkerDied, Unreachable, Cancelled, NotFound, Overloaded) as error:
+                failure = error
+                if not isinstance(error, WorkerDied):
+                    self._exclude(node, error)
+                if error.retryable or isinstance(error, NotFound):  # nothing has run
+                    continue
+                deaths += 1
+                _log.info("repeating %d call(s) of %s: %s", len(calls), self._name, error.message)
+            finally:
+                self._busy[node] -= 1
+                self._changed.set()
+            if len(calls) > 1:
+                return await self._run_halves(calls)
+            if deaths >= _ATTEMPTS_MAX:
+                return [ItemFailure(failure)]
+        rest = calls[len(outcomes) :]
+        return outcomes + await self._run_halves(rest) if rest else outcomes
+
+    def close(self) -> None:
+        """Cancel the probes in flight."""
+        cancel(*self._probes)
+
+    async def _run_halves(self, calls: Sequence[Call]) -> list[Any]:
+        middle = len(calls) // 2
+        halves = [start_task(self.run(half)) for half in (calls[:middle], calls[middle:]) if half]
+        try:
+            return [outcome for half in await asyncio.gather(*halves) for outcome in half]
+        finally:
+            for half in halves:
+                half.cancel()
+
+    async def _send(self, node: str, calls: Sequence[Call]) -> list[Any]:
+        """Run a chunk on a node, and adapt `chunk_items`. The node may run only the first calls."""
+        try:
+            request = encode({"name": self._name, "calls": calls})
+        except BadRequest as error:
+            raise BadRequest(
+                f"an argument of {self._name} cannot be sent: {error.__cause__}", hint=error.hint
+            ) from None
+        body = await self._node.call(f"fdn.map@{node}", request, returns=msgspec.Raw, timeout=math.inf, retry=0)
+        reply = decode(body, self._reply)
+        results, count = iter(reply.results), len(reply.results) + len(reply.errors)
+        by_time = count * _CHUNK_S / max(reply.seconds, 1e-6)
+        by_size = _CHUNK_BYTES_MAX / max(len(request) / len(calls), len(body) / count)
+        self.chunk_items = max(1, int(min(by_time, by_size, 4 * self.chunk_items, _CHUNK_ITEMS_MAX)))
+        return [ItemFailure(_error(reply.errors[at])) if at in reply.errors else next(results) for at in range(count)]
+
+    async def _call_plainly(self, node: str, calls: Sequence[Call]) -> list[Any]:
+        """Make the first call as an ordinary call of the service."""
+        arguments, keywords = calls[0]
+        names = [] if self._function is None else _payload_names(self._function)
+        named = dict(zip(names, arguments, strict=False)) | dict(keywords)
+        payload = named if len(names) > 1 else next(iter((*arguments, *keywords.values())), None)
+        try:
+            return [await self._node.call(f"{self._name}@{node}", payload, returns=self._returns, timeout=math.inf)]
+        except Error as error:
+            if isinstance(error, Unreachable | Overloaded) and (error.retryable or not error.node):
+                raise
+            return [ItemFailure(_with_builtin_class(error))]
+
+    async def _acquire(self) -> str:
+        """Wait for a node with a free worker, count a chunk for it, and return its id."""
+        async with self._acquire_lock:
+            gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
+            while True:
+                self._poll_members()
+                ahead = self.chunk_items > 1  # queue one more chunk of short calls at the node, so that no worker idles
+                free = [node for node, slots in self._slots.items() if self._busy[node] < slots + ahead]
+                if free:
+                    node = min(free, key=lambda node: (self._busy[node] + 1) / self._slots[node])
+                    self._busy[node] += 1
+                    return node
+                if self._slots:
+                    gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
+                elif not self._probes and (self._last_error is None or not self._last_error.transient):
+                    self._probe_at, self._polled_at = {}, -math.inf  # an executor's next call probes again
+                    raise self._last_error or NotFound(
+                        f"no node has the function {self._name!r}",
+                        hint="start a node with the app that declares it; `fdn service ls` shows the services",
+                    )
+                elif self._loop.time() >= gives_up_at:
+                    cause = f": {self._last_error.message}" if self._last_error else ""
+                    raise Unreachable(f"no node with {self._name!r} answers{cause}", hint="see `fdn members`")
+                self._changed.clear()
+                await done_within(_POLL_S, self._changed.wait())
+
+    def _poll_members(self) -> None:
+        """Remove the nodes that accept no work, and probe the new nodes. It runs at most once per `_POLL_S`."""
+        if (now := self._loop.time()) < self._polled_at + _POLL_S:
+            return
+        self._polled_at = now
+        self._node._check_running()
+        # A draining node still works for its own map, which could not finish otherwise.
+        nodes = {it.node for it in self._node.reachable() if it.me or it.state != "draining"}
+        if instances := self._node._directory.index.serving(self._name):
+            nodes &= {it.node for it in instances if it.ready or self._node._directory.is_last_resort(it)}
+            if not nodes:
+                self._last_error = Unreachable("no instance is ready")
+        for node in self._slots.keys() - nodes:
+            self._exclude(node, Unreachable(f"node {node} takes no more work"))
+        for node in nodes - self._slots.keys():
+            if now >= self._probe_at.get(node, now):
+                self._probe_at[node] = math.inf
+                probe = start_task(self._probe(node, is_service=bool(instances)), self._loop)
+                self._probes.add(probe)
+                probe.add_done_callback(self._on_probed)
+
+    async def _probe(self, node: str, *, is_service: bool) -> None:
+        """Query a node for its number of workers for the function."""
+        try:
+            reply = await self._node.call(f"fdn.map@{node}", {"name": self._name, "calls": ()}, retry=0)
+            access = None if is_service else self._node._access  # the registry has checked a service's permission
+            if access and (denied := access.permissions.denial(node, "serve", f"fdn.task.{self._name}")):
+                raise denied
+            warn_of_options(self._node._warnings, self._name, reply.get("ignored", ()))
+            self._slots[node] = max(1, int(reply["slots"]))
+        except NotFound:
+            self._probe_at[node] = self._loop.time() + _REPROBE_S
+            if is_service:
+                self._slots[node] = _PLAIN_SLOTS
+                self._plain.add(node)
+        except Error as error:
+            self._exclude(node, error)
+        self._busy.setdefault(node, 0)
+
+    def _on_probed(self, probe: "asyncio.Task[None]") -> None:
+        self._probes.discard(probe)
+        self.on_slots()
+        self._changed.set()
+
+    def _exclude(self, node: str, error: Error) -> None:
+        """Stop using a node until a later probe succeeds, and record the error."""
+        self._slots.pop(node, None)
+        self._plain.discard(node)
+        self._probe_at[node] = self._loop.time() + _POLL_S
+        may_return = isinstance(error, Cancelled | NotFound | DeadlineExceeded)
+        self._last_error = Unreachable(error.message) if may_return else error
+
+
+def _return_type(function: Callable[..., Any] | None) -> Any:
+    """Return the annotated type of the result. A type that cannot be decoded gives plain values."""
+    try:
+        kind = annotations.hints_of(function).get("return", Any)
+        decoder_for(kind)
+    except (TypeError, NameError, BadRequest):
+        return Any
+    return kind
+
+
+@functools.lru_cache(256)
+def _reply_type(returns: Any) -> Any:
+    fields = [("results", list[returns]), ("errors", dict[int, Any]), ("seconds", float)]
+    return msgspec.defstruct("reply", fields)
+
+
+@functools.lru_cache(256)
+def _payload_names(function: Callable[..., Any]) -> list[str]:
+    from fdn import Context, Node
+
+    hints = annotations.hints_of(function, include_extras=False)
+    return [name for name in annotations.signature(function).parameters if hints.get(name) not in (Context, Node)]
+
+
+def _error(body: Any) -> Error:
+    return _with_builtin_class(from_wire(body))
+
+
+def _with_builtin_class(error: Error) -> Error:
+    """Make a remote `ValueError` also an instance of `ValueError`, as callers of an executor expect."""
+    if isinstance(error, RemoteError) and (kind := _remote_class(error.remote_type)) is not None:
+        both = kind.__new__(kind)
+        both.args = error.args
+        vars(both).update(vars(error))
+        return both
+    return error
+
+
+@functools.lru_cache(128)
+def _remote_class(name: str) -> type[RemoteError] | None:
+    builtin = vars(builtins).get(name)
+    if not isinstance(builtin, type) or not issubclass(builtin, Exception):
+        return None
+    if builtin is Exception or issubclass(builtin, StopIteration | StopAsyncIteration | ExceptionGroup | SyntaxError):
+        return None
+    return type(RemoteError.__name__, (RemoteError, builtin), {"__module__": RemoteError.__module__})

@@ -1,0 +1,139 @@
+"""The registry of one node's pools: those of its services, subscriptions, mapped tasks and local executors."""
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import is_async_handler
+from fdn.runner.function_executor import FunctionExecutor
+from fdn.runner.function_runner import Runner
+from fdn.scopes.background import start_task
+from fdn.workers.map_service import MappedFunction
+from fdn.workers.pool import WorkerPool
+from fdn.workers.pool_limits import PoolLimits, cores
+from fdn.workers.pooled_handlers import PooledTarget
+from fdn.workers.task_options import ignored_options
+
+__all__ = ("PoolRegistry",)
+
+
+class PoolRegistry:
+    """Creates, finds and closes a node's pools.
+
+    Args:
+        injected: The values that can be injected into functions, by annotation.
+        keep: Keeps a reference to an asyncio task until it ends.
+        runner: The node's runner.
+    """
+
+    def __init__(
+        self, injected: Mapping[type, object], keep: Callable[["asyncio.Task[Any]"], None], runner: Runner
+    ) -> None:
+        self._runner = runner
+        self._injected, self._keep = injected, keep
+        self._pools: set[WorkerPool | FunctionExecutor] = set()
+        self._services: dict[str, PooledTarget] = {}
+        self._functions: dict[str, MappedFunction] = {}
+        self._local: dict[int, WorkerPool] = {}
+
+    def pooled(self, name: str, target: Any, limits: PoolLimits, run_info: FunctionRun | None = None) -> PooledTarget:
+        """Return a target with a pool that ends with the node. Without `run_info`, the target is a service."""
+        pooled = PooledTarget(
+            name, target, limits, self._injected, self._runner, run_info or FunctionRun("service", name)
+        )
+        if pooled.pool is not None:
+            self._pools.add(pooled.pool)
+        return pooled
+
+    def handler(self, pattern: str, handler: Any, limits: PoolLimits) -> PooledTarget:
+        """Return the handler of a subscription with its pool."""
+        is_function = inspect.isroutine(handler) or isinstance(handler, functools.partial)
+        return self.pooled(
+            f"the handler of {pattern}",
+            handler if is_function else handler.__call__,
+            limits,
+            FunctionRun("subscription", pattern),
+        )
+
+    def close_with(self, subscription: Any, handler: PooledTarget) -> None:
+        """End a handler's pool when its subscription is closed, and the running handlers have finished."""
+        close = subscription.close
+
+        async def close_both() -> None:
+            subscription.close = close
+            await close()
+            self._keep(start_task(self._close(handler.pool, wait=True)))
+
+        subscription.close = close_both
+
+    def offer(self, service: PooledTarget) -> None:
+        """Let `node.map` run the methods of a service."""
+        self._services[service.name] = service
+
+    async def withdraw(self, name: str) -> None:
+        """End the pool of a service, if it has one."""
+        if (service := self._services.pop(name, None)) is not None:
+            self._functions = {key: it for key, it in self._functions.items() if it.target is not service}
+            await self._close(service.pool)
+
+    def function(self, name: str, task: Any) -> MappedFunction | None:
+        """Return the function for `node.map`: the pooled service method `name`, or else the function of `task`.
+
+        Args:
+            task: The definition of the task with this name, or None.
+        """
+        if name not in self._functions:
+            for service, method in ((name, ""), name.rpartition(".")[::2]):
+                if service in self._services and method in self._services[service].functions:
+                    self._functions[name] = MappedFunction(self._services[service], method, name, self._injected)
+                    break
+            else:
+                if task is not None:
+                    self._functions[name] = self._task_function(task)
+        return self._functions.get(name)
+
+    def local(self, limits: PoolLimits) -> WorkerPool:
+        """Return the pool that local executors of this size share."""
+        if limits.processes not in self._local:
+            pool = WorkerPool(print, processes=limits.processes, name="the local executor")
+            self._pools.add(self._local.setdefault(limits.processes, pool))
+        return self._local[limits.processes]
+
+    async def warm(self) -> None:
+        """Start the processes of all pools."""
+        for pool in list(self._pools):
+            await pool.warm()
+
+    def stats(self) -> dict[str, dict[str, Any]]:
+        """Return the counters of each pool by name."""
+        return {pool.name: pool.stats() for pool in self._pools}
+
+    async def close(self) -> None:
+        """End all pools."""
+        await asyncio.gather(*map(self._close, list(self._pools)))
+
+    async def _close(self, pool: WorkerPool | FunctionExecutor | None, *, wait: bool = False) -> None:
+        if pool is not None:
+            if wait:
+                await pool.wait_idle()
+            await pool.close()
+            self._pools.discard(pool)
+
+    def _task_function(self, task: Any) -> MappedFunction:
+        limits = task.pool
+        if not limits.processes and not is_async_handler(task.function):
+            limits = limits._replace(threads=limits.threads or task.slots or cores())
+        supplied = dict(self._injected)
+        for kind in task.signature.supplied.values():
+            if hasattr(kind, "progress"):  # `fdn.TaskContext`; a mapped call has no stored task to record its progress
+                supplied[kind] = kind("", task.name)
+        return MappedFunction(
+            self.pooled(task.name, task.function, limits, FunctionRun("task", task.name)),
+            "",
+            f"fdn.task.{task.name}",
+            supplied,
+            ignored_options(task, limits),
+        )

@@ -1,0 +1,174 @@
+"""Handlers that run in a pool. The node serves a stub: an `async def` with the same signature that awaits the pool.
+
+A *chunk* is a batch of calls from `node.map` or an executor, which one worker runs in sequence.
+"""
+
+import asyncio
+import functools
+import inspect
+import time
+import types
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.errors import ConfigError, to_wire
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import is_async_handler
+from fdn.runner.function_executor import FunctionExecutor
+from fdn.runner.function_runner import Runner
+from fdn.runner.run_limits import RunLimits
+from fdn.values import annotations
+from fdn.workers.pool_limits import PoolLimits
+
+__all__ = ("ChunkOutcome", "PooledTarget")
+
+# a chunk that takes longer returns its results so far, and the caller resends the other calls
+_CHUNK_S_MAX: Final = 1.0
+
+Call = tuple[Sequence[Any], Mapping[str, Any]]
+ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]  # results, errors by index, and seconds
+
+
+class _PoolFunction:
+    """The pool's function: it holds a function or an instance, and runs one call or a chunk of calls."""
+
+    def __init__(self, make: Callable[[], Any]) -> None:
+        self._make = make
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._target  # noqa: B018  (a worker runs the constructor at its start, outside any call's time limit)
+
+    @functools.cached_property
+    def _target(self) -> Any:
+        return self._make()
+
+    def __call__(self, method: str, calls: Sequence[Call], *, is_chunk: bool) -> Any:
+        function = getattr(self._target, method) if method else self._target
+        if not is_chunk:
+            return function(*calls[0][0], **calls[0][1])
+        return (_run_async_chunk if is_async_handler(function) else _run_chunk)(function, calls)
+
+
+class PooledTarget:
+    """A function, class or instance whose calls run in a pool. Each worker process makes its own instance of a class.
+
+    Args:
+        name: The name in messages.
+        target: The function, class or instance.
+        limits: The pool's options. Without processes and threads, only chunks of an `async def` can run.
+        injected: The values that can be injected into a constructor, by annotation.
+        runner: The node's runner.
+        run_info: The description of the target's runs for the hooks.
+
+    Attributes:
+        functions: The functions by method name, for their signatures. A plain function has the empty name.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        target: Any,
+        limits: PoolLimits,
+        injected: Mapping[type, object],
+        runner: Runner,
+        run_info: FunctionRun,
+    ) -> None:
+        self._run_info = run_info
+        self._has_hooks = bool(runner.hooks)
+        self.name, self.limits = name, limits
+        if inspect.isclass(target):
+            hints = (
+                annotations.hints_of(target.__init__, include_extras=False)
+                if inspect.isfunction(target.__init__)
+                else {}
+            )
+            make: Any = functools.partial(target, **{key: injected[it] for key, it in hints.items() if it in injected})
+        else:
+            make = functools.partial(_identity, target)
+        self.functions = _functions_of(target)
+        self._run = _PoolFunction(make)
+        self._run_limits = RunLimits(limits.timeout)
+        self.pool: FunctionExecutor | None = None
+        if limits.size:
+            options = limits._asdict() if limits.processes else None
+            self.pool = FunctionExecutor(runner, name, threads=limits.threads, pool=options, function=self._run)
+
+    def make_stub(self) -> Any:
+        """Return the stub function or object that the node serves instead of the target."""
+        stubs = {method: self._method_stub(method, function) for method, function in self.functions.items()}
+        if "" in stubs:
+            return stubs[""]
+        return type(self.name, (), {method: staticmethod(front) for method, front in stubs.items()})()
+
+    async def run_chunk(self, method: str, calls: Sequence[Call]) -> ChunkOutcome:
+        """Run the calls of a chunk in order. Stop early after `_CHUNK_S_MAX`."""
+        if self.pool is None:
+            async with asyncio.timeout(self.limits.timeout):
+                return await _run_async_chunk(self.functions[method], calls)
+        outcome: ChunkOutcome = await self._in_pool(method, calls, is_chunk=True)
+        return outcome
+
+    async def _in_pool(self, method: str, calls: Sequence[Call], *, is_chunk: bool) -> Any:
+        assert self.pool is not None
+        run_info = FunctionRun(self._run_info.kind, f"{self._run_info.name}.{method}") if method else self._run_info
+        if self._has_hooks:
+            run_info = run_info._copy()._note(call=None if is_chunk else (self.functions[method], *calls[0]))
+        return await self.pool.run(run_info, self._run, (method, calls), {"is_chunk": is_chunk}, self._run_limits)
+
+    def _method_stub(self, method: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise ConfigError(
+                f"handler {self.name}{method and '.'}{method} is a generator, which cannot run in a pool",
+                hint="return a list, or serve the stream without processes=",
+            )
+
+        async def front(*arguments: Any, **keywords: Any) -> Any:
+            return await self._in_pool(method, [(arguments, keywords)], is_chunk=False)
+
+        functools.update_wrapper(front, function)
+        if not annotations.is_function(function):
+            parameters = inspect.signature(function, eval_str=True).parameters.values()
+            annotations.annotate(front, {it.name: it.annotation for it in parameters if it.annotation is not it.empty})
+        return front
+
+
+def _functions_of(target: Any) -> dict[str, Callable[..., Any]]:
+    kind = target if inspect.isclass(target) else type(target)
+    if inspect.isroutine(target) or isinstance(target, functools.partial):
+        return {"": target}
+    found: dict[str, Callable[..., Any]] = {}
+    for name in dir(kind):
+        if not name.startswith("_") and inspect.isroutine(member := getattr(kind, name)):
+            is_method = inspect.isfunction(inspect.getattr_static(kind, name))
+            found[name] = types.MethodType(member, kind) if is_method else member
+    return found
+
+
+def _identity(value: Any) -> Any:
+    return value
+
+
+def _run_chunk(function: Callable[..., Any], calls: Sequence[Call]) -> ChunkOutcome:
+    results, errors, began = [], {}, time.perf_counter()
+    for index, (arguments, keywords) in enumerate(calls):
+        try:
+            results.append(function(*arguments, **keywords))
+        except Exception as error:
+            errors[index] = to_wire(error)
+        if time.perf_counter() - began > _CHUNK_S_MAX:
+            break
+    return results, errors, time.perf_counter() - began
+
+
+async def _run_async_chunk(function: Callable[..., Any], calls: Sequence[Call]) -> ChunkOutcome:
+    results, errors, clock = [], {}, asyncio.get_running_loop().time
+    began = clock()
+    for index, (arguments, keywords) in enumerate(calls):
+        try:
+            results.append(await function(*arguments, **keywords))
+        except Exception as error:
+            errors[index] = to_wire(error)
+        if clock() - began > _CHUNK_S_MAX:
+            break
+    return results, errors, clock() - began
