@@ -58,6 +58,7 @@ from fdn.verbs.events import NodeEventMethods
 from fdn.verbs.large_objects import NodeLargeObjectMethods
 from fdn.verbs.members import NodeMembershipMethods, NodeStats
 from fdn.verbs.options import WhenFull
+from fdn.verbs.worker_pools import NodeWorkerPoolMethods
 from fdn.warnings.work import DJANGO_IMPORT_FAILED
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 class Node(
     NodeCallMethods,
     NodeEventMethods,
+    NodeWorkerPoolMethods,
     NodeLargeObjectMethods,
     NodeConfigMethods,
     NodeCoordinationMethods,

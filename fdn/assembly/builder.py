@@ -810,7 +810,7 @@ class Assembly:
 
     async def _close_host(self) -> None:
         if not await self._host.close(self.settings.stop_timeout_s):
-            _log.error("the control plane of node %s does not end; its thread is left behind", self.name)
+            _log.error("the control plane of node %s did not stop; its thread is abandoned", self.name)
 
     # -- checks against misuse
 

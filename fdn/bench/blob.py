@@ -54,9 +54,9 @@ def _measure(plan: BlobPlan, mode: str) -> dict[str, Any]:
         holder = stack.enter_context(BenchProcess("blob-holder", endpoint=endpoint, folder=folder, shared=shared))
         join = holder.ready["endpoint"]
         fetcher = stack.enter_context(BenchProcess("blob-taker", endpoint=endpoint, join=join, shared=shared))
-        plan.say(f"{mode}: making it")
+        plan.say(f"{mode}: creating the blob")
         fetcher.request("make", _REPLY_TIMEOUT_S, size=plan.size)
-        plan.say(f"{mode}: fetching it")
+        plan.say(f"{mode}: fetching the blob")
         with MemoryWatch({"holder": holder.pid, "taker": fetcher.pid}) as watch:
             rounds = [fetcher.request("take", _REPLY_TIMEOUT_S, cuts=plan.cuts) for _ in range(plan.times)]
     memory = watch.report()

@@ -68,7 +68,7 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         writer = stack.enter_context(BenchProcess("kv-writer", endpoint=_ENDPOINT, join=join, voters=plan.voters))
         writers = {"fdn": writer}
         if not reason:
-            plan.say("so does etcd")
+            plan.say("etcd starts")
             (folder / "etcd").mkdir()
             port = stack.enter_context(etcd.cluster(folder / "etcd", plan.voters))
             writers["etcd"] = stack.enter_context(BenchProcess("etcd-writer", port=port))

@@ -76,7 +76,7 @@ def measure_load(plan: LoadPlan) -> dict[str, Any]:
         run.closed_loop(min(0.5, plan.duration_s))  # warm-up
         closed = run.closed_loop(min(2.0, plan.duration_s))
         capacity = run.capacity(closed, min(_STEP_S, plan.duration_s))
-        plan.say("the rate that makes the load")
+        plan.say("searching for the rate of the planned load")
         rate = run.rate(capacity, min(_STEP_S, plan.duration_s))
         rates = {"quiet": rate, "bulk": rate, "by_rate": plan.load * capacity}
         rounds: dict[str, list[dict[str, Any]]] = {state: [] for state in _STATES}

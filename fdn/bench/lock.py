@@ -68,7 +68,7 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
         member = stack.enter_context(BenchProcess("lock-member", join=join, voters=plan.voters))
         etcd_locker = None
         if not reason:
-            plan.say("so does etcd")
+            plan.say("etcd starts")
             (folder / "etcd").mkdir()
             port = stack.enter_context(etcd.cluster(folder / "etcd", plan.voters))
             etcd_locker = stack.enter_context(BenchProcess("etcd-locker", port=port))

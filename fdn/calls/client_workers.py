@@ -293,7 +293,7 @@ class ClientWorker(RemoteWorker):
         try:
             call = await workers.streams.open_to_client(self.session, self.name, body, chunks, meta, deadline_at)
         except Unreachable as error:
-            workers.end_session(self.session, "it takes nothing")
+            workers.end_session(self.session, "it accepts no messages")
             raise WorkerGone(error.message, is_crash=False) from None
         except Overloaded as error:
             await asyncio.sleep(_OVERLOAD_BACKOFF_S)

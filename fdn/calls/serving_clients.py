@@ -147,7 +147,7 @@ class ServingClients:
                 await self._forward_cast(provider, job)
                 return None
             except _Untaken:
-                self._end_session(provider.session, "it takes nothing")
+                self._end_session(provider.session, "it accepts no messages")
             finally:
                 self.release(provider)
                 provider = None

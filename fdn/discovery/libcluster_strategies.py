@@ -19,7 +19,7 @@ from fdn.values.units import parse_duration
 __all__ = ("STRATEGIES", "LibclusterOptions")
 
 _PORTS: Final = 4  # consecutive ports that one node uses
-_NO_NAMES: Final = "nodes are dialled by address, and say their names themselves"
+_NO_NAMES: Final = "nodes are dialled by address, and report their own names"
 _ALWAYS: Final = "fdn looks for as long as a node runs"
 _WATCHED: Final = "changes are told as they happen"
 _SECRET_FILE: Final = "gossip.secret"

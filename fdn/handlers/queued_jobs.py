@@ -109,7 +109,7 @@ class QueuedJobs:
         """Fail the streaming calls from a node whose link was lost, because items in transit may be missing."""
         for job in self._calls_of(caller):
             if not job.cancelled and (job.sender is not None or job.incoming is not None):
-                lost = Unreachable(f"the way back to node {caller} was lost: {reason}", hint="begin the stream again")
+                lost = Unreachable(f"the reply path to node {caller} was lost: {reason}", hint="begin the stream again")
                 self._reply_error(job.origin, job.envelope.id, may_have_run(lost))
                 self._cancel(job)
 

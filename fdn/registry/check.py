@@ -119,7 +119,7 @@ def _check_text(what: object) -> None:
     scheme, colon, rest = what.partition(":") if isinstance(what, str) else ("", "", "")
     if not colon or scheme not in _SCHEMES:
         raise ConfigError(
-            f"check {what!r} is none", hint="expected a function, call:, tcp:, http:, https:, script: or heartbeat"
+            f"check {what!r} is invalid", hint="expected a function, call:, tcp:, http:, https:, script: or heartbeat"
         )
     try:
         if scheme == "script" and not shlex.split(rest):

@@ -90,7 +90,7 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
             passed = self.now - STARTS_AT
             raise RuntimeError(
                 f"{self._busy_s_max:g} seconds of work brought no end, at {passed:.3f} virtual ones; "
-                "something on this loop never comes to rest, or never ends; to pass hours, use Cluster.skip"
+                "something on this loop is never idle, or never ends; to pass hours, use Cluster.skip"
             )
         if self.polls_rarely and timeout is not None and timeout <= 0 and next(self._turns) % _TURNS_PER_POLL:
             return []

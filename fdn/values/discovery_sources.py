@@ -102,7 +102,7 @@ def parse_source(text: str) -> Source:
         raise ValueError(f'{scheme}:// has no option "{unknown[0]}"; there are {known}')
     for name, value in options.items():
         if not syntax.options[name](value):
-            raise ValueError(f'{name} = "{value}" cannot be; expected {syntax.example}')
+            raise ValueError(f'{name} = "{value}" is invalid; expected {syntax.example}')
     if scheme == "file":
         source = dataclasses.replace(source, host="", path=user_path(urllib.parse.unquote(parts.netloc + parts.path)))
     if scheme in _DEFAULTS:

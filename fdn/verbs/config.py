@@ -12,15 +12,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fdn.assembly.builder import Assembly
 from fdn.errors import Error
 from fdn.scopes.background import start_task
-from fdn.verbs.members import NodeMembershipMethods
 
 if TYPE_CHECKING:
     from fdn.services.config.api import LiveConfig
     from fdn.services.config.declaration import Config
     from fdn.services.config.local_config import LocalConfig
     from fdn.settings.config_file import LoadedSettings
+    from fdn.verbs.port import NodePort
 
 __all__ = ("NodeConfigMethods", "SectionHandles", "has_sections")
 
@@ -46,9 +47,10 @@ class SectionHandles(dict[type, Any]):
         return self.setdefault(section, self._declare(section))
 
 
-class NodeConfigMethods(NodeMembershipMethods):
+class NodeConfigMethods(Assembly):
     """The methods of a node for the live configuration."""
 
+    _port: "NodePort"  # provided by `NodeMembershipMethods`
     __slots__ = ("_configs", "_holders", "_is_joined", "_loaded")
 
     def config(self, section: type[_C], /) -> "LiveConfig[_C]":

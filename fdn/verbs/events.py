@@ -22,7 +22,7 @@ from fdn.runtime.diagnostics.call_site import call_site
 from fdn.transports.buffer_ownership import in_sockets
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
-from fdn.verbs.worker_pools import NodeWorkerPoolMethods
+from fdn.verbs.pool_owner import PoolOwner
 from fdn.warnings.messages import BUFFER_IN_USE, MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class _NodeSubscribeOptions(SubscribeOptions, total=False):
     recycle_after: int | None
 
 
-class NodeEventMethods(NodeWorkerPoolMethods):
+class NodeEventMethods(PoolOwner):
     """The methods of a node that publish and subscribe."""
 
     __slots__ = ()

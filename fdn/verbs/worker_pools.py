@@ -4,7 +4,6 @@
 """
 
 import asyncio
-import functools
 import inspect
 import operator
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable
@@ -13,18 +12,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast,
 
 import msgspec
 
-from fdn.assembly.builder import Assembly
-from fdn.handlers.injection import inject
 from fdn.handlers.services import Service
 from fdn.runner.slot_lending import AwaitedTask, with_lent_slot
 from fdn.scopes.context import Context, Scope, scope_var
+from fdn.verbs.pool_owner import PoolOwner
 
 if TYPE_CHECKING:
     from fdn.node import Node
     from fdn.workers.executor import NodeExecutor
-    from fdn.workers.pool_limits import PoolLimits
-    from fdn.workers.pool_registry import PoolRegistry
-    from fdn.workers.pooled_handlers import PooledTarget
 
 __all__ = ("MapProgress", "NodeWorkerPoolMethods")
 
@@ -33,7 +28,7 @@ _CHUNKS_MAX: Final = 1024  # chunks of `map` that may run at once on one node; a
 MapProgress: TypeAlias = bool | Callable[[int, int | None], object]
 
 
-class NodeWorkerPoolMethods(Assembly):
+class NodeWorkerPoolMethods(PoolOwner):
     """The methods of a node that run functions in worker processes."""
 
     __slots__ = ()
@@ -131,37 +126,6 @@ class NodeWorkerPoolMethods(Assembly):
         if not limits.processes or (processes != "auto" and not local):
             raise ConfigError(f"executor(processes={processes!r})", hint="pass local=True, and at least 1 process")
         return NodeExecutor(cast("Node", self), self._pools.local(limits) if local else None)
-
-    @functools.cached_property
-    def _pools(self) -> "PoolRegistry":
-        from fdn.workers.pool_registry import PoolRegistry
-
-        return PoolRegistry(self._injected, self._track_task, self._runner)
-
-    @functools.cached_property
-    def _work(self) -> set["asyncio.Task[Any]"]:
-        return set()
-
-    def _track_task(self, task: "asyncio.Task[Any]") -> None:
-        """Keep a reference to a background task, and cancel it when the node stops."""
-        self._work.add(task)
-        task.add_done_callback(self._work.discard)
-
-    def _event_handler(self, pattern: str, handler: Any, limits: "PoolLimits | None", concurrency: int) -> Any:
-        """Return the handler that a declared subscription runs on the loop."""
-        if limits is not None:
-            return inject(self._pooled_handler(pattern, handler, limits, concurrency).make_stub(), self._injected)
-        bound = inject(handler, self._injected)
-        return self._runner.wrap_for_loop("subscription", pattern, bound, has_node=bound is not handler)
-
-    def _pooled_handler(self, pattern: str, handler: Any, limits: "PoolLimits", concurrency: int) -> "PooledTarget":
-        """Return a subscription's handler with its pool of workers.
-
-        The pool has at most `concurrency` threads, so a blocked thread keeps its slot, and no other run starts in its
-        place.
-        """
-        threads = min(limits.threads, concurrency) if concurrency > 0 else limits.threads
-        return self._pools.handler(pattern, handler, limits._replace(threads=threads))
 
     async def _act_for_worker(
         self,

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import fdn
 from tools.docs.face_types import bound_variables
+from tools.testing.public_modules import PUBLIC_MODULES
 
 __all__ = ("FieldEntry", "entries", "fields_of", "members_of", "page")
 
@@ -33,6 +34,8 @@ _HEAD: Final = """# API
 This page lists every public class, function, method and field. A duration is a number of seconds, or text such as
 `"250ms"`. [Nodes and clients](nodes-and-clients.md) compares the four entry points. [Errors](errors.md),
 [settings](settings.md), [facts](facts.md) and [counters](stats.md) have their own pages.
+
+Only these modules are public. All others may change in any release, also if an import of them works.
 """
 
 
@@ -47,6 +50,9 @@ class FieldEntry(NamedTuple):
 def page() -> Iterator[str]:
     """Yield the page in pieces."""
     yield _HEAD
+    yield "| Module | Offers |\n|---|---|"
+    yield from (f"| `{module}` | {offer} |" for module, offer in PUBLIC_MODULES.items())
+    yield ""
     yield "| Name | Summary |\n|---|---|"
     for name, value in entries().items():
         summary = " ".join(_doc(value).partition("\n\n")[0].split()).partition(". ")[0].removesuffix(".")

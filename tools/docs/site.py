@@ -1,8 +1,10 @@
 """Builds the manual as a site with Sphinx. This module is also the Sphinx extension that makes the navigation.
 
-The pages stay plain Markdown, and the site has the paths of the repository. `docs/README.md` is the only list of pages.
+The pages stay plain Markdown, and the site has the paths of the repository.
+`docs/README.md` lists the guides, and the "Further reading" of a guide lists the pages below it.
 """
 
+import posixpath
 import re
 import shutil
 from pathlib import Path, PurePosixPath
@@ -14,6 +16,7 @@ __all__ = ("build", "sections", "setup")
 
 _THEME: Final = Path(__file__).with_name("theme")
 _INDEXES: Final = ("docs/adr/README", "docs/runbooks/README")  # each lists the pages of its folder
+_LISTED_PAGE: Final = re.compile(r"^- \[(.+?)\]\(([^)#]+\.md)\)", re.MULTILINE)
 _SOURCE_LINK: Final = re.compile(r"\[([^\]]+)\]\((?:\.\./)*((?:fdn|tests|tools)/[^)#]*)[^)]*\)")
 _SETTINGS: Final = {
     "project": "fdn",
@@ -79,6 +82,9 @@ def _add_navigation(app: Any, page: str, source: list[str]) -> None:
     elif page in _INDEXES:
         files = dict.fromkeys(re.findall(r"\]\(([\w-]+\.md)\)", source[0]))
         source[0] += _tree("", [("", str(PurePosixPath(page).with_name(file))) for file in files])
+    elif links := _LISTED_PAGE.findall(source[0].partition("\n## Further reading\n")[2]):
+        folder = posixpath.dirname(page)
+        source[0] += _tree("", [(title, posixpath.normpath(f"{folder}/{path}")) for title, path in links])
 
 
 def _tree(caption: str, pages: list[tuple[str, str]]) -> str:

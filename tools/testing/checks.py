@@ -24,6 +24,7 @@ CHECKS: Final = {
     "import contracts (import-linter)": (str(_BIN / "lint-imports"), "--no-logo"),
     "parts (none imports another part's inside)": (sys.executable, "-m", "tools.testing.part_imports"),
     "retry loops (only the port has one)": (sys.executable, "-m", "tools.testing.retry_loops"),
+    "names (no retired word)": (sys.executable, "-m", "tools.testing.retired_words"),
     "layout (every module: __all__, docstring)": (
         *(sys.executable, "-m", "pytest", "-q", "--no-header", "tests/house/test_layout.py"),
     ),

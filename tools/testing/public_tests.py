@@ -19,13 +19,11 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from tools.testing.public_modules import is_public
+
 __all__ = ("PRODUCT", "keep_public")
 
 PRODUCT: Final = ("fdn", "transports", "topologies", "consensus")
-# The modules of the reference, and the entry of the command line.
-_PUBLIC_MODULE: Final = re.compile(
-    r"fdn(\.(cli|cli\.root|errors|settings|sqlalchemy|sync|testing|types|(django|foundation)(\.\w+)*))?"
-)
 _PRIVATE_NAME: Final = re.compile(r"_(?!_|exit$|replace$|asdict$)\w+")
 
 
@@ -55,7 +53,7 @@ def keep_public(tree: Path) -> dict[str, int]:
         path = tree.joinpath(*module.split("."), name)
         if name and (path.is_dir() or path.with_suffix(".py").exists()):
             module = f"{module}.{name}"
-        return name.startswith("_") or not (_PUBLIC_MODULE.fullmatch(module) or name in documented)
+        return name.startswith("_") or not (is_public(module) or name in documented)
 
     def is_private(parts: list[ast.AST]) -> bool:
         return any(is_inner(*it) for it in _imports(parts)) or any(map(_reaches_inside, parts))

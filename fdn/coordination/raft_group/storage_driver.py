@@ -109,7 +109,7 @@ class StorageDriver:
 
     def _on_saved(self, index: LogIndex, saved: Snapshot | StorageError) -> None:
         if isinstance(saved, StorageError):
-            _log.warning("no snapshot could be taken, the log grows on: %s", saved)
+            _log.warning("snapshot failed; the Raft log is not compacted: %s", saved)
             self._feed(SnapshotFailed(index))
         else:
             self._feed(SnapshotTaken(index, saved.size, saved.digest))

@@ -150,9 +150,9 @@ class Responder:
                         await self._group.confirm(_CONFIRM_S)
                     outcome = await self._claim_waits.wait(msgspec.structs.replace(poll, wait_s=_bounded(poll.wait_s)))
                 case _:
-                    outcome = BadRequest(f"nothing is known of question {request.about}")
+                    outcome = BadRequest(f"unknown kind of consensus request: {request.about}")
         except msgspec.MsgspecError as error:
-            outcome = BadRequest(f"the question cannot be read: {error}")
+            outcome = BadRequest(f"the consensus request cannot be decoded: {error}")
         except Error as error:
             outcome = error
         self._reply(requester, request, outcome, age_s)

@@ -62,7 +62,9 @@ class RelayHop:
         size = 0 if envelope.body is None else len(envelope.body)
         messages, held = self._held.get(origin, (0, 0))
         if messages and (messages >= self._messages_max or held + size > self._bytes_max):
-            on_unsent(f"{messages} messages of it wait here (relay.queue_messages_max, relay.queue_bytes_max)")
+            on_unsent(
+                f"{messages} messages of this origin are queued (relay.queue_messages_max, relay.queue_bytes_max)"
+            )
             return
         self._held[origin] = messages + 1, held + size
         self._queue.append(_Waiting(envelope, size, origin, on_unsent))

@@ -256,7 +256,7 @@ class Relaying:
                 self._send_lost(channel, envelope.id, origin, before, f"relay {self.node}: {reason}")
 
         if ttl < 1 or not self._settings.enabled:
-            unsent("it relays no more of this" if ttl < 1 else "it does not relay (relay.enabled)")
+            unsent("the hop limit is exhausted" if ttl < 1 else "it does not relay (relay.enabled)")
             return
         self._n_relayed += 1
         meta = {**(envelope.meta or {}), int(MetaKey.TTL): ttl - 1}
@@ -271,7 +271,7 @@ class Relaying:
             inbound = self._admit(source, channel, envelope.id, origin, relays)
         if inbound is None or sequence != inbound.received + 1 or inbound.relays != relays:
             self._inbound.pop(source, None)
-            why = "a frame was lost on the way" if self._settings.enabled else "it takes nothing that is relayed"
+            why = "a frame was lost on the way" if self._settings.enabled else "it accepts no relayed connections"
             self._send_lost(channel, envelope.id, origin, relays, f"node {self.node}: {why}")
             return
         inbound.received = sequence

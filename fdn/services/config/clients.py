@@ -61,7 +61,7 @@ class _ClientConfig(ClusterConfig[_C]):
         try:
             await self.get()
         except Error as error:
-            _log.info("the watch will bring the change of %s: %s", self._schema.name, error)
+            _log.info("cannot reread %s; the watch will deliver the change: %s", self._schema.name, error)
         return self._fetched
 
     def _start_watch(self) -> _C:

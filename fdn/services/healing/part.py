@@ -261,7 +261,7 @@ class HealingPart(Part):
                 try:
                     await self._healer.round()
                 except Error as error:
-                    _log.debug("the healer rests: %s", error)
+                    _log.debug("the healer skips a round: %s", error)
                 except Exception as error:
                     self.kernel.host.loop.call_exception_handler({"message": "the healer failed", "exception": error})
 

@@ -179,7 +179,7 @@ class HttpService(HttpListener):
     async def _wait(self, is_new: Callable[[], bool], seconds: float) -> None:
         """Wait until `is_new` returns true, or `seconds` have passed."""
         if self.waiting >= _WAITING_MAX:
-            raise ConsulRefusal(429, f"{_WAITING_MAX} questions wait already")
+            raise ConsulRefusal(429, f"{_WAITING_MAX} blocking queries are already waiting")
         self.waiting += 1
         try:
             with contextlib.suppress(TimeoutError):

@@ -311,7 +311,9 @@ class ModelsPart(Part):
                 hosted.share, hosted.share_error = share_of("share", share(self.kernel.node)), ""
             except Exception as error:
                 if hosted.share_error != repr(error):
-                    _log.exception("%s keeps its share of %s", hosted.replica.label, hosted.share)
+                    _log.exception(
+                        "the share function of %s failed; its share stays %s", hosted.replica.label, hosted.share
+                    )
                 hosted.share_error = repr(error)
 
     def _publish(self, name: str) -> None:

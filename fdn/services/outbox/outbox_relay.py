@@ -149,7 +149,9 @@ class OutboxRelay:
             await self._drain(name)
         except Exception as error:
             if name not in self._failures:
-                _log.warning("the outbox of the database %s holds %s: %s", self._table.name, name, _describe(error))
+                _log.warning(
+                    "the outbox of the database %s cannot relay %s: %s", self._table.name, name, _describe(error)
+                )
             self._failures[name] = _describe(error)
             await asyncio.sleep(_BACKOFF_S)
 

@@ -219,7 +219,7 @@ async def change_all(
             hint="`fdn task retry` and `fdn task cancel` have no limit",
         )
     if skipped:
-        raise BadRequest(f"the order has changed {count:,} of the listed tasks, and {skipped_text(skipped)}")
+        raise BadRequest(f"the action has changed {count:,} of the listed tasks, and {skipped_text(skipped)}")
 
 
 def _named(parameters: Parameters) -> dict[str, str]:

@@ -60,6 +60,15 @@ _GATHER_S_MAX: Final = 0.05
 _DROP_MAX: Final = 1000
 _SCHEDULES_MAX: Final = 50  # in one reply
 _LATER: Final = object()
+# The first field of the stored id of each idempotent request. These texts are a stored format.
+_REQUEST_ID_PREFIXES: Final[dict[type, str]] = {
+    messages.AddTasks: "AddTasks",
+    messages.ChangeSchedule: "ChangeSchedule",
+    messages.DropQueue: "DropQueue",
+    messages.RewindFlow: "RewindFlow",
+    messages.SetPause: "SetPause",
+    messages.SteerTasks: "SteerTasks",
+}
 _Reply: TypeAlias = "asyncio.Future[bytes]"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
@@ -225,11 +234,8 @@ class TaskLeader:
     # -- requests
 
     def _apply_once(self, sender: str, message: messages.ToTaskLeader, reply: _Reply, request_id: str) -> bytes:
-        """Apply an idempotent request once, and store its reply with its effects. A duplicate gets the stored reply.
-
-        The stored request id includes the message's class name, so renaming such a class changes a stored format.
-        """
-        request_id = SEPARATOR.join((type(message).__name__, message.name, request_id))
+        """Apply an idempotent request once, and store its reply with its effects. A duplicate gets the stored reply."""
+        request_id = SEPARATOR.join((_REQUEST_ID_PREFIXES[type(message)], message.name, request_id))
         if (first := self._table.reply_cache.find(request_id)) is not None:
             return first
         value = self._apply(sender, message, reply)

@@ -139,7 +139,7 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Bin
             ids = client.tasks.submit_many(name, calls, group=group_name)
         except (Error, KeyboardInterrupt):
             if stored := max(next(taken) - 1, 0) // PAGE_MAX * PAGE_MAX:
-                note(f"note: at least the first {stored:,} of {count:,} tasks are stored; a repetition doubles none")
+                note(f"note: at least the first {stored:,} of {count:,} tasks are stored; a rerun adds no duplicates")
             raise
         note_if_no_node(client, name)
     invocation.report(f"the group {group_name} has {len(ids):,} task{'s' * (len(ids) != 1)}", ids=ids)

@@ -136,7 +136,7 @@ class TaskNameMethods(Handle):
                     return [it.name for it in known if name in (it.name, it.queue_of)] or [name]
         except (Denied, *UNANSWERED) as error:  # the name's own partition may still be available
             if any(it.queue_of for it in own):
-                _log.warning("the order for %s misses its other queues, which cannot be listed: %s", name, error)
+                _log.warning("the request for %s skips its other queues, which cannot be listed: %s", name, error)
         return [name]
 
     async def _warn_if_unfit(self, name: str, positional: int, keywords: builtins.list[str]) -> None:

@@ -15,7 +15,7 @@ def test_the_blob_arrives_whole_each_time() -> None:
         assert result[way]["mb_s"] > 0
         assert set(result[way]["extra_mib"]) == {"holder", "taker"}
     assert result["size"] == 3_000_000
-    assert said[0] == "frames: making it"
+    assert said[0] == "frames: creating the blob"
 
 
 def test_the_blob_arrives_whole_over_connections_that_are_cut() -> None:

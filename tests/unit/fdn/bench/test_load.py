@@ -26,7 +26,7 @@ def test_everything_is_measured() -> None:
     assert result["quiet"]["bulk_mb_s"] == 0
     assert result["bulk"]["bulk_mb_s"] > 0
     assert len(result["rounds"]) == 1
-    assert said == ["capacity", "the rate that makes the load", "round 1 of 1"]
+    assert said == ["capacity", "searching for the rate of the planned load", "round 1 of 1"]
 
 
 def test_capacity_is_the_highest_rate_that_is_kept_up_with() -> None:

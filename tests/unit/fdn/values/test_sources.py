@@ -44,7 +44,7 @@ def test_options_are_read() -> None:
         ("dns://fdn.test/path", "expected dns://NAME:PORT"),
         ("dns://a b", "expected dns://NAME:PORT"),
         ("dns://fdn.test?nameserver=1.1.1.1", 'dns:// has no option "nameserver"; there are resolver'),
-        ("dns://fdn.test?resolver=ns.example.org:53", 'resolver = "ns.example.org:53" cannot be; expected dns://'),
+        ("dns://fdn.test?resolver=ns.example.org:53", 'resolver = "ns.example.org:53" is invalid; expected dns://'),
         ("dns://fdn.test?resolver", "expected dns://NAME:PORT"),
         ("srv://_fdn._tcp.example.org:7400", "expected srv://NAME without a port"),
         ("file://", "expected file:///PATH"),

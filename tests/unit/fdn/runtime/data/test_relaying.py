@@ -211,7 +211,7 @@ async def test_a_forwarding_failure_is_reported_to_the_origin():
 async def test_the_ttl_ends_forwarding_and_a_node_may_decline_to_relay():
     rig = Rig()
     rig.hear("a", changed(MetaKey.TTL, 0))
-    assert reason_of(rig.sent[0][1]) == "relay b: it relays no more of this"
+    assert reason_of(rig.sent[0][1]) == "relay b: the hop limit is exhausted"
     declining = Rig(enabled=False)
     declining.hear("a", dial())
     assert reason_of(declining.sent[0][1]) == "relay b: it does not relay (relay.enabled)"

@@ -1,0 +1,22 @@
+"""The list of public modules is true, and covers the programs of every release."""
+
+import importlib
+import re
+from pathlib import Path
+
+import pytest
+
+from tools.testing.public_modules import PUBLIC_MODULES, is_public
+
+
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
+def test_a_public_module_can_be_imported(module):
+    assert importlib.import_module(module.removesuffix(".*")).__all__
+
+
+def test_the_programs_of_the_releases_import_only_public_modules():
+    kits = [path for path in Path(__file__).parent.rglob("*.py") if not path.name.startswith("test_")]
+    code = "\n".join(path.read_text(encoding="utf-8") for path in kits)
+    imported = set(re.findall(r"^\s*(?:from|import) (fdn[\w.]*)", code, re.MULTILINE))
+    assert {"fdn", "fdn.sync", "fdn.testing"} <= imported
+    assert not {module for module in imported if not is_public(module)}
