@@ -169,6 +169,7 @@ def _list_claims(invocation: Invocation, kind: str, name: str | None) -> None:
     rows = [
         {
             "name": wait_queue["name"],
+            # A holder has a positive fencing token. A waiter has 0, and a delayed claim a negative one.
             "state": "held" if claim["token"] > 0 else "delayed" if claim["token"] < 0 else "waiting",
             **claim,
             "value": claim["value"].decode(errors="replace"),
@@ -290,6 +291,7 @@ class _StopSignals:
     @property
     def has_stopped_command(self) -> bool:
         """Whether a signal has reached the command."""
+        # `_drains` counts as 1: the first SIGTERM is then not forwarded.
         return signal.SIGINT in self.received or self.received.count(signal.SIGTERM) > self._drains
 
     @contextlib.contextmanager
@@ -321,6 +323,7 @@ class _StopSignals:
             self._forward_sigterm()
 
     def _forward_sigterm(self) -> None:
+        # `_drains` counts as 1: the first SIGTERM then lets the command finish.
         if self._child is not None and self.received.count(signal.SIGTERM) > self._drains:
             self._child.terminate()
 

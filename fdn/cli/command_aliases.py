@@ -125,6 +125,7 @@ def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], c
         if word == "help":
             rest = [*rest[1:], "--help"]
             continue
+        # A group may have a default subcommand. A word that looks like a path is that subcommand's argument.
         if word not in names and (default := getattr(command, "default_command", "")) and not word.isalpha():
             word, rest = default, [default, *rest]
         if word not in names:

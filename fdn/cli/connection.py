@@ -94,6 +94,7 @@ def _diagnose_timeout(client: "Client") -> str:
     with contextlib.suppress(Error):
         for it in send_request(client, "fdn.alerts.problems", {"wait_s": client.timeout / 2}).get("problems", ()):
             if it["kind"] in _BLOCKING_PROBLEMS:
+                # `sentence` describes the problem, and `look` is the command that shows its details.
                 return f"{it['sentence']}: see `{it.get('look') or 'fdn problems'}`"
     return ""
 
@@ -212,6 +213,7 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
 def _combined_error(targets: Sequence[str], failures: Sequence[Error]) -> Error:
     """Combine the connection failures of all targets into one error."""
     for error in failures:
+        # Keep a hint that names a specific cause, and replace any other.
         if isinstance(error, Unreachable) and not any(it in error.hint for it in ("key", "name server", "event loop")):
             error.hint = _NO_NODE_HINT
     if len(failures) == 1:

@@ -72,6 +72,8 @@ def _fetch_graph(client: Any) -> tuple[DependencyGraph, Sequence[str]]:
     edges: list[tuple[str, str]] = []
     replies, failures = request_each_member(client, CALLED)
     for name, called in replies:
+        # `services` maps each service to its targets. `others` lists the targets that no service of the node has
+        # called.
         callers = {**called["services"], f"@{name}": called["others"]}
         edges += [(caller, service_of(target, offered)) for caller, targets in callers.items() for target in targets]
     return DependencyGraph(edges, offered), failures

@@ -153,11 +153,13 @@ def systemd(invocation: Invocation, /, app: str, name: str, program: str, direct
     from fdn.values.text_files import user_path
 
     role = described.pop("role") or ""
+    # `--role` implies a cluster with workers, so count at least one.
     described["workers"] = described["workers"] or int(bool(role))
     program = program_path(program)
     directory = user_path(directory) if directory else "" if role == "state" else app_folder(app)
     _print(invocation, made(app, name or name_of(app), program, directory, role, **described))
     for folder in home_folders(program, directory):
+        # 0o005: other users may read and enter the folder.
         if os.path.isdir(folder) and folder.stat().st_mode & 0o005 != 0o005:
             note(f"warning: {folder} is closed to other users; let the user fdn read it, or change User= in the unit")
 

@@ -192,6 +192,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                 {
                     "revision": it["revision"],
                     "key": it["key"],
+                    # `now` is the entry after the change, or None for a deletion.
                     **value_fields(None if it["now"] is None else it["now"]["value"]),
                 }
                 for it in changes["changes"]

@@ -19,6 +19,7 @@ from fdn.warnings.problems import Problem
 
 __all__ = ("command",)
 
+# By status: how long the table lists a member that is gone.
 _SHOWN_FOR_S: Final = {"dead": 300.0, "left": 60.0}
 _PROBLEMS_S: Final = 1.0
 _COLUMNS: Final = (
@@ -30,6 +31,7 @@ _COLUMNS: Final = (
     Column("incarnation", show=lambda pair: ".".join(map(str, pair))),
     Column("endpoints", "ENDPOINT", show=lambda endpoints: endpoints.get("coordination", "-")),
     Column("reason", show=lambda reason: reason or "-"),
+    # `standing` is the status that a member gossips about itself, such as its Raft role.
     Column("standing", "ROLE", wide=True, show=lambda it: "stateless" if it.get("stateless") else it.get("role", "-")),
     Column("version", wide=True, show=lambda version: version or "-"),
     Column("pid", wide=True),

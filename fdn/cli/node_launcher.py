@@ -84,6 +84,7 @@ class NodeOptions:
         loaded = invocation.load(self.flags, self.config, serves=True)
         if loaded.origins["bind"] != "default":
             return loaded
+        # The `+` lets the node take the next free port.
         return dataclasses.replace(loaded, settings=dataclasses.replace(loaded.settings, bind=f"{DEFAULT_TARGET}+"))
 
     def arguments(self, **overrides: str) -> list[str]:

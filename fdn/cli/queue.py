@@ -78,6 +78,7 @@ def run(
     """
     import tempfile
 
+    # The queue recognises `DEFAULT_TRIES` by identity, and only then retries failed items later.
     if click.get_current_context().get_parameter_source("tries") is click.core.ParameterSource.DEFAULT:
         tries = DEFAULT_TRIES
 

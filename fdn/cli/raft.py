@@ -72,6 +72,7 @@ def status(invocation: Invocation, /, explain: bool, node: str | None) -> None:
     for key in ("voters", "learners"):
         report[key] = [names.get(each, each) for each in report.get(key, ())]
     report["leader"] = names.get(report["leader"], report["leader"])
+    # `missing` is a text that says why consensus is unavailable.
     report["missing"] = report["missing"] or "nobody"
     if explain:
         note(f"{report['name']} is {report['role']}; led by {report['leader'] or 'nobody'}")
@@ -146,6 +147,7 @@ def add_voter(invocation: Invocation, /, node: str) -> None:
     with connected(invocation) as client:
         member = find_member(members_of(client), node)
         with member_client(client, member) as newcomer:
+            # `fdn.raft.aside` excludes a member from the log replicas (True), or admits it again (False).
             send_request(newcomer, "fdn.raft.aside", False)
         invocation.emit(_change_membership(client, add=member["node"]))
 

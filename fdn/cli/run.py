@@ -76,6 +76,7 @@ def command(
     worker_options = processes.WorkerOptions(
         plans=_worker_plans(options, loaded, apps, workers),
         seeds=loaded.settings.join,
+        # `looks` is true if any discovery source is configured.
         has_discovery=loaded.settings.discovery.looks,
         stop_timeout_s=loaded.settings.drain_timeout_s + loaded.settings.stop_timeout_s + _KILL_AFTER_S,
         watch=_watched_folders(folders) if reload else None,
@@ -135,6 +136,7 @@ def _offset_address(written: str, bind: Bind, offset: int) -> str:
     if bind.port == 0:
         return written
     stem = written.removesuffix("+").rpartition(":")[0]
+    # A trailing `+` lets the worker take the next free port.
     return f"{stem}:{bind.port + offset}{'+' * bind.search}"
 
 

@@ -120,6 +120,7 @@ def _kinds(skip: tuple[str, ...]) -> tuple[str, ...]:
     from fdn.soak.traffic import RATES
 
     skipped = {word.removesuffix("s") for word in " ".join(skip).replace(",", " ").lower().split()}
+    # A proper subset: every word must be a kind, and one kind must remain.
     if not skipped < RATES.keys():
         raise click.BadParameter(f"expected some of {', '.join(RATES)}, and not all", param_hint="--skip")
     return tuple(kind for kind in RATES if kind not in skipped)

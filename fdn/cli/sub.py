@@ -63,6 +63,7 @@ def command(
         for event in itertools.islice(subscription, count):
             record = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}
             _show(invocation, record, headers_only, raw)
+            # Only an at-least-once event has a sequence number, and needs an acknowledgement.
             if event._number:
                 subscription.mark_handled()  # fetching the next event would do this, but the last of --count has none
 

@@ -19,6 +19,8 @@ __all__ = ("BacklogReports", "locator")
 class BacklogReports(collections.deque[tuple[int, int]]):
     """The marks that wait behind queued messages, each as (position, value). It is falsy while no mark waits.
 
+    The callbacks do nothing at first. `Core` sets `return_mark`, and the subscription or service sets the other two.
+
     Attributes:
         return_mark: Queues a mark for sending back to the node.
         on_returned: Makes the driver send at once, because the next handler may block the event loop.

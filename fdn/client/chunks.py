@@ -19,6 +19,7 @@ BULK: Final = "bulk"  # the `to` field of a CREDIT that concerns transfers
 _FRAME_BYTES_ASSUMED: Final = 16 * 1024 * 1024  # the frame limit of a node that states none
 _CHUNK_BYTES: Final = 1024 * 1024
 _FIRST_ATTACHMENT: Final = {Meta.ATTACHMENTS: [0]}
+# A MessagePack extension of type 3: the body is the attachment with index 0.
 _BODY_IS_ATTACHED: Final = b"\xd5\x03\x00\x00"
 _NIL: Final = b"\xc0"
 
@@ -68,6 +69,7 @@ class ChunkWriter:
 
     def grant(self, total: int) -> None:
         """Raise the credit to `total`, the cumulative bytes of the transfers that may begin."""
+        # 0 means no limit, and stays 0.
         self._granted = self._granted and max(self._granted, total)
 
     def next_chunk(self, body: bytes) -> Frames:
@@ -76,6 +78,7 @@ class ChunkWriter:
             self.number += 1
             self._begun += len(body)
         view = memoryview(body)[self.offset : self.offset + self._chunk_bytes]
+        # The transfer's size, the part's index, the part's size, and the chunk's offset in the part.
         head = msgpack.packb((len(body), 0, len(body), self.offset))
         self.offset += len(view)
         return batch([envelope(Kind.CHUNK, "", self.number, 0, _FIRST_ATTACHMENT, head)]), view

@@ -43,7 +43,10 @@ class ClientClaimService(ClaimService):
     async def send_request(
         self, verb: str, repetition: "RetrySafety", timeout: float | None = None, **fields: Any
     ) -> Any:
-        """Send the system request `fdn.line.<verb>`, and return its reply."""
+        """Send the system request `fdn.line.<verb>`, and return its reply.
+
+        "Line" is the wire's name for a wait queue. `repetition` tells the port whether it may retry the request.
+        """
         return await send_consensus_request(self.port, f"fdn.line.{verb}", repetition, timeout, **fields)
 
     async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
@@ -61,6 +64,7 @@ class ClientClaimService(ClaimService):
             sessions = self.port.cached_handle(PushItem, lambda port: WriteSessions(port, _PUSH_TTL_S))
             item = {"kind": "queue", "name": operation.name, "value": operation.value}
             timeout_s = self.port.timeout_s if timeout is None else timeout
+            # The session numbers the push, so that a retry adds the item only once.
             return await self.port.client._await_steps(sessions.write("fdn.line.push", item, timeout_s))
         return await self.send_request(
             "resize", "never", timeout, kind="semaphore", name=operation.name, size=operation.size

@@ -5,6 +5,9 @@ coroutines. It imports `asyncio` only when a client is used, so that importing t
 
 Sends are batched by loop iteration. The first message after an idle period is sent at once, for latency. Further
 messages of the same iteration share frames, for throughput.
+
+A *pump* is one round of socket I/O that reads and sends; a *push* only sends. A *job* is one incoming call or cast for
+a handler of this client.
 """
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
@@ -122,6 +125,7 @@ class Client(ClientMethods):
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: float | None = None
+        # Set while `_flush_batch` is scheduled. New messages then join the batch.
         self._flush_handle: asyncio.Handle | None = None
         self._sockets = ClientSockets(
             self._core,
@@ -336,6 +340,7 @@ class Client(ClientMethods):
             )
         if self._checked_on != get_ident():
             self._bind()
+        # Three paths: the fast one for a plain event, the general one, and the fast one for a durable stream.
         if self._operations.try_publish(subject, payload, headers, send_options):
             self._send_soon(_ONE_WAY_BATCH)
         elif (

@@ -3,6 +3,8 @@
 A node's `fdn.Lock` returns a separate `Hold`. The clients' released API does not, so this module adapts the shared
 implementation. It adds no rule of its own: `ClaimService` waits for the claim and holds it, and `Queue` counts the
 delivery attempts of an item.
+
+A *claim* is a place in the wait queue of a lock or similar primitive. Its *ticket* is the owner's state of that claim.
 """
 
 import functools
@@ -81,6 +83,7 @@ class Acquisition(ClientClaimService):
     async def release(self, done: bool, timeout: float | None) -> bool:
         """Release the claim, or end its wait. Return whether this call has ended a hold."""
         ticket, self.in_use = self.ticket, False
+        # Nothing is left to release: no claim, a finished release, or a waiter whose lease has ended.
         if ticket is None or ticket._was_held is not None or (not ticket.token and ticket.lease.lease.is_over):
             return False
         try:
@@ -126,6 +129,7 @@ class BaseClaim:
     @property
     def token(self) -> int:
         """The fencing token. It exceeds the token of every earlier holder that this holder excludes."""
+        # Without a ticket, the class attribute supplies the default, here and in `value` and `attempt`.
         return (self._acquisition.ticket or ClientTicket).token
 
     @property

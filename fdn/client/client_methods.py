@@ -203,6 +203,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             Error: As `cast` raises it. The payloads before the failed one were sent.
         """
         # Any other iterable runs user code, which may block or use this client. So its payloads go one at a time.
+        # `zip` wraps each payload in a batch of one.
         for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
             await self._await_steps(self._operations.cast_each(target, batch, meta_of(self, target, None, None, 0)))
 

@@ -6,6 +6,9 @@ generator's result or exception is that of the operation. If the caller is cance
 whose `finally` blocks clean up.
 
 The `try_*` and `begin_*` methods are fast paths without a generator, for a connection that needs no waiting.
+
+A *move* is the client's switch to the larger side of a network partition. An *allowance* is the number of further
+messages that the node accepts for a full receiver. A *job* is one incoming call or cast.
 """
 
 import contextlib
@@ -88,6 +91,7 @@ class ClientOperations:
         self._sender = sender
         self._is_strict = is_strict
         self._warnings_off = warnings_off
+        # Inspects the first payloads to each target for lossy values. After that, the target is `settled`.
         self._samples = PayloadSamples()
         # the validated headers of the last event; a burst usually repeats them
         self._checked_headers: Mapping[str, str] = {}
@@ -473,6 +477,7 @@ class ClientOperations:
             refusal = yield from self._fetch_stream_subjects(subject)
             is_known = self._is_stored(subject)
             if refusal is not None and (id is not None or is_known):
+                # No value of `stream_changes` matches, so the next event fetches the subjects again.
                 self._stored_as_of = -1
                 raise refusal
         if not is_known:
@@ -539,6 +544,7 @@ class ClientOperations:
             reply = {"subjects": reply, "complete": bool(reply) or self._connection.links["events"].has_streams}
         self._stored_patterns = {*reply["subjects"], *(() if reply["complete"] else self._stored_patterns)}
         self._is_stored, self._stored_as_of = _matcher(self._stored_patterns), changes
+        # With `cut_off`, the node cannot know any subject. With `unsure`, only a known subject may be published.
         if not reply.get("cut_off") and (not reply.get("unsure") or self._is_stored(subject)):
             return None
         cut_off = f"{self._connection.endpoint} has not met its cluster, so it cannot know which subjects are stored"

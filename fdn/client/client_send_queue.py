@@ -109,6 +109,7 @@ class QueuedEnvelope:
 
     def left_ms(self, now: float) -> int:
         """Return the milliseconds until the deadline, or 0 without one."""
+        # 0 on the wire means no deadline, so less than a millisecond becomes 1.
         return int((self.deadline_at - now) * 1000) or 1 if self.deadline_at else 0
 
 
@@ -132,6 +133,7 @@ class ClientSendQueue:
 
     def __init__(self) -> None:
         self._data: collections.deque[QueuedEnvelope] = collections.deque()
+        # New calls, casts and events wait here between `pause` and `resume`.
         self._held_back: collections.deque[QueuedEnvelope] = collections.deque()
         self._is_paused = False
         self._control: collections.deque[QueuedEnvelope] = collections.deque()
@@ -185,6 +187,7 @@ class ClientSendQueue:
         if is_chunked and self._latest:
             self._latest.pop(series_of("", outgoing.to, outgoing.meta) or _NO_SERIES, None)
         if outgoing.kind in _NEEDS_CREDIT or is_chunked:
+            # Only casts and unacknowledged events have the number 0.
             self.has_one_way |= not outgoing.number
             (self._held_back if self._is_paused and outgoing.kind in _OPENING_KINDS else self._data).append(outgoing)
             self._data_count += 1

@@ -178,6 +178,7 @@ class ClientSockets:
         self._blocks = blocks
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         connection, probe = core.connection, core.failover.probe_connection
+        # By socket name: a channel's name, or `PROBE` for the second connection of the partition failover.
         self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {PROBE: probe}
         self._links = connection.links | {PROBE: probe.links["coordination"]}
         self._open: dict[str, _ChannelSocket] = {}
@@ -203,6 +204,7 @@ class ClientSockets:
         for name, channel_socket in tuple(self._open.items()):
             # A new socket raises no edge before its first reading. The last descriptor is the monitor's.
             may_be_lost = readable is None or channel_socket.descriptors[-1] in readable or not self._links[name].ready
+            # Read before the check for a loss, so that the last replies arrive.
             if may_be_lost or name in self._unread or channel_socket.descriptors[0] in (readable or ()):
                 self._read(channel_socket, name)
             if may_be_lost:
@@ -344,6 +346,7 @@ class ClientSockets:
                         self._dial(channel, endpoint)
                     case CloseSocket(channel, bye_frame):
                         if (
+                            # `former` is set after a lost connection.
                             self._links[channel].former
                             and type(channel_socket := self._open.get(channel)) is _ChannelSocket
                         ):

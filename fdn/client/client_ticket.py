@@ -42,9 +42,11 @@ class ClientTicket(ClaimTicket):
     """
 
     lease: ClientLease
+    # The result of `release`; None until a release has finished.
     _was_held: bool | None = None
     _may_exist = False  # whether the cluster may have this claim in its wait queue
     _done: bool | None = None  # the `done` argument of the first release; None before it
+    # Whether the background cleanup has removed the claim while it was still held.
     _left_as_holder = False
     _is_abandoned = False  # whether the client was closed while the claim waited
 
@@ -64,6 +66,7 @@ class ClientTicket(ClaimTicket):
         limit_s = await ClaimCleanup.wait_for_pending(self._service.port, wanted, self._limit_s)
         if wanted.kind == "queue":  # `close` must withdraw the claim, so that no item goes to a closed client
             self._client._operations.close_hooks[self] = self._abandon
+            # This `party` promises that the client confirms its item, so an unseen item loses no try.
             if not wanted.party and not wanted.value:
                 wanted = wanted._replace(party=CONFIRMS_ITEMS)
         self._may_exist = True

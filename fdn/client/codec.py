@@ -39,10 +39,12 @@ _PRIORITY_MAX: Final = 4
 _TARGET_LENGTH_MAX: Final = 1024
 # A node drops a whole frame that is nested past Python's recursion limit. msgpack stops at 1024 levels.
 _DEPTH_MAX: Final = 768
+# Nested arrays of one element, which make msgpack reach its own limit at `_DEPTH_MAX` levels of a value.
 _DEPTH_PADDING: Final = b"\x91" * (1024 - _DEPTH_MAX)
 _SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
+# The MessagePack header of an array with six elements.
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
 
@@ -154,6 +156,7 @@ def envelope(
 ) -> bytes:
     """Encode one envelope around an encoded body. The envelopes of a batch can share a packer's `pack`."""
     head = pack((kind, to, number, deadline_ms, meta))
+    # Replace the header of the five packed fields, and append the encoded body as the sixth.
     return _ENVELOPE_OF_SIX + head[1:] + body
 
 
@@ -165,6 +168,7 @@ def batch(envelopes: Sequence[bytes]) -> bytes:
 def array(values: Sequence[bytes], prefix: bytes = b"") -> bytes:
     """Return the MessagePack array of at most 65535 encoded values, behind `prefix`."""
     count = len(values)
+    # MessagePack's fixarray, or its array 16.
     header = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return b"".join((prefix, header, *values))
 

@@ -69,6 +69,7 @@ class ConcurrentRuns:
         with self._lock:
             if may_begin := self.order.begin(key):
                 self._running += 1
+            # `hold` returns True if the event has replaced a held event of its conflation series.
             elif self.order.hold(key, (event, report), _size_of(event.payload), self._reader._series_of(event)):
                 self._reader._superseded += 1
         if may_begin:

@@ -276,6 +276,7 @@ class ClientConnection:
         self._resumes_at = 0.0
         self._ready_at = 0.0
         self._last_endpoint = ""  # endpoint of the last node that accepted this client
+        # In `LEAVING`: the end of the grace period for outstanding replies.
         self._leaves_at = 0.0
         self._loss_reason = ""
         self._is_draining_sockets = False
@@ -404,6 +405,7 @@ class ClientConnection:
         """
         link, last = self.links[channel], self.links["coordination"].host
         link.resolving = False
+        # False sorts first: `last` comes last for `coordination`, and first for the other channels.
         link.untried = sorted(hosts, key=lambda host: (host == last) == (channel == "coordination"))
         self._emit(OpenSocket(channel, link.next_address(now)))
 

@@ -1,6 +1,7 @@
 """The client's sans-I/O protocol core: it tracks calls, subscriptions and services, and routes messages to them.
 
-It has no sockets, clocks or threads. A *job* is one incoming call or cast for a handler of this client.
+It has no sockets, clocks or threads. A *job* is one incoming call or cast for a handler of this client. A timer
+attribute, whose name ends in `_at` or `_until`, is 0 while it is not set.
 
 After each event, the driver does the following, in order:
 
@@ -9,7 +10,7 @@ After each event, the driver does the following, in order:
 3. Carry out `take_effects()` until none is left. `OpenSocket`, `CloseSocket` and `DrainSockets` act on sockets,
    `LogNotice` on the log, and `StartJob` and `CancelJob` on handlers.
 4. For each open socket, send `link.next_frame(now)` until it returns None. Give a frame that the socket does not accept
-   to `link.hold`.
+   to `link.put_back`.
 5. Sleep until `next_deadline()`, or until a socket is readable.
 
 Signals fire during these steps, and a woken operation inspects the core afterwards. Only one thread at a time may use
@@ -446,6 +447,7 @@ class Core(ConnectionListener):
 
             failure = redacted(f"{type(error).__name__}: {message_of(error)}")
             self._drops.report("cast", job.service.name, f"the handler has failed with {failure}")
+        # Called for its side effect: it stores its verdict on the error.
         is_handler_fault(error)
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
         release_frames(error)
@@ -489,6 +491,7 @@ class Core(ConnectionListener):
                 for service in self._services.values():
                     self._send_offer(service)
             case "events":
+                # Adds 1 if the node has durable streams, so that the client fetches their subjects again.
                 self.stream_changes += self.connection.links[channel].has_streams
                 for inbox in self._inboxes.values():
                     if not inbox.is_draining:
@@ -538,6 +541,7 @@ class Core(ConnectionListener):
                 self._on_call(received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
                 self._calls.pop(received.id).finish(received.body)
+            # The id 0 means that the node has refused a cast or an event.
             case Kind.ERROR if received.id == 0:
                 self._on_denied(from_wire(received.body))
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:

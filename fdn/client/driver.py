@@ -148,6 +148,7 @@ class Driver:
         send_options: dict[int, Any],
     ) -> Steps[Pending]:
         """Return the steps that send a call with a request stream."""
+        # `retry` is an `fdn.Retry`, a number or None.
         if getattr(retry, "attempts", retry):
             self._report_ignored(f"the call of {target}", "retry= has no effect, because items cannot be sent twice")
         return self._operations.open(

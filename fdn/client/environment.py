@@ -55,6 +55,7 @@ def key_file_of(given: str | None, env: Mapping[str, str], seeds: Sequence[str] 
         return given
     named = unquote(env.get("FDN_KEY_FILE", ""))
     if named and seeds and given is NO_KEY:
+        # The running nodes of this process. If `fdn.node` is not imported yet, there are none.
         nodes = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
         own = {it for node in nodes if not node.settings.key_file for it in (node.endpoint, *node._bound)}
         if own.issuperset(seeds):

@@ -156,6 +156,7 @@ class EventReader(Generic[_Event]):
                         return
                     done = resolved(done)
                 try:
+                    # Run the first step by hand. `SteppedCoroutine` runs the remaining steps in the same context.
                     waits_for = run(done.send, None)
                 except StopIteration:
                     return

@@ -71,11 +71,15 @@ class PartitionFailover(ConnectionListener):
         self.due_at = 0.0
         self.moves = 0
         self._side_request: Pending | None = None  # the pending request for the side of the client's own node
+        # None until the client's node has reported its side.
         self._own_side: _Side | None = None
         self._untried: list[str] = []
+        # The end of the running request or probe (0 between searches), and the earliest start of the next search.
         self._reply_deadline_at = self._search_at = 0.0
         self._backoff_s = _BACKOFF.first_s
+        # The ids of the requests that were in flight at the previous check.
         self._in_flight: set[int] = set()
+        # Whether a request has failed or hung, and whether a search has ended since the node's last notice.
         self._is_needed = self._is_decided = False
         self.found = ""
 
@@ -110,6 +114,7 @@ class PartitionFailover(ConnectionListener):
         # A call mostly ends long before its deadline, but a stream may pin the client to its node for good.
         streams = (each for each in self._calls.values() if isinstance(each, ReplyStream) and self._pins_client(each))
         if self.found and all(each.deadline_at < deadline_at for each in streams):
+            # Leave 5% of the time for the retry.
             return deadline_at - 0.05 * (deadline_at - since)
         if self.due_at and not self._is_decided:
             return since + min(_HOLD_S_MAX, (deadline_at - since) / 2)

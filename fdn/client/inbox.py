@@ -243,6 +243,7 @@ class Inbox:
                 self.superseded += 1
                 return True
             self._newest[series] = event
+            # Queue a placeholder. `_pop` exchanges it for the newest event of the series.
             event = event._copy_with(payload=None, missed=0)
         has_capacity = len(self._waiting) < _WAITING_MAX
         if not has_capacity:
@@ -256,6 +257,7 @@ class Inbox:
     def put_run(self, received: ReceivedEnvelope) -> int:
         """Queue the events of a RUN envelope. Return the number of older events that the full queue has dropped."""
         shared = event_of(received)
+        # For speed, `tuple.__new__` bypasses the named tuple's constructor.
         subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
         events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
         if headers:

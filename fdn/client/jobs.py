@@ -1,7 +1,8 @@
 """Coroutines that run user code for a client: its handlers, and the iterators of its request streams.
 
-Both clients use these coroutines. They wait only through `Driver._await_steps`, so on the blocking client they never
-suspend. User code runs between two operations, and so never under the blocking client's lock.
+A *job* is one incoming call or cast. Both clients use these coroutines. They wait only through `Driver._await_steps`,
+so on the blocking client they never suspend. User code runs between two operations, and so never under the blocking
+client's lock.
 """
 
 import contextlib

@@ -37,8 +37,10 @@ class _ClientEnd:
 class MemoryClientSocket:
     """One channel's connection to an in-memory node. It stands in for both `_ChannelSocket` and that class's `socket`.
 
+    A `Cable` is a simulated connection, and its `up` direction leads to the node.
+
     Args:
-        endpoint: The `memory_socket://` address of the channel.
+        endpoint: The `memory://` address of the channel.
         key: The client's public key, or None.
         blocks: Whether a blocking client uses the connection.
         client: The client's id.
@@ -108,6 +110,7 @@ class MemoryClientSocket:
         """Return the value of `zmq.EVENTS`. As in ZeroMQ, that consumes the descriptor's edge."""
         with self._lock:
             if self._is_readable and not self._ended_by:
+                # Take the one byte out of the pipe. The flag becomes False.
                 self._is_readable = not os.read(self._reader, 1)
         return zmq.POLLOUT | (zmq.POLLIN if self._messages else 0)
 
@@ -154,6 +157,7 @@ class MemoryClientSocket:
     def _wake(self) -> None:
         with self._lock:
             if not self._is_readable and not self.closed:
+                # Put one byte into the pipe, which wakes the driver. The flag becomes True.
                 self._is_readable = bool(os.write(self._writer, b"\0"))
 
 

@@ -46,6 +46,7 @@ def meta_of(
         meta[Meta.MATCH] = parse_match(match).text
     if scope is None:
         return meta
+    # `added` holds the headers of `fdn.headers`. `scope.headers` also has those of the incoming message.
     if added := getattr(scope, "added", None):
         meta[Meta.HEADERS] = added
     if scope.headers and headers is None:

@@ -257,6 +257,7 @@ class ServedName:
                 del self._queued_by_series[job.series]
             if job.over or (job.deadline_at and job.deadline_at <= now):
                 job.over = True  # the caller no longer waits
+                # Count only casts, whose number is 0.
                 self.expired += not job.number
                 continue
             self.running += 1

@@ -152,6 +152,7 @@ class ClientLease(HeldLease, RetryClock):
     def _change_steps(self, function: Callable[[Lease], Lease]) -> Steps[None]:
         self.lease = function(self.lease)
         self._changed.fire()
+        # This makes the method a generator, which never waits.
         yield from ()
 
 

@@ -57,6 +57,7 @@ class WriteSessions:
         self._ttl_s = ttl_s
         self._session: SessionRequests | None = None
         self._expires_at = 0.0
+        # The number of writes that are opening a session now.
         self._openers = 0
         self._changed = Signal()
         self._limiter = ConsensusRequestLimiter(self._operations, port.steady, _WRITES_MAX)

@@ -33,9 +33,11 @@ def converter_for(kind: Any, *, checks: bool = False) -> Callable[[Any], Any]:
 
 
 def _converter(decoder: Any) -> Callable[[Any], Any]:
+    # The type holds pydantic models, which must know the fields that the sender has left unset.
     if getattr(decoder, "models", None) is not None:
         keep_marks()
         return lambda value: decode(received_form(encode(with_unset_keys(value))), decoder)
+    # A scalar that already has the wanted type needs no conversion.
     unchanged = decoder.type if decoder.type in (bytes, str, int, float, bool) else None
     return lambda value: value if type(value) is unchanged else decode(received_form(encode(value)), decoder)
 

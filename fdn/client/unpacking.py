@@ -13,6 +13,7 @@ from fdn.values.unset_marks import copy_marks, may_have_marks
 __all__ = ("UNDECODABLE", "elements", "keep_marks", "unpack")
 
 UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException)
+# The first bytes of MessagePack's arrays, and of its maps.
 _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 _MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 _keeps_marks = False

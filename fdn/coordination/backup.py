@@ -1,8 +1,11 @@
 """Backup and restore of consensus: keys with their expiry, job queues, semaphore sizes, and the authorised keys.
 
 A backup exports a cut: the state of the leader's state machine at one revision. Sessions, locks and ephemeral keys end
-with their cluster, and are not saved. A restore makes the revisions skip ahead, and with them all fencing tokens and
-sequences.
+with their cluster, and are not saved. A restore makes the revisions skip ahead to `BackupRun.floor`, and with them all
+fencing tokens and sequences. That floor exceeds every token that the backed-up cluster has issued.
+
+`BackupRecord.kind` holds the expiry time in a record of keys (empty for permanent keys), and the size in a semaphore's
+record.
 """
 
 import asyncio
@@ -164,6 +167,7 @@ class ConsensusBackup(_StoreWriter):
         self.revision = 0
         self._cut_node = ""
         self._records: Iterator[BackupRecord] = iter(())
+        # On the leader: the record that did not fit into the last page, or b"". None means that no cut was taken.
         self._next: bytes | None = None
         self._refilled: dict[str, int] = {}  # the number of each queue's last restored item
         self._authorized = ""
@@ -208,6 +212,7 @@ class ConsensusBackup(_StoreWriter):
             return await super().handle_request(verb, payload)
         if self._next is None:
             raise Conflict("the leader of consensus has restarted during the backup", hint="run the backup again")
+        # Begin with the record that the previous page has left over, if there is one.
         rest = itertools.chain([self._next] * bool(self._next), map(_encode, self._records))
         page = next(paged(("", self._keep(it)) for it in rest), [])
         if page and page[-1][1] is self._next:

@@ -1,4 +1,8 @@
-"""Consensus as a part of a node: the key-value store, sessions, claims, and the Raft group under them."""
+"""Consensus as a part of a node: the key-value store, sessions, claims, and the Raft group under them.
+
+A *part* is a feature that the node's kernel loads, and whose hooks `Part` describes. A *claim* is a place in the wait
+queue of a lock, semaphore, election, barrier or job queue.
+"""
 
 import random
 from collections.abc import Iterable, Sequence
@@ -32,6 +36,7 @@ class ConsensusPart(Part):
         self._member = ConsensusMember(
             kernel.consensus, kernel.host.loop, rng, kernel.boottime, kernel.wall, lambda: kernel.clock.is_confirmed
         )
+        # Exists only while this node is the leader and has wait queues.
         self._claims: ClaimMonitor | None = None
 
     async def start(self) -> None:

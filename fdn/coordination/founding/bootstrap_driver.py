@@ -1,6 +1,8 @@
 """The driver of the bootstrap rule: it supplies addresses, joiners and time, and tracks rivals.
 
-A rival is a node of another Raft group, which this node has met.
+To *bootstrap* is to create the cluster's Raft group. A *seed* is a node whose `join` names only itself. A *joiner* is a
+process on this host whose `join` names this node. A *rival* is a node of another Raft group, which this node has met.
+To *back* a candidacy is to vote for its node as the bootstrapper. `Member.standing` is a member's gossiped Raft status.
 """
 
 import asyncio

@@ -36,6 +36,7 @@ class BootstrapElectorate:
     """
 
     def __init__(self, me: Member, members: Mapping[str, Member], seeds: Mapping[str, str] | None) -> None:
+        # `standing` is a member's gossiped Raft status. Its field `backs` is the candidacy that the member backs.
         assert me.standing is not None
         self._me = me
         self._count = me.standing.expect
@@ -83,6 +84,7 @@ class BootstrapElectorate:
         """Return why this node may not bootstrap the group now, or "" if it may."""
         candidate = _candidate_of(backs)
         if candidate not in ("", self._me.node, *self._live):
+            # A node id is the node's name, a hyphen and a suffix.
             name = candidate.rpartition("-")[0] or candidate
             remedy = f"start {name}; if it is gone for good, stop all nodes and move every data_dir aside"
             return f"it may have begun on {name}, which cannot be reached; {remedy}"

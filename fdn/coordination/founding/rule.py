@@ -49,6 +49,7 @@ def obstacle_to_bootstrap(settings: Settings, joins_only_itself: bool) -> str:
         return "is a witness"
     if settings.stateless:
         return "is stateless"
+    # `looks` is true if any discovery source is configured.
     if settings.discovery.looks:
         return "uses discovery"
     if not settings.join:
@@ -81,8 +82,10 @@ class BootstrapRule:
         self._started_at = now
         self._met = {me}
         self.obstacle = obstacle_to_bootstrap(settings, joins_only_itself=False)
+        # How long the election waits for addresses at which nothing listens (`VACANT`), and for silent addresses.
         self._vacant_wait_s = settings.links.redial_max_s
         self._silent_wait_s = settings.consensus.founding_wait_s
+        # The time since which N nodes with `expect=N` have been known.
         self._enough_since: float | None = None
 
     def observe(self, members: Mapping[str, Member]) -> None:
@@ -119,6 +122,7 @@ class BootstrapRule:
         if self._expect:
             return self._decide_by_election(members, backs, seeds, now)
         live = [it for it in members.values() if it.status in ("alive", "suspect")]
+        # `standing` is a member's gossiped Raft status. `founds` means that the member may bootstrap alone.
         eligible = [it for it in live if it.standing is not None and it.standing.founds]
         if not eligible:
             return _not_begun(

@@ -19,6 +19,7 @@ _NAMES_MAX: Final = 4  # per list: the report travels in the node record
 
 def new_cluster_id(wall_s: float, *, recovered: bool = False) -> str:
     """Return a new id of 16 hex digits. Recovered groups sort first, latest first; others follow, oldest first."""
+    # The id is a rank, a time and random digits. The inverted time makes a later recovery sort first.
     rank, seconds = ("00", ~int(wall_s)) if recovered else ("ff", int(wall_s))
     return f"{rank}{seconds & _SECONDS_MASK:08x}{random_bytes(3).hex()}"
 

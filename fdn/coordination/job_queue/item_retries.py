@@ -128,6 +128,7 @@ class ItemRetries:
             await self._request(ConsensusRequestKind.LINE, WaitQueueRequest(ClaimKind.QUEUE, failed), RETRY_CHECK_S)
         ).result
         assert isinstance(found, WaitQueueReply)
+        # `lines` holds the state of the dead-letter queue, or nothing if that queue is unused.
         for _ in range(sum(queue.items for queue in found.lines)):
             if (
                 claim := await self._execute(AddClaim(ClaimKind.QUEUE, failed, waits=False), _HELD_ITEM_TIMEOUT_S)
@@ -152,6 +153,7 @@ class ItemRetries:
 
     async def _read(self, name: str, timeout_s: float) -> tuple[_Schedule, int]:
         """Return a queue's schedule and its revision, which is `ABSENT` if none is stored."""
+        # The read finds at most one entry. An unreadable schedule is due at once.
         for row in (
             (await self._request(ConsensusRequestKind.READ, Get(_schedule_key(name)), timeout_s)).txn_result().rows[0]
         ):

@@ -197,6 +197,7 @@ class Queue(Claimable):
             nonlocal problem
             if service.is_ending() or not self._is_retryable(error):
                 return False
+            # Log only when the type of the error changes. The walrus stores the new type after the old one is read.
             if not isinstance(error, DeadlineExceeded) and problem is not (problem := type(error)):
                 _log.warning("the worker of %s waits: %s", self._spec, error)
             return service.ends_at(_IDLE_S) > service.port.steady() + _RETRY_S  # a handler's deadline ends the wait

@@ -124,4 +124,5 @@ def _revisions(changes: Iterable[KeyChange]) -> Iterator[list[KeyChange]]:
 
 
 def _size(change: KeyChange) -> int:
+    # `now` is the entry after the change, or None for a deletion. 64 bytes are allowed for the other fields.
     return len(change.key) + (0 if change.now is None else len(change.now.value)) + 64

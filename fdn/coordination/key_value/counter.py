@@ -65,6 +65,7 @@ class Sequence(Handle):
         if self._block == 1:
             return await self._reserve()
         async with self._taking:
+            # Take the next number of the block, if one is left.
             for number in self._left:
                 return number
             last = await self._reserve()

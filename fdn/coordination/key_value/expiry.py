@@ -91,6 +91,7 @@ class ExpirySweeper:
         self._seen = 0  # the last revision that was processed
         self._due: dict[str, float] = {}  # the loop time of each deletion, by the key of its expiry record
         self._heap: list[tuple[float, str]] = []  # also holds outdated times
+        # `_arm` sets no timer while `_is_busy`: during a deletion, and after `close`.
         self._timer: asyncio.TimerHandle | None = None
         self._is_busy = False
 
@@ -114,6 +115,8 @@ class ExpirySweeper:
             for change in changes:
                 self._due.pop(change.key, None)
                 if change.now is not None:
+                    # `now` is the new entry. A revision minus `skipped`, the revisions that restores left out, is its
+                    # log index.
                     self._track(change.now, is_fresh=change.revision - self._machine.skipped > self._replayed)
         if len(self._heap) > 2 * len(self._due) + _BATCH_KEYS:
             self._heap = sorted((at, key) for key, at in self._due.items())

@@ -66,6 +66,7 @@ class IdleWatchPoller:
         watch.woken.add_done_callback(lambda _: self._remove(watch))
         self._index.add(key, not prefix, watch)
         self._uncovered.append(watch)
+        # 3 bytes are allowed for the MessagePack header of the key.
         self._bytes += len(key.encode()) + 3
         if self._polling is None:
             self._polling = start_task(self._poll(since), loop, name="fdn-watches", context=contextvars.Context())
@@ -90,8 +91,11 @@ class IdleWatchPoller:
             wanted = WatchSet(tuple(self._index.exact), tuple(self._index.prefixes), self._wait_s)
             with contextlib.suppress(Error):
                 found = await self._send_request(
+                    # `wanted` takes the place of the request's own key. A node that ignores it replies without
+                    # `is_of_set`.
                     KeyWatchRequest((*wanted.keys, *wanted.prefixes)[0], False, since, 0.0, wanted)
                 )
+            # The store was restored, so the revisions of the watches belong to a discarded history.
             if found == OTHER_HISTORY:
                 for watch in self._index.every():
                     settle(watch.woken, 0)

@@ -127,6 +127,7 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         changes = (await self._bridge.send_request(ConsensusRequestKind.WATCH, body, 2 * self._WAIT_S)).result
         assert isinstance(changes, KeyWatchReply)
         cursor = next_cursor(wanted.since, changes.next, changes.nonces)
+        # `OTHER_HISTORY` ends the watch as compacted: its revision belongs to a history that a restore has discarded.
         return OTHER_HISTORY if cursor is None else msgspec.structs.replace(changes, next=cursor)
 
 

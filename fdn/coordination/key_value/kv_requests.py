@@ -185,6 +185,7 @@ class KvRequests:
         operation = requested if fields.ttl_s is None else self._expiring(requested, fields.ttl_s)
         if covers_reserved_keys(operation):
             read_entries = functools.partial(self._request, ConsensusRequestKind.READ, timeout_s=fields.timeout_s)
+            # Commits in this node's session, so that only the last transaction uses the client's sequence number.
             unnumbered = functools.partial(self._commit, _Txn(fields.timeout_s))
             result = await spare_reserved_keys(
                 operation, read_entries, functools.partial(self._commit, fields), unnumbered

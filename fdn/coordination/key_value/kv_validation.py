@@ -26,6 +26,7 @@ __all__ = (
     "warn_of_ignored_fields",
 )
 
+# The attributes that mark a msgspec Struct, a dataclass and a pydantic model.
 _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
 _OPERATORS: Final = ("equal", "unequal", "less", "greater")  # indexed by the values of `fdn.Operator`
@@ -172,6 +173,7 @@ def _condition(compare: Any) -> dict[str, Any]:
 
 
 def _operation(operation: Any) -> dict[str, Any]:
+    # Recognise the Struct by its tag, such as `Put/1`, because importing its class would load msgspec.
     tag = getattr(getattr(operation, "__struct_config__", None), "tag", None)
     name = str(tag).partition("/")[0].lower()
     if name not in ("put", "delete", "get", "add"):

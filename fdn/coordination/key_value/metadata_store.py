@@ -108,6 +108,7 @@ class MetadataStore:
                 return
             since = reply["next"]
             for change in reply["changes"]:
+                # `now` is the entry after the change, or None for a deletion.
                 if pending := on_change(_entry(change["key"], change["now"])):
                     await pending
 

@@ -70,8 +70,10 @@ class KvReadReplica:
         self._revision = 0
         self._as_of = -math.inf  # the replica contains every write acknowledged before this loop time
         self._read_at = -math.inf
+        # The earliest next start, after a denial or a store that was too large.
         self._not_before = -math.inf
         self._task: asyncio.Task[None] | None = None
+        # Set when a broadcast has shown a gap, so that the next poll comes early.
         self._missed = asyncio.Event()
 
     @property

@@ -93,6 +93,7 @@ async def _sample_keys(prefix: str, read: _Read) -> list[str]:
         narrow = _narrow_deletion(entries[0].key)
         if not narrow.prefix:
             start = narrow.key + "\0"
+        # Skip all keys under the prefix: continue at the first string that sorts after them.
         elif stem := narrow.key.rstrip(chr(sys.maxunicode)):
             following = ord(stem[-1]) + 1
             start = stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)

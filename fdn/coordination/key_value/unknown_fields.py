@@ -75,6 +75,7 @@ def _origins(items: list[Any], former: list[Any]) -> dict[int, int]:
             owners[mark].append(at)
     for at, item in enumerate(items):
         if at not in origins and (equal := next((it for it in owners[_encode(item)] if it in free), None)) is not None:
+            # Record the match, and take its former index out of `free`.
             free.remove(origins.setdefault(at, equal))
     for at, item in enumerate(items):
         named = {owners[mark][0] for mark in _texts(item) if len(owners[mark]) == 1} & free

@@ -116,10 +116,13 @@ class KvUpdater:
                         await self._wait(self._event(), trips * self._trip_s(sent_at))
                         entry = None
                 else:
+                    # The second result is the expiry record. An equal revision means that the former entry had a TTL.
                     if any(expiry.modified == former for entries in result.rows[1:] for expiry in entries):
                         self._warnings.warn(
                             UPDATE_DROPS_EXPIRY, _place_of(function), "an expiring key has become permanent"
                         )
+                    # Another process writes the key too: this update has lost a race, or the key has changed since
+                    # `last`.
                     is_contended = conflicts or (
                         last.modified and entry is not None and entry.modified != last.modified
                     )
@@ -184,6 +187,7 @@ class KvUpdater:
         if not inspect.isawaitable(new):
             return new
         if self._blocks:
+            # Close a coroutine, so that Python does not warn that it was never awaited.
             getattr(new, "close", bool)()
             raise BadRequest("a blocking client cannot run an `async def` in update", hint="pass a plain function")
         return await new

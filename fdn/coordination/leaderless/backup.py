@@ -46,6 +46,7 @@ class LeaderlessBackup(PartBackup):
             except Error as error:
                 notes.append(f"leaderless data that only {member.name} holds is missing: {error.message}")
             else:
+                # Remember each distinct CRDT root hash, so that a member with equal content skips its entries.
                 roots += [root] * (root is not None and root not in roots)
         if roots:  # otherwise no running member has used leaderless data
             self.run.notes += notes

@@ -89,6 +89,7 @@ class EventualDriver:
             total_bytes_max=settings.effective_bytes_max(),
         )
         self._replica = CrdtReplica(self._me, anti_entropy, rng)
+        # The pump runs the pure core: `feed` passes it an input, and `_carry_out` gets each effect.
         self._pump = CorePump(loop, lambda: None)
         self._driven = self._pump.drive(self._replica, self._carry_out)
         self._peers: frozenset[NodeId] = frozenset()

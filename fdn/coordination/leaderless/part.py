@@ -97,8 +97,10 @@ class LeaderlessPart(Part):
         self._pending_writes: set[asyncio.Future[None]] = set()
         self._failure: StorageError | None = None
         self._hand_over_task: asyncio.Task[str] | None = None
+        # Why the last hand-over has failed, or empty.
         self._obstacle = ""
         self._rollback: ReplicaRollback | None = None
+        # The damage that the start has found in the storage, and the time until which `problems` reports it.
         self._loss, self._loss_shown_until = "", 0.0
         cluster = RegisterNetwork(self._send_request, self._staying)
         self.eventual = EventualDriver(control, settings, self._persist, loop, rng, wall)
@@ -124,6 +126,7 @@ class LeaderlessPart(Part):
                 (self.eventual if copy.space == SPACE else self.registers).restore(copy)
         stored = [copy for copy in found if copy.space == ROLLBACK_SPACE]
         self._rollback = ReplicaRollback(stored, self._persist, self.registers.fetch)
+        # `Trust.CURRENT` is 0, so a true value means that the file may have lost writes.
         if storage.trust:
             self._rollback.begin(storage.trust, int(self.kernel.wall() * 1000))
         self.eventual.write_as(self._rollback.writer)
@@ -167,6 +170,7 @@ class LeaderlessPart(Part):
 
     def is_safe_to_stop(self) -> StopSafety:
         is_last = not self.eventual.is_empty() and not eligible_successors(self._members)
+        # The tuple of risks is empty unless `is_last`.
         return StopSafety(("the last lasting copy of the eventual data",) * is_last)
 
     async def _hand_over_to(self, targets: Sequence[Member]) -> str:
@@ -198,6 +202,7 @@ class LeaderlessPart(Part):
 
         A node sticks to one member, so that it reads its own writes.
         """
+        # `standing` is a member's gossiped Raft status.
         if not (eligible := [it for it in self._stateful_members() if it.standing is not None and not it.me]):
             raise Unreachable(
                 f"node {self._identity.name} is stateless, and no living member holds eventual data",
@@ -256,6 +261,7 @@ class LeaderlessPart(Part):
                 return await self.registers.store(payload)
             case "fdn.quorum.read":
                 done = await self.registers.operate(read(payload, RegisterRequest), None)
+                # `said` is the version that each replica has reported.
                 return {"value": done.result.value, "version": done.result.stamp, "said": done.reported}
             case "fdn.quorum.write":
                 request = read(payload, RegisterRequest)

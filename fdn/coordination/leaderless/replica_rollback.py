@@ -44,6 +44,8 @@ class ReplicaRollback:
         self._fetch = fetch
         self._loop = asyncio.get_running_loop()
         by_key = {copy.key: copy for copy in stored}
+        # The last rollback. Its version is (a rising number, the worst `Trust` so far), and its value the writer
+        # suffix.
         self._last = by_key.pop(b"", Copy(SPACE, b"", (0, Trust.CURRENT), b""))
         self._current = {key.decode() for key, copy in by_key.items() if copy.version == self._last.version}
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -91,6 +93,7 @@ class ReplicaRollback:
                     del missing[other]
                 except Error as error:
                     missing[other] = f"{other} ({error.message})"
+            # A certain loss waits for every replica. A file that was only copied waits until the grace period ends.
             is_sure = self._last.version[1] == Trust.ROLLED_BACK
             if not missing or (not is_sure and self._loop.time() >= self._grace_ends_at):
                 break

@@ -36,6 +36,7 @@ class ClaimMonitor:
 
     def problems(self, machine: Machine, ages: ClaimAges, now: float) -> Iterator[Problem]:
         """Take a sample of each job queue, and yield the problems of queues and locks."""
+        # Start a new table of samples, so that a queue that has become empty is forgotten.
         known, self._queues, before, self._sampled_at = self._queues, {}, self._sampled_at, now
         for queue in (each for each in machine.wait_queues if not each.name.startswith("fdn.")):
             if queue.kind is ClaimKind.QUEUE and queue.items:
@@ -67,6 +68,7 @@ class ClaimMonitor:
 def _is_exclusive(queue: ClaimQueue) -> bool:
     """Return whether a long hold is a problem: it is for a lock, and for a semaphore with waiters."""
     is_full = queue.kind is ClaimKind.LOCK or (queue.kind is ClaimKind.SEMAPHORE and bool(queue.waiting))
+    # A negative token marks a lock delay, in which no owner holds the claim.
     return is_full and bool(queue.holders) and queue.holders[0].token > 0
 
 
@@ -83,6 +85,7 @@ def _backlog(queue: ClaimQueue, sizes: Backlog, oldest_s: float) -> Iterator[Pro
     if growth is not None:
         sentence += f", {growth.items:,} more than {rough_duration(growth.span_s)} ago"
         numbers |= {"growth_items": growth.items, "window_s": round(growth.span_s, 1)}
+    # `rise` returns the growth in items and its time span. A stuck queue has old items, and has not shrunk.
     is_stuck = oldest_s >= _STUCK_S and sizes.rise(_STUCK_S / 2)[0] >= 0
     yield Problem(
         kind="queue_backlog",

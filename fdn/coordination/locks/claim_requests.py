@@ -1,7 +1,8 @@
 """The system requests with which thin clients use locks, semaphores, elections, barriers and queues, as plain maps.
 
-`docs/spec/0001-wire.md` lists them. On the wire, a wait queue is called a "line". A client's claims belong to a session
-of its own (`fdn.session.open`), which it renews through any node.
+`docs/spec/0001-wire.md` lists them. On the wire, a wait queue is called a "line". A *claim* is a place in a wait queue.
+Its token is 0 while it waits, positive while it holds, and negative during a lock delay. A client's claims belong to a
+session of its own (`fdn.session.open`), which it renews through any node.
 """
 
 import asyncio
@@ -139,6 +140,7 @@ class ClaimRequests:
                 if item.kind is not ClaimKind.QUEUE:
                     raise BadRequest(f"kind={item.kind.value!r}", hint="only the items of a queue can be postponed")
                 return await self._retries.postpone(item.name, bytes_of(item.value), bounded(item.timeout_s))
+            # Sets the value that the claim publishes.
             case "fdn.line.tell":
                 update = read(payload, _SetValuePayload)
                 return (
@@ -153,6 +155,7 @@ class ClaimRequests:
             case "fdn.line.resize":
                 resize = read(payload, _ResizePayload)
                 return await self._execute(ResizeSemaphore(resize.name, resize.size), resize)
+        # The remaining request is `fdn.line.look`, which reads the wait queues.
         query = read(payload, _ClaimPayload)
         found = await self._poll(WaitQueueRequest(query.kind, query.name), query.timeout_s)
         return list(map(_queue_map, found.lines))
@@ -168,6 +171,7 @@ class ClaimRequests:
         operation = AddClaim(**fields, asked_ms=wall_ms(), session=request.session)
         if request.kind is not ClaimKind.QUEUE:
             return _claim_map(await self._execute(operation, request))
+        # The client confirms its item later. Until then, the value `UNSEEN` keeps the delivery from counting as a try.
         if request.party == CONFIRMS_ITEMS:
             value = UNSEEN if self._is_confirmed() and not operation.value else operation.value
             operation = msgspec.structs.replace(operation, party="", value=value)

@@ -34,7 +34,17 @@ InterruptibleSleep: TypeAlias = Callable[[float], Awaitable[object]]
 
 
 class ClaimSpec(NamedTuple):
-    """The parameters of a claim: the first fields of `AddClaim`, whose module a client's lock must not import."""
+    """The parameters of a claim: the first fields of `AddClaim`, whose module a client's lock must not import.
+
+    Attributes:
+        size: A barrier's number of participants, or a semaphore's number of permits.
+        permits: The number of semaphore permits to acquire.
+        shared: Whether the claim is a read lock.
+        first: Whether the claim waits ahead of all claims without this flag.
+        waits: If false, the claim is removed again unless it is admitted at once.
+        party: The name of a barrier's participant.
+        value: The value that the holder publishes.
+    """
 
     kind: str
     name: str

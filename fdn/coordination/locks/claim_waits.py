@@ -1,4 +1,8 @@
-"""The server side of long polls on wait queues. Each poll wakes only for the change that it awaits."""
+"""The server side of long polls on wait queues. Each poll wakes only for the change that it awaits.
+
+A *claim* is a place in the wait queue of a lock, semaphore, election, barrier or job queue. Its token is 0 while it
+waits, positive while it holds, and negative during a lock delay. A reply calls the snapshots of wait queues `lines`.
+"""
 
 import asyncio
 from collections.abc import Collection, Iterable
@@ -104,6 +108,7 @@ def _without_item(claim: Claim) -> Claim:
 
 
 def _is_met(queue: ClaimQueue | None, request: WaitQueueRequest) -> bool:
+    """Return whether the condition holds. `request.number` is a claim's number, a token (`LEFT`) or a revision."""
     match request.until:
         case WaitCondition.NOW:
             return True

@@ -42,6 +42,7 @@ class Claimable(Handle):
         self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
         self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
         self._timeout = self._TIMEOUT_S if timeout is None else to_seconds("timeout", timeout)
+        # The hold of each open `async with` block, because many tasks may share this object.
         self._blocks: OpenBlocks[Hold] = OpenBlocks()
 
     def __repr__(self) -> str:

@@ -166,6 +166,7 @@ class ClaimService(abc.ABC):
             try:
                 if await ticket.enqueue(ends_at) and not ticket.token:
                     await self._wait_for_admission(ticket, ends_at)
+                # Confirm the queue item, so that its delivery counts as a try.
                 if ticket.is_unseen and ticket.state is not LeaseState.EXPIRED:
                     await ticket.set_value(b"")
                 is_valid = ticket.state is not LeaseState.EXPIRED
@@ -185,6 +186,8 @@ class ClaimService(abc.ABC):
 
     async def watch(self, spec: ClaimSpec) -> "AsyncIterator[LineShown | None]":
         """Yield a wait queue's state now and after each change; None while it is unused."""
+        # The revision of the last state: 0 for an unused wait queue. -1 matches none, so the first poll returns at
+        # once.
         seen = -1
         while seen < 0 or not self.port.is_closed():  # another poll would reopen the client
             poll = functools.partial(self.poll_queue, spec, "changed", seen)

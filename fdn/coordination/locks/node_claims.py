@@ -1,5 +1,8 @@
 """The node's implementation of `ClaimService` and `ClaimTicket`: how its claims reach consensus.
 
+A *claim* is a place in the wait queue of a lock or similar primitive, and its *ticket* is the owner's state of it. A
+claim's token is 0 while it waits, positive while it holds, and negative during a lock delay.
+
 Claims with the same `ttl` and lock delay share a lease, which outlives each of them. An abandoned claim would therefore
 never expire. So an operation that adds or removes a claim must complete even without a waiting caller. A claim that is
 granted too late is released when its reply arrives.
@@ -135,6 +138,7 @@ class _NodeTicket(ClaimTicket):
     _release_reply: "asyncio.Future[ConsensusReply]"  # the reply to the release, once that has begun
     _leftover: "asyncio.Future[None] | None" = None  # set while an abandoned claim may still exist
     _is_removed = False
+    # Stops the check for a leaked hold. `bool` is a function that does nothing.
     _end_watch: Callable[[], object] = bool
 
     def __init__(self, service: NodeClaimService, spec: ClaimSpec, lease: HeldLease) -> None:
@@ -148,7 +152,7 @@ class _NodeTicket(ClaimTicket):
             _, pending = await asyncio.wait(leftovers, timeout=max(0.0, ends_at - self._service.port.steady()))
             if pending:
                 raise await self._service.bridge.timeout_error(maybe_applied=False)
-        # `again` finds the claim by this time
+        # A retry (`AddClaim.again`) recognises its claim by this time, so each claim needs a different one.
         self._service.requested_ms = max(self._service.requested_ms + 1, wall_ms())
         fields = self.spec._asdict() | {"kind": self._queue_key[0]}
         operation = AddClaim(**fields, asked_ms=self._service.requested_ms, session=self.lease.session)
@@ -312,6 +316,7 @@ class _ItemTicket(_NodeTicket):
         limit_s = 0.0 if self.spec.waits else max(0.0, ends_at - service.port.steady()) / 4
         await service.check_retries(self.spec.name, limit_s)
         if self.spec.waits and service.bridge.is_confirmed:
+            # Until the worker confirms its item, the delivery does not count as a try. That needs a confirmed upgrade.
             self.spec = self.spec._replace(value=UNSEEN)
         if not await super().enqueue(ends_at) or service.is_ending():
             return False

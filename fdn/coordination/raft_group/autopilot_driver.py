@@ -1,6 +1,9 @@
 """The autopilot's driver: it supplies the cluster's state, and executes the changes of voters and learners.
 
 Every log replica tracks health, so that the next leader knows how long a member has been dead. Only the leader decides.
+
+A *visitor* is a short-lived member, such as a script, which normally gets no vote. `Member.standing` is a member's
+gossiped Raft status. Its field `aside` means that the member wants to hold no log.
 """
 
 import asyncio

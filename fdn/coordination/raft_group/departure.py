@@ -31,7 +31,9 @@ def change_before_stop(me: str, configuration: Configuration, members: Mapping[s
     """Return the payload of the next `fdn.raft.change` request; empty if the voters stay as they are."""
     voters = set[str](configuration.voters)
     if me not in voters:
+        # `outgoing` holds the former voters while a membership change is unfinished.
         return {"remove": me} if me in configuration.outgoing else {}
+    # `standing` is a member's gossiped Raft status: `aside` excludes it from the log, and `visits` marks a script.
     alive = {node: it.standing for node, it in members.items() if it.status == "alive" and it.standing is not None}
     staying = {node for node in alive if node != me and members[node].state is not NodeState.DRAINING}
     if me not in alive:
@@ -39,6 +41,7 @@ def change_before_stop(me: str, configuration: Configuration, members: Mapping[s
     is_durable = alive[me].storage == "disk"
     others = voters - {me}
     if not others:
+        # The smallest tuple wins: prefer a member with a disk, then a lasting member, then a learner.
         successors = [
             (it.storage != "disk", it.visits, node not in configuration.learners, node)
             for node, it in alive.items()

@@ -2,6 +2,9 @@
 
 It belongs to the kernel. The rest of consensus is the part `fdn.coordination.part`, which a node imports only when it
 first uses consensus.
+
+The Raft status is a `Standing`, which other nodes read as `Member.standing`. A *rival* is a node of another Raft group.
+An upgrade is *confirmed* once no older version needs to read the stores.
 """
 
 import asyncio
@@ -82,6 +85,7 @@ class LazyConsensus:
         self._may_be_visitor = False  # whether it is still undecided if this node is a visitor
         self._is_visitor = False
         self._problems: dict[str, str] = {}
+        # The last arguments of `set_raft_status`, so that any other change can gossip the status again.
         self._last_status: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
         self.started_member: ConsensusMember | None = None
         self._tasks = TaskSet()

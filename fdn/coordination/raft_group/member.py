@@ -138,9 +138,11 @@ class ConsensusMember:
         self._leader = ""  # according to gossip
         self._term = 0
         self._voters: tuple[str, ...] = ()  # according to the leader's latest gossip
+        # Whether a request has needed consensus, so that a bootstrap may begin.
         self._is_wanted = False
         self._gossiped_status: tuple[Any, ...] = ()
         self._reported_leader: NodeId | None = None
+        # Set while the log is being opened or replaced.
         self._opening: asyncio.Task[None] | None = None
         self._free_space_task: asyncio.Task[None] | None = None
         self._bootstrap_timer: asyncio.TimerHandle | None = None
@@ -334,6 +336,7 @@ class ConsensusMember:
         if protocol == RAFT:
             self._detours.on_received(sender)
             if self.group is not None and self._rollback is not None:
+                # `electable` is set while this log may be rolled back.
                 if self.group.electable is not None:
                     self._rollback.request_facts(sender)
                 self.group.receive(NodeId(sender), body)
@@ -357,7 +360,9 @@ class ConsensusMember:
             return
         self._detours.on_received(sender)
         if not isinstance(message, ConsensusReplyBatch):
+            # On the wire, requests are called `questions`, and replies `answers`.
             self._on_requests(sender, message.questions, _DIRECT + sender if message.is_direct else sender)
+        # An empty batch of replies means that replies may be lost; see `_notify_loss`.
         elif message.answers:
             self.requester.on_replies(message.answers)
         else:
@@ -386,6 +391,7 @@ class ConsensusMember:
         leader, term = "", 0  # not the last known term: a restore lowers the terms
         read_replicas = []
         for member in self._consensus.members.values():
+            # The member's gossiped Raft status. Its field `copies` means that the member keeps a read replica.
             raft_status = member.standing
             if raft_status is None or member.me or member.status not in ("alive", "suspect"):
                 continue
@@ -416,6 +422,7 @@ class ConsensusMember:
 
     def replica_for(self, request: ConsensusRequest) -> str:
         """Return the node for a request that needs no leader: this node if it can serve it, or else a log replica."""
+        # `about` is the kind of the request. `COPY` is a read replica's request to catch up.
         wants_read_replica = request.about is ConsensusRequestKind.LOCAL_READ and not self._holds_data()
         if self._serves_reads() or (wants_read_replica and self._read_replica.can_serve(request.max_age_s)):
             return self._me
@@ -736,6 +743,7 @@ class ConsensusMember:
             return
         self._consensus.report(STORAGE, storage_problem(self.group))
         evidence = (self._loss or "its end is missing") if self.group.is_impaired else self._rollback.evidence
+        # The group has a leader and no longer counts this node as a voter, so its old log is no problem.
         is_replaced = self._leader and self.group.known_leader is None and self._me not in self._voters
         problem = old_log_problem(evidence) if evidence and not is_replaced else ""
         if self._rollback.rivals and not self.leader():

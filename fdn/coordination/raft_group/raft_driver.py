@@ -147,6 +147,7 @@ class RaftDriver:
         self._on_applied = on_applied
         self._on_members = on_members
         self._boottime = boottime
+        # The offset between the two clocks. It changes when the machine sleeps.
         self._jump = boottime() - loop.time()
         self._settings = settings or RaftSettings()
         self._raft = Raft(me, opened.durable, self._settings, rng, loop.time())
@@ -169,11 +170,14 @@ class RaftDriver:
         self._proposed: list[Proposal] = []
         self._waiting: dict[int, Callable[[Any], None]] = {}  # by request: the callback for its result or `Error`
         self._elections: set[asyncio.Future[NodeId]] = set()  # the callers that wait for a leader
+        # By request: the sessions whose expiry this leader has proposed.
         self._expiring: dict[int, tuple[LogIndex, ...]] = {}
         self._timer: asyncio.TimerHandle | None = None
+        # The time at which `_timer` fires. `_is_late` is set while an election is delayed after a stall.
         self._timer_at = math.inf
         self._is_late = False
         self._closed = False
+        # The start of the latest successful read barrier. The state has every write acknowledged before then.
         self._confirmed_at = -math.inf
         self._me = me
         self.electable: Collection[str] | None = None
@@ -214,6 +218,7 @@ class RaftDriver:
         except RemoteProtocolError:
             self.malformed += 1
             return
+        # Both values identify the last leadership in a log. If they differ, the logs may have forked.
         if message.history != self.log.identity and not self.accepts(sender, message):
             return
         if self.electable is not None:
@@ -412,6 +417,7 @@ class RaftDriver:
     @property
     def is_only_voter(self) -> bool:
         """Whether this member's log names no other voter."""
+        # `halves` holds one list of voters, or two during a membership change.
         return self.configuration.halves == ((self._me,),)
 
     @property

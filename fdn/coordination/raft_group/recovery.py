@@ -101,6 +101,7 @@ class SurvivingLogs:
             return ""
         summary = newest_log([it.stored.summary for it in with_data])
         best = next(it for it in with_data if it.stored.summary is summary)
+        # No recovery takes place, so the operator must choose which node starts first.
         is_order_open = self.best is None and len(with_data) > 1
         advice = f"; start {best.identity.name} first, or the others may go on without its writes"
         return (
@@ -165,6 +166,7 @@ def follow_recovery(identity: NodeIdentity, cluster_id: str) -> None:
     Raises:
         ConfigError: `cluster_id` is no id of a recovered cluster, or the directory cannot be written.
     """
+    # The id of a recovered cluster begins with 00; see `new_cluster_id`.
     if not re.fullmatch(r"00[0-9a-f]{14}", cluster_id):
         raise ConfigError(
             f"{cluster_id!r} is not the id of a recovered cluster",

@@ -109,7 +109,9 @@ class RollbackGuard:
         self._incidents = incidents
         self._me = consensus.identity.node
         self._file = None if consensus.identity.folder is None else consensus.identity.folder / ACKNOWLEDGED_FILE
+        # The number of starts from this data directory; None while it is unknown.
         self._starts: int | None = None
+        # The known progress of each replica. `_shared` is the value last sent to all, and `_saved` is on the disk.
         self._progress: dict[str, LogProgress] = {}
         self._shared: dict[str, LogProgress] = {}
         self._saved = LogReplicaFacts(None, {})
@@ -118,9 +120,11 @@ class RollbackGuard:
         self._sent_identity: dict[str, int] = {}  # by peer: this log's identity in the latest summary sent to it
         self._requested_at: dict[str, float] = {}
         self._lead: tuple[str, int, float] = ("", 0, 0.0)  # a peer, its term, and when it first claimed to lead
+        # The end of the wait for silent replicas, while this log is in doubt.
         self._waits_until = math.inf
         self._lost_entry: tuple[int, int] = NO_ENTRY  # acknowledged by this member, but missing in the whole group
         self._has_forked = False
+        # After the discarding of a forked log: the index of the fork, and a leadership of the winning history.
         self._gave_way: tuple[int, Tenure] | None = None
         self._saving: asyncio.Task[None] | None = None
         self._catching_up: asyncio.Task[None] | None = None
@@ -171,6 +175,7 @@ class RollbackGuard:
         )
         if theirs.node != sender:
             raise ValueError("the summary is of another member's log")
+        # A `lineage` lists the leaderships in a log.
         is_after_election = self._summaries.get(sender, theirs).lineage != theirs.lineage
         self._summaries[sender] = theirs
         self._sample()
@@ -363,6 +368,7 @@ class RollbackGuard:
         return not voters
 
     def _running_voters(self) -> list[str]:
+        # `standing` is a member's gossiped Raft status.
         roles = {it.node: it.standing.role for it in self._consensus.members.values() if it.standing is not None}
         return [node for node in self._other_replicas() if roles.get(node) in ("leader", "voter")]
 

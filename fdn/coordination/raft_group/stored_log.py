@@ -76,6 +76,7 @@ class StoredLog:
         machine = Machine(MachineLimits())
         if self.log.snapshot.size:
             machine.install(read_snapshot_state(self.storage, self.log.snapshot, MachineLimits()))
+        # A revision is a log index plus `skipped`, the revisions that restores have left out.
         keys = {row.key for row in machine.entries() if row.modified >= first + machine.skipped}
         for entry in self.durable.entries:
             machine.apply(entry)

@@ -59,11 +59,13 @@ def next_step(
     eligible = [
         it.node
         for it in eligible_successors(members)
+        # `standing` is the member's gossiped Raft status, and `aside` means that it wants to hold no log.
         if it.standing and not it.standing.aside and not problem_of(it, STORAGE)
     ]
     if not eligible:
         return None
     other_voters = [node for node in eligible if node in others]
+    # Learners come first, because they already hold the log.
     non_voters = sorted((node for node in eligible if node not in others), key=lambda node: node not in roles)
     if non_voters and (len(others) < voters_target or not other_voters):
         return "fdn.raft.change", {"add": non_voters[0]}

@@ -90,6 +90,7 @@ class DirectCommands:
         """Send all of the commands, or none. Return False if the control plane must send them."""
         requester, link, now = self._requester, self._link, self._now()
         session = requester.session
+        # `addressee` is the node to which the requester sends its commands: the leader.
         if link is None or link.peer != requester.addressee:
             self._prepare(now)
             return False
@@ -112,8 +113,10 @@ class DirectCommands:
             request = ConsensusRequest(next(requester.request_ids), _COMMAND, body)
             sent.append(SentCommand(request, operation, session, sequence, link.peer, now, now + timeout_s, future))
         else:
+            # `question` is the command's `ConsensusRequest`.
             self._sent.update([(each.question.id, each) for each in sent])
             message = encode(ConsensusRequestBatch(tuple([each.question for each in sent]), True))
+            # This send needs no flow-control credit.
             link.connection.send_exempt(Envelope(_CORE, PROTOCOL, 0, 0, None, msgspec.Raw(message)))
             return True
         for sequence in range(first, first + len(commands)):
