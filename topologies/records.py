@@ -280,6 +280,7 @@ class Records:
         self._unsent: dict[NodeId, dict[NodeId, None]] = {}  # neighbour -> owners of the records to forward
         self._batch_at = -math.inf
         self._hidden_bytes = 0
+        # True under a partial overlay; see `SetBroadcastMode`
         self._broadcasts = False
         self._now = 0.0
         self._out: list[RecordsEffect] = []
@@ -355,6 +356,7 @@ class Records:
                 self._on_tick()
             case _:
                 assert_never(input)
+        # `_unsent` is filled by `_forward`, and leaves in batches
         if self._unsent and now >= self._batch_at:
             self._send_batch()
         out, self._out = self._out, []

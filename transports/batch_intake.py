@@ -1,4 +1,12 @@
-"""The receiving half of every listener and connection: it decodes frames, counts them, and delivers batches."""
+"""The receiving half of every listener and connection: it decodes frames, counts them, and delivers batches.
+
+A *batch* is one frame of envelopes. *Attachments* are the raw frames that follow it, and a *parcel* is a body with its
+attachments. A *handle* is an attachment that only refers to shared memory. A *run* is one envelope with several casts
+to one address. A *chunk* is a slice of a large message.
+
+Each delivered batch carries its cost in *credit*, the byte budget of flow control (`fdn.transports.credit`). That cost
+must equal what the sender has spent in `fdn.transports.send_queue_drain`.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -19,6 +27,7 @@ __all__ = ("Intake",)
 logger = logging.getLogger("transports.intake")
 _SENT = int(Kind.SENT)
 _RUN = int(Kind.RUN)
+# MessagePack's marker of an array with a 16-bit length
 _ARRAY16 = 0xDC
 _PLAIN_REQ = "its first frame is empty, as from a plain REQ socket; connect such a program to `fdn bridge`"
 
@@ -82,6 +91,7 @@ class Intake:
                 return
             size += sum(map(len, attachments))
         if (
+            # before decoding, read the number of envelopes from the array header after the version byte
             len(frame) > 3
             and frame[1] == _ARRAY16
             and (count := int.from_bytes(frame[2:4], "big")) > self._envelopes_max
@@ -93,6 +103,7 @@ class Intake:
         except RemoteProtocolError as error:
             self._drop(_PLAIN_REQ if attachments and not frame else str(error))
             return
+        # corrects `size` to the cost in credit: positive for handles, negative for chunks at half cost
         extra_credit = 0
         if attachments and self._with_parcels:
             envelopes, invalid = resolve_attachments(envelopes, attachments)
@@ -103,6 +114,7 @@ class Intake:
                 return
             if 0 < halved_from <= len(attachments) and envelopes[0].kind == Kind.CHUNK:
                 extra_credit = group_credit(size) - size
+        # the messages in runs, beyond one for each envelope
         in_runs = 0
         runs = [run_length(envelope) for envelope in envelopes if envelope.kind == _RUN]
         if runs:
@@ -110,9 +122,11 @@ class Intake:
                 malformed += runs.count(0)
                 envelopes = [envelope for envelope in envelopes if envelope.kind != _RUN or run_length(envelope)]
                 if not envelopes:
+                    # `_drop` counts the last one
                     self.malformed += malformed - 1
                     self._drop("it holds only empty runs")
                     return
+            # the empty runs have been removed from `envelopes`
             in_runs = sum(runs) - len(runs) + runs.count(0)
         if malformed:
             self.malformed += malformed
@@ -121,6 +135,7 @@ class Intake:
         if envelopes and envelopes[0].kind == _SENT:  # a time stamp, which the sender does not count either
             self.messages -= 1
         self.bytes += size
+        # `extra_credit > 0` is the batch's `has_handles`
         self.receive(Batch(source, envelopes, size + extra_credit, attachments, key, extra_credit > 0, in_runs))
 
     def _drop(self, reason: str) -> None:

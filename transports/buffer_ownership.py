@@ -39,6 +39,7 @@ _BASES_MAX: Final = 32
 
 # Views by `id()`, for the whole process. A socket's thread removes entries; each operation on a dict is atomic.
 _Views = dict[int, weakref.ref[memoryview]]
+# `_lent` holds the views of lent memory, and `_in_sockets` those of them that a socket still reads
 _lent: _Views = {}
 _in_sockets: _Views = {}
 _pinned: list[int] = []  # the ids of the memory owners that count as constant; see `pinned`
@@ -146,6 +147,7 @@ def _is_constant(memory: object) -> bool:
         elif type(memory) in (bytes, CopyBuffer) or type(memory) in RECEIVED_MEMORY:
             return True
         elif (flags := getattr(memory, "flags", None)) is not None and hasattr(flags, "writeable"):  # numpy
+            # a read-only array is constant if it owns its memory; otherwise its base decides
             if flags.writeable or (memory := getattr(memory, "base", None)) is None:
                 return not flags.writeable
         else:

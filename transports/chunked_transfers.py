@@ -89,6 +89,7 @@ class Transfer(OrderedMessage):
         self.is_clear: Callable[[], bool] = lambda: True
         self.is_reply = False
         self.sent = 0
+        # the weight of priority 0; weights range from 1 to 9
         usual = _PRIORITY_MAX + 1
         self.weight = usual + min(max(priority, -_PRIORITY_MAX), _PRIORITY_MAX) if type(priority) is int else usual
         self.parts = parts
@@ -140,6 +141,7 @@ class TransferScheduler:
         self.next_id = 1
         self._turns = 0  # chunks that were picked
         self._granted = 0  # the cumulative bulk window in bytes; 0 until the first grant
+        # the cumulative bytes of the transfers that have begun; compared with `_granted`
         self._begun = 0
         self._small_bytes_due = 0  # bytes of small messages that go before the next chunk
         self._ungrouped = 0  # transfers that must still leave singly
@@ -268,6 +270,7 @@ class TransferScheduler:
             takes_whole: Returns whether the connection will stage a message of this size in shared memory.
         """
         if self._aborted:
+            # an end without a body aborts its transfer
             return TransferChunk(encode_batch((Envelope(Kind.CHUNK, "", self._aborted.popleft()),)), ())
         if now < self._resumes_at:
             return None
@@ -281,6 +284,7 @@ class TransferScheduler:
         if transfer is None:
             return None
         self._turns += 1
+        # all chunks have left, so send the end
         if transfer.part == len(transfer.parts):
             self._active.remove(transfer)
             end, failure = self._end(transfer, now)
@@ -309,6 +313,7 @@ class TransferScheduler:
             larger = size + transfer.size + body_bytes + 2 * META_BYTES_MAX
             if group and (larger > _GROUP_BYTES_MAX or body_bytes > _GROUPED_BODY_BYTES_MAX):
                 break
+            # the active transfers come first; only a waiting one still has to take its bytes from the bulk window
             is_waiting = len(group) >= len(self._active)
             if (is_waiting and begun >= self._granted) or not transfer.may_end(departed):
                 break
@@ -325,6 +330,7 @@ class TransferScheduler:
         envelopes: list[bytes] = []
         views, failure = [], ""
         for index, transfer in enumerate(group):
+            # the group is a prefix of the active transfers followed by the waiting ones
             del (self._active or self._waiting)[0]
             chunk, view = self._cut(transfer, transfer.size, index)
             end, reason = self._end(transfer, now)

@@ -1,10 +1,22 @@
 """The coalescing send queue of a connection, shared by every transport.
 
 This module chooses each message's queue and form: a run of casts, a place in a batch, separate attachment frames, or a
-chunked transfer. `fdn.transports.send_queue_drain` drains the queues.
+chunked transfer. The base class in `fdn.transports.send_queue_drain` declares all attributes, and drains the queues.
 
 `send` needs credit. `send_exempt` needs none, and its messages go first, also while other messages wait for credit. The
 two never share a batch, so the first envelope of a batch shows the receiver whether the batch costs credit.
+
+Terms:
+
+- Envelopes collect in the *open* batch, which is *sealed* when it is full. A *pass* is one iteration of the event loop.
+- A *run* is one envelope with several casts to one address.
+- A *parcel* is a body whose large parts travel as separate frames, its *attachments*. An attachment is *borrowed* if
+  its sender may change it once the send has returned. A *handle* replaces an attachment that lies in shared memory.
+- A *transfer* is a large message that leaves in chunks; `_bulk` is set while one is open. A *follower* is a small
+  message that waits behind a transfer with the same order key (`fdn.transports.send_order`).
+- A *rank* is a pair of a priority and a `latest` name. A message with such a name replaces an older queued one.
+- A *joined* payload is larger than a usual batch, but is still copied into a shared batch frame.
+- *Staging* passes whole large messages through shared memory.
 """
 
 import functools
@@ -144,7 +156,9 @@ class SendQueue(SendQueueDrain):
             and self._read_count()
             and not self._follows_lone_send()
         ):
+            # the fast path of an idle connection: the first reply after a socket read leaves at once
             alone = QueuedBatch()
+            # this batch bypasses the queue, so it is not counted as queued
             alone.envelopes.append(envelope)
             self._send_batch(alone, needs_credit=False)
             self._sent_before = self._messages_sent
@@ -256,6 +270,7 @@ class SendQueue(SendQueueDrain):
             number = self._transfers.next_id
             self._queue(envelope, deadline_at, on_expired, rank)
             self._track_departure(body, lambda: all(each.id != number for each in self._transfers))
+        # nothing is ahead of it: try to send it now, and copy only what stays queued
         elif self._writable and self._window.open and not (self._sealed or self._ranked or self._bulk is not None):
             self._queue(envelope, deadline_at, on_expired, rank)
             if self._sealed or self._open.envelopes or self._ranked:
@@ -343,6 +358,7 @@ class SendQueue(SendQueueDrain):
         if len(body) > limits.transfer_bytes_max:
             raise OversizedEnvelope(len(body), limits.transfer_bytes_max)
         transfers = self._transfers
+        # over the limit; a reply of any size passes while no other large reply waits
         if is_reply and 0 < transfers.queued_reply_bytes > limits.exempt_bulk_bytes_max - len(body):
             self._drop_exempt(envelope)
             return True

@@ -5,6 +5,10 @@ have the same limits, dials are refused, and closed connections are noticed. `Me
 network faults. With keys, it refuses every peer that ZeroMQ would refuse. Nothing is encrypted and no peer proves its
 key, because all peers are in one process.
 
+A `Cable` (`fdn.transports.simulated_connections`) carries one connection: `up` leads to the listener, and `down` to the
+dialler. `post` delivers a callback in order and subject to faults; `signal` delivers flow control, which no fault hits.
+A *source* is the routing id by which a listener knows a connection.
+
 A transport belongs to one loop; two transports on one network may run on different loops in different threads. They
 share only the callbacks that they post to each other, and the table of listeners, which has a lock.
 """

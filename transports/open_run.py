@@ -18,7 +18,7 @@ class OpenRun:
 
     Args:
         to: The address.
-        free_bytes: The estimated bytes that the run may take.
+        bytes_max: The estimated bytes that the run may take.
         messages_max: The number of bodies that the run may hold.
 
     Attributes:
@@ -65,4 +65,5 @@ class OpenRun:
         return self._bytes_max - self.free_bytes
 
 
+# stands for "no open run": it accepts no body, so senders need no check for None
 CLOSED_RUN: Final = OpenRun("", 0, 0)

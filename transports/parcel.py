@@ -127,6 +127,7 @@ class Parcel:
             ValueError: The body names a missing attachment, or one that is no MessagePack value.
         """
         view = memoryview(self.body)
+        # such a body is only a header of up to 6 bytes, and an index of 2
         if len(view) > 8 or bytes(view[:-2]) not in _NAMES_BODY:
             return self
         index = index_of(view[-2:])

@@ -66,8 +66,10 @@ class RankedQueue:
         self._classes: dict[int, deque[_RankedMessage]] = {}  # by priority; none of them empty
         self._named: dict[tuple[str, str], _RankedMessage] = {}  # by address and name
         self._count = 0
+        # counts the choices, for the rotation
         self._turn = 0
         self._rotated = 0  # the class that the rotation chose last, as a doubled priority; see `choose`
+        # the priority that `choose` selected for the next `pop`
         self._chosen = 0
         self.superseded = 0
         self.last_number = 0

@@ -34,6 +34,7 @@ __all__ = ("Assembled", "AssemblyStats", "BufferPool", "Reassembly", "TransferRe
 
 _chunk_decoder = msgspec.msgpack.Decoder(tuple[int, int, int, int])
 _end_decoder = msgspec.msgpack.Decoder(bytes | None)
+# the header of a batch of one envelope; 0x91 is MessagePack's array of one element
 _ONE_ENVELOPE: Final = bytes((WIRE_VERSION, 0x91))
 _ROUNDED_BYTES: Final = 1024 * 1024
 _SLOW_AGE_S_MIN: Final = 1.0  # a younger transfer never counts as slow
@@ -186,6 +187,7 @@ class Reassembly:
         self._clock = clock
         self._window = limits.bulk_window_bytes
         self._incoming: dict[int, _Incoming] = {}
+        # cumulative bytes of transfers; refused and dropped transfers count as consumed
         self._begun = self._consumed = 0
         self._held = 0  # bytes of complete messages that are not consumed yet
         self.granted = self._window

@@ -87,7 +87,9 @@ class ListenerSender:
         self._body_bytes_max = limits.body_bytes_max
         self._transfers = 0
         self._write = write
+        # a dialler has a buffer while its replies are batched or held; without one, a reply leaves at once
         self._buffers: dict[bytes, _ReplyBuffer] = {}
+        # after a burst, even a dialler's first reply is batched until this time
         self._busy_until: dict[bytes, float] = {}
         self._pass_ends = False  # `_end_pass` is scheduled
         self._closed = False

@@ -84,9 +84,17 @@ class QueuedBatch:
 
 
 class SendQueueDrain(abc.ABC):
-    """The queues of an `SendQueue`, and their draining under credit and back-pressure.
+    """The queues of a `SendQueue`, and their draining under credit and back-pressure.
 
     It is a base class of `SendQueue` and not a member, so that sending a message touches only one object.
+
+    *Credit* is the budget of messages and bytes that the peer has granted. A *ranked* message has a priority or a
+    `latest` name. A *run* is one envelope with several casts. A *transfer* is a message that leaves in chunks, and a
+    *follower* is a small message that waits behind one. A *lone* message leaves at once, without scheduling the end of
+    the pass.
+
+    `_writable` is true while the network accepts frames. `_flushing` guards `_flush` against re-entry. `_ended` is
+    final. `full` tells senders to wait for capacity.
     """
 
     # The hot attributes. A transport adds its own, and an instance dict with more than 30 attributes is slow.
@@ -147,6 +155,7 @@ class SendQueueDrain(abc.ABC):
         self._chunks = False  # whether the peer accepts chunks
         self._clocks = False  # whether the peer accepts clock stamps
         self._runs = False  # whether the peer accepts runs
+        # when the last clock stamp, a SENT envelope, left
         self._clocked_at = 0.0
         self._halved_from = 2  # a chunk message with at least this many attachments costs `group_credit`
         self._messages_queued = 0  # excludes the open batch
@@ -156,6 +165,7 @@ class SendQueueDrain(abc.ABC):
         self._dropped = self._expired = self._unsendable = self._hwm_hits = self._credit_stalls = 0
         self._n_shed = 0
         self._superseded = 0  # superseded transfers, and superseded messages that waited behind a transfer
+        # whether the dropping of exempt messages has been logged
         self._dropping = False
         # this many exempt envelopes leave without waiting for the end of the pass
         self._early_flush_at = _EARLY_FLUSH_MIN
@@ -529,6 +539,7 @@ class SendQueueDrain(abc.ABC):
             return
         in_runs = 0
         for run in batch.runs:
+            # a run of one message leaves as a plain cast
             if len(run.body) == 1:
                 run.kind, run.body = _CAST, run.body[0]
             else:
@@ -569,6 +580,7 @@ class SendQueueDrain(abc.ABC):
             self._writable = self._write(frame)
         if needs_credit:
             self._window.spend(messages, size + handle_bytes)
+        # a clock stamp is not counted as a message
         self._messages_sent += messages - (envelopes[0].kind == _SENT)
         self._bytes_sent += size
         self._batches_sent += 1

@@ -60,9 +60,11 @@ class StripeGroup:
         waiting = self.queues[self.main]
         while waiting:
             head = waiting[0][0]
+            # a placeholder is two bytes: the mark and the stripe's number
             stripe = self._stripes.get(head[1]) if len(head) == 2 and head[0] == STRIPED else None
             if stripe is None:
                 yield self._pop(waiting)
+            # the placeholder's message has arrived; an empty queue means that it is still in flight
             elif stripe:
                 self._pop(waiting)
                 yield self._pop(stripe)

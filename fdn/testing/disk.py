@@ -71,6 +71,7 @@ class SimulatedDisk:
         self._connections: weakref.WeakSet[sqlite3.Connection] = weakref.WeakSet()
         self._watchers: list[asyncio.Future[None]] = []
         self._self_syncing: set[Path] = set()  # databases whose every commit is synced, and their write-ahead logs
+        # the content that survives a crash; set only between `crash` and `apply_crash`
         self._survivors: dict[Path, bytes] | None = None
         _mounted[self.folder] = self
         device.current = _MOUNTS
@@ -197,8 +198,10 @@ class SimulatedDisk:
         """Return SQLite's write-ahead log with its next commit torn, so that recovery discards that commit."""
         if len(new) < _WAL_HEADER_BYTES or old[:_WAL_HEADER_BYTES] != new[:_WAL_HEADER_BYTES]:
             return old
+        # bytes 8 to 11 of the log's header hold the page size
         size = _FRAME_HEADER_BYTES + int.from_bytes(new[8:12], "big")
         changed = [at for at in range(_WAL_HEADER_BYTES, len(new), size) if old[at : at + size] != new[at : at + size]]
+        # bytes 4 to 7 of a frame's header are nonzero only in a commit frame
         commit = next((at for at in changed if any(new[at + 4 : at + 8])), None)
         if commit is None:
             return old
@@ -230,6 +233,7 @@ class SimulatedDisk:
             content = files[path]
             is_synced = content in self.synced.values()
             at = self._rng.randrange(len(content.rstrip(b"\0")))
+            # move on to the next nonzero byte
             at += len(content[at:]) - len(content[at:].lstrip(b"\0"))
             content[at] ^= 1 << self._rng.randrange(8)
             if self._survivors is None:

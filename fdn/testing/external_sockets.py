@@ -24,6 +24,7 @@ class ExternalSockets:
     def __init__(self) -> None:
         self._own_servers: set[object] = set()  # the ports and paths on which the loop listens
         self._waits_until: dict[int, float] = {}  # real time, by descriptor
+        # the descriptors that have received data since their last write
         self._replied: set[int] = set()
 
     def on_watched(self, descriptor: int, *, is_read: bool) -> None:

@@ -226,11 +226,13 @@ class Nemesis:
             try:
                 # read anew for each attempt: the seeds may retire while the start fails
                 overrides = self.restart_settings(name)
+                # the caller's settings take precedence in the first attempt, and the overrides in a retry
                 await self.cluster.start(name, **settings | overrides if attempt else overrides | settings)
             except Error as error:
                 if name == self._corrupted_node and isinstance(error, ConfigError | Corrupt):
                     self._corrupted_node = ""
                     await self.cluster.wipe(name)
+                # attempts are `_RESTART_S`, one second, apart, so their count stands for seconds
                 elif self._has_ended and attempt > _REPAIR_S:
                     raise
                 await asyncio.sleep(_RESTART_S)
@@ -397,6 +399,7 @@ class Nemesis:
 
     async def one_way_cut(self, fault: ActiveFault) -> None:
         """Cut all outgoing or all incoming traffic of one node or client."""
+        # -1 reverses each link, which cuts the incoming traffic
         step = fault.rng.choice((1, -1))
 
         def cut(*link: str) -> None:
@@ -609,6 +612,7 @@ class Nemesis:
         nodes = [node for node in self.cluster.nodes if self.cluster.is_up(node.name) and node._state == "running"]
         members = [member for node in nodes for member in node.members()]
         alive = {it.node for it in members if it.status in ("alive", "suspect")}
+        # `standing` is the Raft status that a member announces
         voters = {voter for it in members if it.reachable and it.standing for voter in it.standing.voters}
         return len(voters) >= _REPLICAS_MIN and alive | voters <= {node.id for node in nodes}
 

@@ -355,6 +355,7 @@ def _isolated_environment(home: Path) -> dict[str, str]:
     kept = {key: value for key, value in os.environ.items() if not key.startswith("FDN_") and key != "NO_COLOR"}
     # Pass on `sys.path`, so that the nodes can import the apps of the tests.
     path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path)
+    # pass on the strict-mode settings of this test run
     if strictness:
         kept["FDN_STRICT"] = str(strictness["strict"]).lower()
         kept["FDN_WARNINGS_OFF"] = ",".join(strictness["warnings_off"])

@@ -279,8 +279,10 @@ class _Pipe:
         self._messages = 0
         self._first: list[ZmtpSegment] = []
         self._offer_segments: list[ZmtpSegment] | None = None  # the current message, while it may be a stripe's offer
+        # whether the segments of the current message are dropped
         self._is_dropping = False
         self._partial: list[bytes] = []  # the segments of a message that may be duplicated or reordered
+        # a message that is held back for reordering, until the next one has passed
         self._overtaken = b""
         self._overtaken_timer: asyncio.TimerHandle | None = None
         # The due time and the data. Empty data marks the end of the stream.

@@ -65,6 +65,7 @@ def under_faults(
         raise BadRequest(f"{unknown[0]!r} is not a kind of fault", hint=f"expected {', '.join(KINDS)}")
     duration_s = to_seconds("duration", duration, required=True)
 
+    # normalise to a list, but keep None
     only = [only] if isinstance(only, int) else only if only is None else [*only]
 
     def decorate(test: Callable[_P, Any]) -> Callable[_P, None]:
@@ -109,6 +110,7 @@ def _run_and_shrink(test: Callable[[], object], trial: Trial, *, may_shrink: boo
         other = _run_trial(test, attempt) if time.process_time() < ends_at else None
         if other is not None and _failure_signature(other) == signature:
             smallest = (attempt, other)
+        # true only if this attempt failed in the same way, and so has replaced `smallest`
         return smallest[0] is attempt
 
     happened = {it.number for it in trial.injected}

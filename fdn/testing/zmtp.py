@@ -92,6 +92,7 @@ class ZmtpStream:
         end = min(len(data), at + _GREETING_BYTES - begun)
         self._greeting += data[at:end]
         held = self._greeting
+        # a ZMTP greeting begins with 0xFF, eight bytes of padding and 0x7F; the major version follows
         wrong = held[0] != 0xFF or (len(held) >= _MAJOR_AT and held[_MAJOR_AT - 1] != 0x7F)
         self._is_opaque = wrong or (len(held) > _MAJOR_AT and held[_MAJOR_AT] < 3)
         whole = len(held) == _GREETING_BYTES

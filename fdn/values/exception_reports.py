@@ -89,6 +89,7 @@ def release_frames(error: BaseException) -> None:
     passed through.
     """
     linked: list[BaseException | None] = [error]
+    # the list grows during the loop: a breadth-first walk over causes, contexts and group members
     for each in linked:
         if each is not None and isinstance(_TRACEBACK.__get__(each), types.TracebackType):
             _TRACEBACK.__set__(each, None)

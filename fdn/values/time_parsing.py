@@ -84,6 +84,7 @@ def read_start(name: str, value: Any, now: float) -> float:
     try:
         if (start := _read_date_and_time(text, now, is_ahead=True)) is None:
             moment = _read(value, now, False)
+            # a result that changes with `now` is a duration, which is no start time
             if isinstance(moment, str) or (text != "now" and moment != _read(value, now + 1, False)):
                 raise ValueError(value)
             start = moment
@@ -172,6 +173,7 @@ def _read_compact_date(digits: str) -> float | None:
 def _refuse_partial_date(digits: str, now: float) -> None:
     """Raise `AmbiguousValue` if a number could be a year, a month, a mistyped date, or a date with an hour."""
     number = int(digits)
+    # round numbers, multiples of 100 here and of 3600 below, are taken as seconds
     if re.fullmatch(r"20[1-9]\d(0[1-9]|1[0-2])?", digits) and number % 100:
         date = f"{digits[:4]}-{digits[4:] or '01'}-01"
     elif re.fullmatch(r"20[1-9]\d{5}", digits) and number % 3600:

@@ -115,6 +115,7 @@ def parse_long_duration(text: str) -> float:
         ValueError: The text is not a duration, or its only unit is a capital M.
     """
     seconds = parse_duration(text)
+    # N minutes are 60 N seconds, and N months 30 N days: hence `seconds / 2` in the message
     if seconds and (found := re.fullmatch(_NUMBER + r"\s*M", unquote(text))):
         raise AmbiguousValue(
             f"{found[0]} is ambiguous; write {found[1]}m for minutes, or {seconds / 2:g}d for months of 30 days"

@@ -54,6 +54,7 @@ def copy_marks(packed: Any, value: Any) -> None:
     data = bytes(packed)
     reader = _reader_of(data)
     start = reader.tell()
+    # the reader's position of the last mark; nothing after it needs a visit
     last = start + data.rfind(_MARK)
 
     def mark_keys(item: Any) -> None:
@@ -80,6 +81,7 @@ def copy_marks(packed: Any, value: Any) -> None:
         mark_keys(value)
     except (ValueError, RecursionError, msgpack.UnpackException):
         return  # the data is not an encoded model
+    # reuse the reader only if it has consumed all its input, and that input was small
     if reader.tell() - start == len(data) <= _BUFFER_BYTES:
         _idle_readers.append(reader)
 

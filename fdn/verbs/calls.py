@@ -1,6 +1,11 @@
 """The methods of a node that call services: `call`, `cast`, `stream` and `proxy`.
 
-These are hot paths. When the node starts, it binds each to the shortest code path that its configuration allows.
+These are hot paths. When the node starts, `_enable_calls` binds each to the shortest code path that its configuration
+allows.
+
+The class is a mixin of `Node`. Its base `Assembly` holds the components that do the work, such as `_caller`.
+*Interceptors* are the user's middleware around each send, and *observers* only watch messages. A *lane* is one of
+several parallel connections to a peer.
 """
 
 import dataclasses

@@ -1,7 +1,9 @@
 """`node.config`, and the steps of a node's start that load the live configuration.
 
-A *release* is one numbered version of the live configuration, and a *section* is a subclass of `fdn.Config`.
-`fdn.services.config` is imported only when the node or its cluster uses the live configuration.
+A *release* is one numbered version of the live configuration, and a *section* is a subclass of `fdn.Config`. The
+*holder* is the node's `LocalConfig`, which has its current release in `tree.release`. The config *part* is the lazily
+loaded feature that runs on the control plane's loop. `fdn.services.config` is imported only when the node or its
+cluster uses the live configuration.
 """
 
 import contextlib
@@ -63,6 +65,7 @@ class NodeConfigMethods(Assembly):
             ConfigError: The class is invalid, or a file or variable does not fit it.
         """
         handle: LiveConfig[_C] = self._configs[section]
+        # shadow this method, so that later calls are plain look-ups in `SectionHandles`
         vars(self)["config"] = self._configs.__getitem__
         return handle
 
@@ -83,6 +86,7 @@ class NodeConfigMethods(Assembly):
         self._configs = SectionHandles(self._declare_config)
         self._holders: list[LocalConfig] = []  # created lazily; if two threads append one, only the first is used
         self._loaded: LoadedSettings | None = None  # set by the command line
+        # set by `_fetch_release`; a section that is declared afterwards triggers a refresh
         self._is_joined = False
         self._closers.append(self._close_config)
         if (file := self._config_file()) is not None and os.path.exists(file):
@@ -105,6 +109,7 @@ class NodeConfigMethods(Assembly):
     async def _fetch_release(self) -> None:
         """Fetch the cluster's current release, before lifespans and handlers run."""
         if has_sections() and not (self._holders and self._holders[0].tree.release):
+            # a node that is alone waits while members of its earlier cluster may still dial it
             await self._events.gate.redialled()
         self._is_joined = True
         if self._holders or any("config" in parts for parts in self._view.parts.values()):
@@ -113,12 +118,14 @@ class NodeConfigMethods(Assembly):
             self._warn_of_defaults()
 
     def _warn_of_defaults(self) -> None:
+        # cut off: the node expects other members, and has met none
         if self._events.gate.is_cut_off and not self._config_holder().tree.release:
             _log.warning("this node runs the defaults of its configuration, because it has not met its cluster")
 
     def _compare_version(self, service: str, version: str) -> None:
         """Start comparing a new version of a service with the running instances of its other versions."""
         if version and self._registry is not None:
+            # skip the instances outside fdn (`external`) and the federated ones (`beyond`)
             instances = (it for it in self._registry.instances(service) if not (it.external or it.beyond))
             others = {it.node_name: it.version for it in instances if it.version not in ("", version)}
             if others and self.settings.section("config").deployment_watch_s:

@@ -1,4 +1,9 @@
-"""The event methods of a node: `publish`, `subscribe`, and `flush` for acknowledged delivery."""
+"""The event methods of a node: `publish`, `subscribe`, and `flush` for acknowledged delivery.
+
+The class is a mixin of `Node`, whose components, such as `_events` and `_acked_delivery`, do the work. When the node
+starts, `_enable_publish` binds `publish` to the shortest code path. *Interceptors* are the user's middleware around
+each send, and *observers* only watch messages.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
@@ -188,6 +193,7 @@ class NodeEventMethods(PoolOwner):
             link.copy_lent()  # a slow receiver must not make this sender wait
         lent = in_sockets()
         abandoned = await self._acked_delivery.flush(timeout)
+        # each weak reference dies when its socket has sent the buffer
         while lent := [buffer for buffer in lent if buffer() is not None]:
             if self._loop.time() >= ends_at:
                 self._warnings.warn(
@@ -396,6 +402,7 @@ class NodeEventMethods(PoolOwner):
         copy: bool = True,
     ) -> Awaitable[int]:
         """Publish an event that has options. It selects acknowledged delivery or the at-most-once path."""
+        # None makes no demand; an empty id demands a durable stream, without deduplication
         id = valid_event_id(id) if id is not None else "" if durable else None
         if delivery is not None or causal is not None or confirm:
             options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)

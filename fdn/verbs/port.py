@@ -1,4 +1,9 @@
-"""The `Port` of a node's handles, which passes their system requests to the node's own parts."""
+"""The `Port` of a node's handles, which passes their system requests to the node's own parts.
+
+A *handle* is an API object that users hold, such as `node.kv`. It does all its I/O through a `Port`, so the same handle
+also works on a client. A *part* is one lazily loaded feature of a node. A *typed* request has a class, and belongs to
+one part.
+"""
 
 import asyncio
 from typing import TYPE_CHECKING, Any, Final

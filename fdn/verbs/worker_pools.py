@@ -179,6 +179,7 @@ class NodeWorkerPoolMethods(PoolOwner):
 
     async def _close_pools(self) -> None:
         """Cancel the pools' background tasks, and close the pools."""
+        # cancel each task, and wait for those that were still running; `vars` avoids creating the lazy attributes
         if tasks := [task for task in vars(self).get("_work", ()) if task.cancel()]:
             await asyncio.wait(tasks)
         if "_pools" in vars(self):

@@ -87,6 +87,7 @@ class WarningLog:
         sentence = _sentence(place, detail)
         place = _sanitised(place)
         with self._lock:
+            # one key for a kind, whether or not this occurrence could be refused
             places = self._seen.setdefault(kind.never_refused, {})
             if place not in places and len(places) >= PLACES_MAX:
                 place = _FURTHER_PLACES

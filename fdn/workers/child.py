@@ -1,12 +1,14 @@
 """The code of a worker process: it runs one call at a time, and forwards logs, metrics and API calls to its node.
 
 The node sends the pool's function first, and then a `WorkerCall` for each call. The worker replies to each message with
-`("result", value)` or `("error", exception)`. Meanwhile it may send:
+`("result", value)` or `("error", exception)`. Meanwhile it may send pairs with these tags:
 
-- `log`: a log record.
-- `notify`: a batch of one-way method calls on objects in the node's process, such as metrics.
-- `request`: one such method call, whose result the worker waits for.
-- `code`: the source of an application module that the worker has imported before the node.
+- "log": a log record.
+- "tell": a batch of notifications, which are one-way method calls on objects in the node's process, such as metrics.
+- "ask": a request, which is one such method call whose result the worker waits for.
+- "code": the source of an application module that the worker has imported before the node.
+
+A *key* names an object in the node's process. `fdn.workers.worker_process` is the node's end.
 """
 
 import asyncio
@@ -288,7 +290,8 @@ def _make_reply(step: Callable[..., Any], buffers: Sequence[bytes | memoryview])
 
 
 def _error_reply(error: BaseException) -> list[bytes | memoryview]:
-    is_handler_fault(error)  # its traceback stays in this process
+    # records on the error whether it is the handler's fault, because its traceback stays in this process
+    is_handler_fault(error)
     drop_own_frames(error)
     text = traceback_text(error).rstrip()
     if not isinstance(error, Exception) or isinstance(error, StopIteration):  # either would break the node's task

@@ -104,9 +104,11 @@ class ChunkScheduler:
         self._reply = decoder_for(_reply_type(self._returns))
         self.chunk_items = 1
         self.on_slots: Callable[[], None] = lambda: None
+        # by node id: `_slots` counts its workers, and `_busy` its chunks in flight
         self._slots: dict[str, int] = {}
         self._plain: set[str] = set()  # nodes that serve the function without worker processes
         self._busy: dict[str, int] = {}
+        # by node id: the earliest time of its next probe; infinite once a probe has begun, until the node is excluded
         self._probe_at: dict[str, float] = {}
         self._probes: set[asyncio.Task[None]] = set()
         self._polled_at = -math.inf
@@ -139,6 +141,7 @@ class ChunkScheduler:
                 break
             except (BadRequest, WorkerTimeout) as error:
                 failure: Error = error
+                # a retry would fail alike, so only split the chunk to find the failing call
                 deaths = _ATTEMPTS_MAX
             except (WorkerDied, Unreachable, Cancelled, NotFound, Overloaded) as error:
                 failure = error
@@ -155,6 +158,7 @@ class ChunkScheduler:
                 return await self._run_halves(calls)
             if deaths >= _ATTEMPTS_MAX:
                 return [ItemFailure(failure)]
+        # the node may have run only the first calls
         rest = calls[len(outcomes) :]
         return outcomes + await self._run_halves(rest) if rest else outcomes
 

@@ -54,6 +54,7 @@ class NodeExecutor(concurrent.futures.Executor):
         self._loop, self._thread = node._loop, node._thread
         self._local_slots = asyncio.Semaphore(pool.size if pool else 1)
         self._schedulers: dict[str, ChunkScheduler] = {}
+        # each unsettled future, with its task; None until `_begin` has run on the loop
         self._tasks: dict[concurrent.futures.Future[Any], asyncio.Task[None] | None] = {}
         self._lock = threading.Lock()
         self._is_shut = False
@@ -93,6 +94,7 @@ class NodeExecutor(concurrent.futures.Executor):
         """Refuse further calls. `cancel_futures` cancels the calls that have not begun, and `wait` awaits the rest."""
         with self._lock:
             self._is_shut, futures = True, list(self._tasks)
+        # with `cancel_futures`, this also cancels each future that has not begun
         unfinished = [it for it in futures if not (it.done() or (cancel_futures and it.cancel()))]
         if wait and unfinished:
             self._check_thread()
@@ -164,6 +166,7 @@ class NodeExecutor(concurrent.futures.Executor):
 
     def _begin(self, future: concurrent.futures.Future[Any], work: Work) -> None:
         """Start a future's work as a task on the node's loop, and resolve the future when the task ends."""
+        # cached, because a future allows this call only once, and both the work and `settle` make it
         begin = functools.cache(future.set_running_or_notify_cancel)
 
         def settle(task: "asyncio.Task[Any]") -> None:

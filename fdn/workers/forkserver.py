@@ -53,13 +53,16 @@ class ForkServer:
         self._users = 0
         self._running: tuple[subprocess.Popen[bytes], WorkerPipe] | None = None
         self._numbers = itertools.count()
+        # by request number: the `report` callback of each worker that has not ended
         self._reports: dict[int, Callable[[int, int | None], None]] = {}
         self._request_lock = asyncio.Lock()
         self._forked: asyncio.Future[None] | None = None
         # the outstanding request, and the worker's end of its socket
         self._request: tuple[ForkRequest, socket.socket] | None = None
+        # the modules whose import leaves a thread, connection or the like, so that each worker imports them itself
         self._unsafe: dict[str, UnsafeImport] = {}
         self._code: dict[str, ModuleSource] = {}  # replaced at each change, so that identity tells its version
+        # the version of `_code` that the forkserver has; None to send it again
         self._sent_code: object = None
         self._imports_seen: object = None
         self._changed_libraries: set[str] = set()
@@ -181,8 +184,10 @@ class ForkServer:
                 self._on_restart(report)
                 continue
             number, pid, code = report
+            # the worker has started, or (pid 0) the fork has failed
             if code is None or not pid:
                 self._end_request()
+            # an exit code is the last report, so its callback is removed
             (self._reports[number] if code is None else self._reports.pop(number))(pid, code)
         if pipe.is_ended:
             self._stop()

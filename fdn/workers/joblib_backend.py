@@ -67,6 +67,7 @@ class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mis
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Cancel the batches of the `Parallel` that has failed. Other calls may share this backend."""
+        # joblib sets `_aborting` on the `Parallel` that has failed; a batch without a known owner is aborted too
         self._executor.abort({future for future, it in self._owners.copy().items() if getattr(it, "_aborting", True)})
 
     def terminate(self) -> None:

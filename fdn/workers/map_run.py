@@ -59,10 +59,12 @@ class MapRun:
         self._scheduler: ChunkScheduler | None = None
         self._chunks: collections.deque[asyncio.Future[list[Any]]] = collections.deque()
         self._running = 0
+        # for an asynchronous input: `_pump` reads it, and `_gathered` holds the items of its next chunk
         self._gathered: list[Any] = []
         self._pump: asyncio.Task[None] | None = None
         self._is_input_exhausted = False
         self._input_error: Exception | None = None
+        # `_changed` wakes `_step`, and `_has_capacity` wakes `_pump`
         self._changed, self._has_capacity = asyncio.Event(), asyncio.Event()
 
     async def results(self) -> AsyncIterator[Any]:
@@ -196,6 +198,7 @@ class MapRun:
             self._bar.end()
         if self._scheduler is not None:
             self._scheduler.close()
+        # cancel all tasks, and wait for those that were still running
         if tasks := [task for task in (self._pump, *self._chunks) if task is not None and task.cancel()]:
             await asyncio.wait(tasks)
 

@@ -72,12 +72,14 @@ class MappedFunction:
         hints = annotations.hints_of(function) if inspect.isroutine(function) else {}
         self._signature = annotations.signature(function)
         self._supplied: dict[str, object] = {}
+        # name, type and default of each parameter that callers pass
         self._fields = []
         self._rest: dict[Any, tuple[str, Any]] = {}  # the name and type of `*args` and `**kwargs`, by kind
         for name, parameter in self._signature.parameters.items():
             hint = hints.get(name, Any)
             kinds = typing.get_args(hint) if type(None) in typing.get_args(hint) else (hint,)
             if kind := next((it for it in (*supplied, Context) if it in kinds), None):
+                # the class `Context` is a placeholder, which `read` replaces with the request's context
                 self._supplied[name] = supplied.get(kind, Context)
             elif parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
                 self._rest[parameter.kind] = name, decodable(hint)

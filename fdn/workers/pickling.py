@@ -117,6 +117,8 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             self.modules.add(value.__module__)
             if isinstance(value, type):
                 return self._reduce_class(value)
+            # a reduction is (callable, arguments, state, list items, dict items, state setter); `_complete` wraps its
+            # setter
             if (reduced := super().reducer_override(value)) is not NotImplemented:
                 attributes, slots = reduced[2]  # a declaration that a decorator has attached stays with the node
                 kept = {name: it for name, it in attributes.items() if not name.startswith("__fdn_")}
@@ -139,6 +141,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
         if kind in _received:
             return _known_class, (_received[kind],)
         reduced = super().reducer_override(kind)
+        # only a class that is sent by value has a state setter, the sixth item
         if reduced is NotImplemented or len(reduced) < 6:
             return reduced
         make, arguments, state, _, _, set_state = _reduce_struct(kind) if issubclass(kind, msgspec.Struct) else reduced

@@ -89,7 +89,9 @@ class WorkerPool:
         self._server: ForkServer | None = None
         self._workers: set[WorkerProcess] = set()
         self._idle: list[WorkerProcess] = []
+        # the modules that the pickles refer to, for the forkserver to preload
         self._modules: set[str] = set()
+        # the objects that stay in this process, and that workers use through proxies
         self._proxied = ProxiedObjects()
         self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
@@ -325,6 +327,7 @@ class WorkerPool:
         else:
             _log.warning("no worker process of %s can start, so its work waits: %s", self.name, reason)
             failures[self] = self.name, reason, time.time()
+        # wake the waiters, unless one failure merely replaces another
         if not (reason and self.start_failure):
             self._changed.set()
         self.start_failure = reason
@@ -374,6 +377,7 @@ class WorkerPool:
     def _put_back(self, worker: WorkerProcess) -> None:
         """Keep a worker for the next call, unless it is due for recycling."""
         runs_max, limit = self.limits.recycle_after, self.limits.memory
+        # a worker above 80% of its memory limit is replaced between calls
         if (runs_max and worker.runs >= runs_max) or (limit and worker.memory_bytes() > 0.8 * limit):
             _log.debug("recycled worker process %d of %s after %d calls", worker.pid, self.name, worker.runs)
             self._counts["recycled"] += 1

@@ -86,6 +86,7 @@ class PoolRegistry:
             task: The definition of the task with this name, or None.
         """
         if name not in self._functions:
+            # try `name` as a function service, and then as `service.method`
             for service, method in ((name, ""), name.rpartition(".")[::2]):
                 if service in self._services and method in self._services[service].functions:
                     self._functions[name] = MappedFunction(self._services[service], method, name, self._injected)
@@ -98,6 +99,7 @@ class PoolRegistry:
     def local(self, limits: PoolLimits) -> WorkerPool:
         """Return the pool that local executors of this size share."""
         if limits.processes not in self._local:
+            # `print` is only a placeholder: a local executor sends its function with each call
             pool = WorkerPool(print, processes=limits.processes, name="the local executor")
             self._pools.add(self._local.setdefault(limits.processes, pool))
         return self._local[limits.processes]

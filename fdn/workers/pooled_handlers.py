@@ -141,6 +141,7 @@ def _functions_of(target: Any) -> dict[str, Callable[..., Any]]:
     for name in dir(kind):
         if not name.startswith("_") and inspect.isroutine(member := getattr(kind, name)):
             is_method = inspect.isfunction(inspect.getattr_static(kind, name))
+            # bound to the class, only so that the signature omits `self`
             found[name] = types.MethodType(member, kind) if is_method else member
     return found
 

@@ -80,12 +80,16 @@ class _ForkServerProcess:
         self._workers = workers  # the request's number by pid
         self._environment = dict(os.environ)
         self._unsafe: dict[str, UnsafeImport] = {}
+        # False if this process has imported a version of a module that differs from the node's
         self._is_current = True
         # whether an import has made an object that all workers share, which a restart would lose
         self._holds_shared = False
+        # the modules whose import a forked copy has found safe
         self._tried: set[str] = set()
+        # True in the forked copy of `_can_preload`
         self._is_copy = False
         self._exit = WorkerExit()
+        # a signal writes to `_wake`, which ends the `select` on `_woken`
         self._woken, self._wake = os.pipe()
 
     def run(self, parent: int) -> tuple[ForkRequest, int]:
@@ -102,6 +106,8 @@ class _ForkServerProcess:
                 if self._woken in select.select([self._pipe.socket.fileno(), self._woken], [], [])[0]:
                     os.read(self._woken, 4096)
                 while (message := self._pipe.receive(wait=False)) is not None:
+                    # a message without a descriptor carries the node's sources; one with a descriptor is a
+                    # `ForkRequest`
                     if message.descriptor < 0:
                         sources, self._unsafe = loads(message.buffers)
                         self._is_current = pin(sources)
@@ -222,6 +228,7 @@ class _ForkServerProcess:
             os._exit(_EXIT_UNSAFE)
         self._pipe.socket.set_inheritable(True)
         workers = ",".join(f"{pid}:{number}" for pid, number in self._workers.items())
+        # argument 5 is the parameter `workers` of `serve`
         os.execve(sys.executable, [*sys.orig_argv[:5], workers, *sys.orig_argv[6:]], self._environment)
 
     def _become_worker(self, server: int) -> None:

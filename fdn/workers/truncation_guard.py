@@ -68,6 +68,7 @@ class TruncationGuard:
     def _open(self, file: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> Any:
         if self._is_active:
             self._settle_closed()
+        # leave descriptors and custom openers alone; a sixth further argument is `opener`
         is_plain = not isinstance(file, int) and not keywords.get("opener") and len(arguments) < 6
         if not (self._is_active and "w" in mode and is_plain):
             return self._original(file, mode, *arguments, **keywords)

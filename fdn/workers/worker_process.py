@@ -88,6 +88,7 @@ class WorkerProcess:
         self.is_usable = True
         self._pipe: WorkerPipe | None = None
         self._reply_future: asyncio.Future[Any] | None = None
+        # during `exchange`, the caller's context, in which the worker's logs and requests are handled
         self._context = contextvars.Context()
         self._request_task: asyncio.Task[None] | None = None
 
@@ -200,6 +201,7 @@ class WorkerProcess:
             logging.getLogger(value["name"]).handle(logging.makeLogRecord(value))
         elif kind == "code":
             self._server.pin_source(value)
+        # "ask" is a request with a reply; the remaining tag, "tell", is a batch of one-way calls
         elif kind == "ask":
             self._request_task = start_task(self._serve_request(*value), self._loop)
         else:

@@ -83,6 +83,7 @@ class AntiEntropy:
         self.interval_factor = 1.0
         self._now = 0.0
         self._out: list[AntiEntropyEffect] = []
+        # counters for `stats`; here and in the messages, a *part* is a subtree
         self._rounds = self._parts = self._accepted_count = self._sent_count = self._deferred = self._ignored = 0
 
     def handle(self, input: AntiEntropyInput, now: float) -> list[AntiEntropyEffect]:
@@ -156,6 +157,7 @@ class AntiEntropy:
     def _start_round(self, peer: NodeId) -> None:
         self._rounds += 1
         self._follow_up_at.pop(peer, None)
+        # a subtree is named by a hexadecimal prefix; "" is the whole tree
         self._send(peer, Compare((("", self.root()),)))
 
     def _next_round(self) -> float:

@@ -153,6 +153,7 @@ class ClientServer:
         if after is None or after.status not in _LIVE:
             self._forget(peer, "forgotten" if after is None else f"{after.status.value}: {after.reason}")
             return
+        # an incarnation is (boot generation, counter)
         has_restarted = before is not None and before.incarnation[0] < after.incarnation[0]
         was_server = peer in self._servers
         is_server = self._settings.server_tag in after.tags

@@ -422,6 +422,7 @@ class HyParView:
         node, after = change.subject, change.after
         was_live = change.before is not None and change.before.status in _LIVE
         is_live = after is not None and after.status in _LIVE
+        # +1 for a member that became live, -1 for one that ceased to be
         self._roster.live_count += is_live - was_live
         if node == self._me.node:
             return
@@ -435,6 +436,7 @@ class HyParView:
         why = "forgotten" if claim is None else f"{claim.status.value}: {claim.reason}"
         self._roster.mark_gone(node, None if claim is None else claim.incarnation)
         neighbor = self._active.get(node)
+        # an incarnation is (boot generation, counter)
         if neighbor is not None and claim is not None and neighbor.peer.incarnation[0] > claim.incarnation[0]:
             return  # it has restarted, and its new incarnation is already our neighbour
         self._passive.discard(node)
@@ -531,6 +533,7 @@ class HyParView:
         self._links.shrink()
         for empty in (self._requests, self._draining):
             if not empty:
+                # an emptied dict keeps its table until it is cleared
                 empty.clear()
 
     def _mix(self) -> None:
@@ -546,6 +549,7 @@ class HyParView:
         """Send neighbour requests until each slot is filled or has a pending request."""
         sought = pending_max = self._settings.active_max
         if self._roster.live_count >= self._settings.large_members:
+            # a large cluster leaves one slot free for joiners, unless that leaves fewer than three neighbours
             sought, pending_max = max(sought - 1, min(sought, 3)), 2
         while self._search.retry_at is None and len(self._active) + len(self._requests) < sought:
             if len(self._requests) >= pending_max:

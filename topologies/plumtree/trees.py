@@ -1,4 +1,8 @@
-"""The eager and lazy neighbours of each tree. A neighbour is eager until it is pruned. Plumtree section 3.4."""
+"""The eager and lazy neighbours of each tree. A neighbour is eager until it is pruned. Plumtree section 3.4.
+
+An *eager* neighbour gets whole messages, and a *lazy* one only announcements. A tree is named by its *root*, the node
+whose broadcasts it carries. `SHARED` names the tree of all roots that have none of their own.
+"""
 
 import math
 from collections import OrderedDict
@@ -24,7 +28,9 @@ class BroadcastTrees:
         self._max = trees_max
         self._idle_s = idle_s
         self._neighbors: dict[NodeId, None] = {}  # an ordered set: the order of a `set` of strings is not repeatable
+        # the lazy neighbours of the shared tree
         self._shared: set[NodeId] = set()
+        # the lazy neighbours of each root's tree, the least recently used tree first
         self._lazy: OrderedDict[NodeId, set[NodeId]] = OrderedDict()
         self._used_at: dict[NodeId, float] = {}  # time of each tree's last message; absent if it has carried none
 

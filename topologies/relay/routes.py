@@ -198,6 +198,7 @@ class RelayRoutes:
         self._settings = settings
         self._rng = rng
         self._seq = rng.getrandbits(32)
+        # `_up` and `_cut` are `peers` and `down` of the last `LinksUp`
         self._up: frozenset[NodeId] = frozenset()
         self._cut: frozenset[NodeId] | None = None
         self._targets: dict[NodeId, _Target] = {}
@@ -340,6 +341,7 @@ class RelayRoutes:
         if target is None:
             self._send(sender, PathReply(request.seq, node, False))
             return
+        # `asked_s` is how long a neighbour's request keeps a target tracked
         target.requested_until = now + self._settings.asked_s
         if not target.used:
             # `avoid` grows by one at each hop, and receivers reject a request that names more than `RELAYS_MAX` nodes.

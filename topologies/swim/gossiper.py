@@ -1,4 +1,9 @@
-"""Outgoing gossip: the claims to piggyback on each message, and the gossip rounds."""
+"""Outgoing gossip: the claims to piggyback on each message, and the gossip rounds.
+
+A *claim* is one statement about a member's status and incarnation. An *accusation* claims that a member is suspect or
+dead, and a *refutation* is that member's ALIVE claim with a higher incarnation. A *partial overlay* is any topology but
+a full mesh.
+"""
 
 import math
 import random

@@ -52,6 +52,7 @@ class JoinStormDetector:
 
     def __init__(self, settings: SwimSettings) -> None:
         self._interval_s = settings.probe_interval_s
+        # in the settings, `crowd` means join storm
         self._members_min = settings.crowd_members_min
         self._bucket_s_max = settings.crowd_intervals_max * settings.probe_interval_s
         self._calm_at = -math.inf  # when the leaky bucket of arrivals is empty
@@ -102,16 +103,21 @@ class JoinBatcher:
     """
 
     def __init__(self, settings: SwimSettings) -> None:
+        # in the settings, `crowd` means join storm
         self._is_on = settings.crowd_intervals_max > 0
         self._waiting_max = settings.members_max
         self._quiet_s = _QUIET_INTERVALS * min(settings.probe_interval_s, 1.0)
         self._hold_s = min(_HOLD_INTERVALS * settings.probe_interval_s, _HOLD_S_MAX)
         self.claims: dict[NodeId, MemberClaim] = {}
         self._ready: set[NodeId] = set()
+        # joiners in quick succession, and consecutive checks that found free processors
         self._streak = self._calm_checks = 0
         self.previewed: tuple[NodeId, ...] = ()
+        # the joiners of `previewed` that have not got the preview yet
         self._unserved: tuple[NodeId, ...] = ()
+        # during a preview: the next check of the load, and the latest end of the preview
         self._check_at = self._read_by = math.inf
+        # `_first_at` is when the current batch began, and `_last_at` when the latest joiner arrived
         self._first_at = self._last_at = self.starved_at = -math.inf
 
     @property

@@ -52,6 +52,7 @@ class NonNeighbourProbes:
             return None
         me = _ring_position(self._membership.me.subject)
         alive = [peer for peer, claim in table.items() if claim.status is Status.ALIVE]
+        # the nearest position after this node's; lower positions sort last, which closes the ring
         self._successor = min(alive, key=lambda peer: (_ring_position(peer) < me, _ring_position(peer)), default=None)
         return self._successor
 
@@ -66,9 +67,11 @@ class NonNeighbourProbes:
     @property
     def is_large(self) -> bool:
         """Whether the overlay is partial and the cluster is large."""
+        # `crowd_members_min` is the size from which a cluster counts as large
         return self._neighbours is not None and self._membership.live_count >= self._settings.crowd_members_min
 
     def _next_interval_s(self) -> float:
+        # `stranger_intervals` counts the probe intervals between two probes of a non-neighbour
         intervals = self._settings.stranger_intervals * (_LARGE_INTERVAL_FACTOR if self.is_large else 1)
         return intervals * self._settings.probe_interval_s * self._rng.uniform(0.5, 1.5)
 

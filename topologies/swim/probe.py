@@ -121,6 +121,7 @@ class Prober:
         self._awareness = awareness
         self._rng = rng
         self._seq = rng.getrandbits(32)
+        # the shuffled probe order; `_position` is the index of the next peer
         self._round: list[NodeId] = []
         self._position = 0
         self._watched: dict[NodeId, float | None] = {}  # peer -> smoothed round trip in seconds
@@ -131,6 +132,7 @@ class Prober:
         self._probed: dict[NodeId, int] = {}  # peer -> sequence number of its probe in flight
         self._failed: dict[int, tuple[NodeId, float]] = {}  # abandoned probes: their peer and start time
         self._grace_s: dict[NodeId, float] = {}  # grace periods of peers that reply late
+        # the Pings that this node has sent as a helper, by sequence number
         self._relays: dict[int, ForwardAck] = {}
         self._next_at = 0.0  # no turn begins earlier
         self._shared_at: dict[NodeId, float] | None = None  # each peer's next turn, while probes are shared

@@ -30,6 +30,7 @@ class PushPullExchange:
 
     def schedule(self, now: float) -> None:
         """Set `due_at` to the next regular comparison."""
+        # 0 up to `PUSH_PULL_SCALE_MEMBERS` members, and one more each time the cluster doubles
         doublings = (max(0, self._membership.live_count - 1) // PUSH_PULL_SCALE_MEMBERS).bit_length()
         self.due_at = now + self._settings.push_pull_interval_s * (1 + doublings) * self._rng.uniform(0.75, 1.25)
 

@@ -163,7 +163,9 @@ class Swim:
         self.is_joining = False
         self._neighbours: frozenset[NodeId] | None = None  # None under a full mesh
         self._doubted_until: dict[NodeId, float] = {}  # members that have refuted an accusation
+        # when suspects are next reminded of their suspicion
         self._remind_at = 0.0
+        # the earliest time at which this node may again outbid an ALIVE claim about itself
         self._rise_at = 0.0
         self._stall_refutation_at = 0.0
         self._last_now: float | None = None

@@ -218,6 +218,7 @@ class OverlaySwitcher:
         self._layers = OverlayLayers(may_delay_dials=may_delay_dials)
         self._current = Layer(0, _NOBODY, shape)
         self._layers.add(self._current, make(shape), -math.inf)
+        # the greatest known decision; a joiner starts at epoch 0, so that the cluster's decision outranks its own
         self._settled = TopologyDecision(0 if joins else 1, _NOBODY, self._current)
         self._plan: _PendingSwitch | None = None
         self._leader_state: _LeaderState | None = None
@@ -225,6 +226,7 @@ class OverlaySwitcher:
         self._adopt_by = math.inf  # when to cut over even if the decided overlay is not ready here
         self._adopt_why = ""
         self._closing: dict[Layer, float] = {}  # former overlays, and when their links close
+        # messages for an overlay that has not started here yet; `_start` delivers them
         self._early: collections.deque[tuple[Layer, NodeId, OverlayMessage]] = collections.deque(
             maxlen=settings.early_max
         )
@@ -352,6 +354,7 @@ class OverlaySwitcher:
             self._decide(leading, result.why_not, now, result.revision)
 
     def _on_message(self, sender: NodeId, message: OverlayMessage, now: float) -> None:
+        # each switching message has either a decision (`settled`) or a `layer`, and both have an epoch
         epoch_source = getattr(message, "settled", None) or getattr(message, "layer", None)
         if epoch_source is not None and epoch_source.epoch - self._settled.epoch > _EPOCH_JUMP_MAX:
             self._ignored_count += 1
@@ -424,6 +427,7 @@ class OverlaySwitcher:
             self._settle_round = message.round
             if message.passes_on:
                 self._send_to_neighbours(message, but=(sender, settled.lead))
+            # already on the decided overlay; otherwise `_cut_over` sends the acknowledgement
             if self._current == before == settled.layer:
                 self._send(settled.lead, DecisionAck(settled))
 
@@ -432,6 +436,7 @@ class OverlaySwitcher:
     def _prepare(self, layer: Layer, lead: NodeId, now: float) -> None:
         """Start building an overlay beside the current one, and abandon any earlier plan."""
         self._give_up_plan(now, "another switch was begun")
+        # `lead`, here and in the messages, is the id of the switch's leader
         plan = self._plan = _PendingSwitch(layer, lead, now + 3 * self._settings.timeout_s)
         plan.why_not = self._start(layer, now)
 
@@ -473,6 +478,7 @@ class OverlaySwitcher:
 
     def _adopt(self, why: str, now: float) -> bool:
         """Start the decided overlay, and cut over if possible. Return False if this node cannot run it."""
+        # a non-empty result is the reason for a failure
         if self._start(self._settled.layer, now):
             return False
         self._adopt_by, self._adopt_why = now + (0.0 if self.has_grown else self._settings.timeout_s), why

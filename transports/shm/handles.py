@@ -1,5 +1,8 @@
 """Handles: an attachment in shared memory is sent to a peer on the same host as a reference to its location.
 
+An *attachment* is a large part of a payload that travels as its own frame. A *segment* is a mapped file in shared
+memory.
+
 In the message, a handle replaces the attachment's frame, and the rest of the payload stays the same. So one payload can
 go to one peer as handles, and to another as frames. Wire format: docs/spec/0001-wire.md, section 4.10.
 """
@@ -25,6 +28,7 @@ __all__ = (
 HANDLE_BYTES: Final = 64  # the approximate size of an encoded handle, as a send queue counts it
 _WEIGHT: Final = 4
 _WEIGHT_BYTES_MAX: Final = 4 * 1024 * 1024
+# token, segment name, offset, length
 _Fields = tuple[int, str, int, int]
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(_Fields)

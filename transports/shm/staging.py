@@ -41,6 +41,7 @@ _MESSAGE_BLOCKS_MAX: Final = _BLOCKS // 3  # limits the time for which one copy 
 _IDLE_S: Final = 5.0
 
 _encode = msgspec.msgpack.Encoder().encode
+# after the one-byte mark, an offer holds (file name, dialled port), and a position (first block, frame sizes)
 _offer = msgspec.msgpack.Decoder(tuple[str, int])
 _position = msgspec.msgpack.Decoder(tuple[int, list[int]])
 
@@ -119,6 +120,7 @@ class StagingWriter:
         for frame in frames:
             end = offset + len(frame)
             self._memory[offset:end] = frame
+            # separate frames start at the next multiple of `_ALIGNMENT`
             offset = end if joined else end + -end % _ALIGNMENT
         self._used_blocks = max(self._used_blocks, first + count)
         self._budget.staged += 1
@@ -137,6 +139,7 @@ class StagingWriter:
 
     def _find(self, count: int) -> int:
         """Return the first of `count` free blocks that have pages, or -1."""
+        # byte 0 is `is_accepted`
         if count > _MESSAGE_BLOCKS_MAX or not self._memory[0]:
             return -1
         self._reclaim()

@@ -49,6 +49,7 @@ class ListenerAdmission:
         is_full: Callable[[], bool] = lambda: False,
     ) -> None:
         where = Endpoint.parse(endpoint)
+        # the listener's own path or port, by which its connections are recognised
         self._here = where.host if where.scheme == "ipc" else where.port
         self._loop = loop
         self._check_interval_s = limits.introduction_s / _CHECKS
@@ -73,6 +74,7 @@ class ListenerAdmission:
     def on_event(self, event: int, descriptor: int) -> None:
         """Process an event of the listener's socket monitor: track, refuse or forget a connection."""
         if event == zmq.EVENT_ACCEPTED:
+            # descriptors are allocated lowest first, so a high number means that few are left
             if self._is_full() or 0 < resource.getrlimit(resource.RLIMIT_NOFILE)[0] - descriptor <= _SPARE_DESCRIPTORS:
                 self._shut(descriptor)
                 return
@@ -162,5 +164,6 @@ class ListenerAdmission:
 
     def _shut(self, descriptor: int) -> str:
         other = shut_down_connection(descriptor, self._here)
+        # an empty address means that no connection was shut down
         self.rejected += other != ""
         return other

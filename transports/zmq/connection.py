@@ -1,4 +1,13 @@
-"""An outgoing ZeroMQ connection: a DEALER socket that dials once and never reconnects."""
+"""An outgoing ZeroMQ connection: a DEALER socket that dials once and never reconnects.
+
+The events of the socket monitor move it from DIALLING to GREETING (TCP is connected) to CONNECTED (ZMTP is done). A
+listener that hangs up on a CURVE key sends it back to DIALLING. Any state can end in OVER, which is final.
+
+A large message may take a *detour* (`fdn.transports.detours`), while this socket carries only a placeholder. *Staging*
+passes it through an *area* of shared memory. *Stripes* are further TCP connections to the same listener; on *wide*
+stripes a chunk costs half of its size in credit. The base class `SendQueue` queues and batches the messages, and calls
+`_write`.
+"""
 
 import asyncio
 import enum
@@ -79,6 +88,7 @@ class ZmqConnection(SendQueue):
         self._reactor = reactor
         self._dial_stripe = dial_stripe
         self._detour: StagingOutlet | StripeOutlet | None = None
+        # whether detours may be used, and whether the peer supports wide stripes
         self._takes_detours = self._takes_wide = False
         self._endpoint = endpoint
         self._on_event = on_event
@@ -89,10 +99,13 @@ class ZmqConnection(SendQueue):
         self._state = _State.DIALLING
         self._descriptor = -1
         self._port = 0  # the local port
+        # counts received and read bytes, for the limit on unread data
         self._tally = ConnectionTally(keys is not None, reactor.loop.time())
         # Messages that met EAGAIN although the socket had reported that it was writable.
         self._held: deque[tuple[bytes, Sequence[Buffer]]] = deque()
+        # the resolved addresses that are left to try, the current one first
         self._targets: list[Endpoint] = []
+        # the running name resolution or diagnosis of a failure
         self._task: asyncio.Task[None] | None = None
         self._socket = make_socket(context, zmq.DEALER, channel, endpoint, limits)
         self._socket.set(zmq.RECONNECT_IVL, _NEVER_MS)
@@ -180,6 +193,7 @@ class ZmqConnection(SendQueue):
         if self._detour is None and self._takes_detours and self._dial_stripe is not None:
             self._detour = StripeOutlet(count, self._dial_stripe, self._write, self._on_stripe_lost, self._takes_wide)
             if self._takes_wide:
+                # every chunk costs half of its size in credit, not only a group of two or more
                 self._halved_from = 1
         return isinstance(self._detour, StripeOutlet)
 

@@ -1,6 +1,11 @@
 """The listener's end of detours: it turns staged and striped messages back into ordinary ones.
 
-`fdn.transports.detours` defines the terms, and `fdn.transports.zmq.detour_outlets` is the dialler's end.
+On a *detour*, a large message bypasses its connection, which carries a small placeholder frame. A *staged* message lies
+in an *area* of shared memory. A *striped* one arrives on a *stripe*, a further TCP connection. On *wide* stripes a
+chunk costs half of its size in credit. The first byte of a detour's frame is its *mark* (`fdn.transports.detours`).
+
+A dialler *offers* a detour on its main connection. Each stripe then *joins* with the offer's token.
+`fdn.transports.zmq.detour_outlets` is the dialler's end.
 """
 
 import logging
@@ -51,10 +56,13 @@ class DetourIntake:
         self._listener = listener
         self._port = port
         self._held_bytes_max = held_bytes_max
+        # Its last argument is the number of attachments from which a chunk message costs half its size; 0 for never.
         self._take = take
         self._hang_up = hang_up
+        # by routing id; None for a declined offer
         self._areas: dict[bytes, StagingReader | None] = {}
         self._offers: dict[bytes, StripeGroup] = {}  # by secret
+        # the groups in which messages wait
         self._holding: set[StripeGroup] = set()
         self.admitted: set[bytes] = set()
         self.groups: dict[bytes, StripeGroup] = {}
@@ -105,10 +113,12 @@ class DetourIntake:
             from fdn.transports.shm.staging import accept_offer
 
             self._areas[source] = accept_offer(frame, self._port) if self._takes_staged else None
+        # an offer is the mark, the token, and one more byte if it is wide
         elif mark == STRIPE_OFFER and is_admitted and len(frame) == 1 + TOKEN_BYTES + is_wide:
             if secret in self._offers:
                 raise ValueError("a token that is in use")
             self._offers[secret] = self.groups[source] = StripeGroup(source, secret, is_wide)
+        # a join is the mark, the token and the stripe's number
         elif mark == STRIPE_JOIN and not is_admitted and len(frame) == 2 + TOKEN_BYTES:
             self._join(source, secret, frame[-1])
         else:

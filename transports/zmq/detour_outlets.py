@@ -1,6 +1,8 @@
 """The dialler's end of detours: it replaces a large message with a small placeholder frame.
 
-`fdn.transports.detours` defines the terms, and `fdn.transports.zmq.detour_intake` is the listener's end.
+On a *detour* (`fdn.transports.detours`), a large message bypasses its connection. *Staging* passes it through an *area*
+of shared memory. *Stripes* are further TCP connections to the same listener. `ZmqConnection` holds at most one of the
+two outlets, and calls its `divert`. `fdn.transports.zmq.detour_intake` is the listener's end.
 """
 
 import asyncio
@@ -65,6 +67,7 @@ class StagingOutlet:
                 self.area = StagingWriter(self._budget, self._loop, self._port)
                 self._write(self.area.offer)
         position = None if self.area is None else self.area.stage((frame, *attachments))
+        # count a message that could not be staged
         self._budget.unstaged += position is None
         return position
 
@@ -100,6 +103,7 @@ class StripeOutlet:
         self._token = os.urandom(TOKEN_BYTES)
         self._undialled = list(range(1, count))
         self._stripes: dict[int, Stripe] = {}
+        # connected stripes whose join is not acknowledged yet; an acknowledged stripe moves to `_turns`
         self._joining: set[int] = set()
         self._turns = deque([0])  # 0 is the main connection
         write(bytes((STRIPE_OFFER,)) + self._token + (WIDE if is_wide else b""))

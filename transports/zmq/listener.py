@@ -1,4 +1,13 @@
-"""The ZeroMQ listener: a bound ROUTER socket."""
+"""The ZeroMQ listener: a bound ROUTER socket.
+
+A *source* is the routing id of one connection. `_take` passes each received message to the `Intake`, which decodes it.
+A message on a *detour*, through shared memory or a further TCP connection, first passes the `DetourIntake`.
+`ListenerSender` batches the replies.
+
+Three guards close connections: for not identifying themselves or flooding (`ListenerAdmission`), for too much unread
+data, and for a stalled detour. A *tally* counts one connection's received and read bytes
+(`fdn.transports.zmq.unread_limit`).
+"""
 
 import contextlib
 import errno
@@ -91,6 +100,7 @@ class ZmqListener:
         self._admission: ListenerAdmission | None = None
         self._first: zmq.Frame | None = None  # the batch frame of the message that is being received
         self._is_without_credit = not channel.carries_payloads
+        # connections closed for flooding, and for too much unread data
         self._floods = self._shut_unread = 0
         self._reply_backlog = ListenerReplyBacklog(limits.answers_bytes_max)
         if keys is not None:
@@ -257,6 +267,7 @@ class ZmqListener:
             self._detours.take(source, frame, attachments, key)
         else:
             self._intake.take(source, frame, attachments, key)
+        # no credit limits these channels, so every message counts against the flood limit
         if self._is_without_credit:
             self.count_unexpected(source, 1)
         elif self._intake.malformed != malformed:

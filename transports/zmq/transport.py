@@ -69,6 +69,7 @@ class ZmqTransport:
         self._floods = 0
         self._all_shut: asyncio.Event | None = None
         self._closing: asyncio.Task[None] | None = None
+        # the process's watchdog thread calls `close_flooders` when memory grows
         watch.add(self)
 
     def listen(self, channel: Channel, endpoint: str, receive: Receive) -> ZmqListener:

@@ -81,6 +81,7 @@ class ConnectionTally:
     def on_read(self, frame: Buffer, attachments: Sequence[Buffer] = ()) -> None:
         """Count a message that was read, with the overhead of ZMTP and CURVE on each frame."""
         size = len(frame) + self._frame_overhead
+        # ZMTP's frame header: a flags byte, and a length of 1 or 8 bytes
         self._read += size + (2 if size < 256 else 9)
         self._frames += 1
         for each in attachments:
