@@ -81,11 +81,13 @@ class SignalSeries(NamedTuple):
 def query_of(signals: Iterable[SignalSource], last_s: float, step_s: float | None, *, by_node: bool) -> MetricsQuery:
     """Return the query that `signal_series` needs."""
     names = [name for it in signals for name in (it.metric, it.limit) if name]
+    # The label "node" is included only if `by_node` is true.
     return MetricsQuery(names, by=[*_LABELS, *["node"] * by_node], last_s=last_s, step_s=step_s)
 
 
 def is_handled(series: MetricSeries) -> bool:
     """Return whether a message series was measured at the handlers of one of the user's services."""
+    # A missing service label defaults to "(", so it is excluded like the names in parentheses.
     return series.labels.get("direction") == "in" and not series.labels.get("service", "(").startswith(("fdn.", "("))
 
 
@@ -121,6 +123,7 @@ def _to_signal_series(
             value = point.value if point.rate is None else point.rate
         if value is not None:
             times.append(min(now, point.at + step_s))
+            # The disk metric counts free bytes, but the signal is the used bytes.
             values.append((limit or 0) - value if signal.name == "disk" else value)
     history_s = now - max(series.at, points[0].at)  # a gauge may be younger than the history
     return SignalSeries(

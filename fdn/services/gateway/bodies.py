@@ -247,6 +247,7 @@ class _SchemaWalker:
         if not _is_listed(value, schema):
             return -math.inf
         if type(value) not in (dict, list):
+            # The small penalty makes a float prefer a union's "number" member to its "integer" member.
             return -0.5 if schema.get("type") == "integer" and type(value) is not int else 0.0
         if (key := (id(value), id(schema))) in self._scores:  # memoized: nested unions would take exponential time
             return self._scores[key]
@@ -301,6 +302,7 @@ class _RequestConverter(_SchemaWalker):
         if "properties" in schema and "additionalProperties" not in schema:  # the receiver ignores other fields
             value = {name: it for name, it in value.items() if name in schema["properties"] or _is_sendable(it)}
         found = super()._map(value, schema, path)
+        # `key` is the schema of the map's keys, or False if the keys stay text. "x-keys" alone means integer keys.
         if (key := schema.get("x-key", "x-keys" in schema and {"type": "integer"})) is False:
             return found
         keyed = {self._key(name, key, f"{path}.{name}"): it for name, it in found.items()}

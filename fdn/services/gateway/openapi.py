@@ -179,6 +179,7 @@ def _response_schema(route: GatewayRoute, operation_id: str, signature: Schema) 
         attempts={"type": "integer"},
         progress=_or_null(_gateway_ref("Progress")),
         error=_TEXT,
+        # An empty schema allows any value, null included, so it stays empty.
         result=result and _or_null(result),
     )
 

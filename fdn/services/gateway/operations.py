@@ -190,6 +190,7 @@ class GatewayOperations:
             path["name"], path["id"], path["signal"], signal_id, pack_value("the signal", incoming.body)
         )
         await self._kernel.parts.respond(
+            # The round trip through the payload validates the request's fields.
             "tasks", self._authorize(incoming, SignalWorkflow.from_payload(request.to_payload()))
         )
         return {"id": signal_id}

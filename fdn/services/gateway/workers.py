@@ -81,12 +81,16 @@ class PollingWorker(RemoteWorker):
         self.refusal: BaseException | None = None
         self._workers = workers
         self._options = options
+        # the number of polls that are waiting
         self._polls = 0
+        # runs that no poll has taken yet
         self._offered: list[LeasedRun] = []
         self._changed = asyncio.Event()
+        # the idle timer
         self._leaving: asyncio.TimerHandle | None = None
 
     def capacity(self, slots: int) -> int:
+        # `running` counts the runs without an outcome. Each waiting poll without an offered run adds one.
         return min(slots, self.running + max(0, self._polls - len(self._offered)))
 
     async def poll(self, wait_s: float, lease_s: float) -> LeasedRun | None:
@@ -135,6 +139,7 @@ class PollingWorker(RemoteWorker):
         except asyncio.CancelledError:
             if run.begun.done() and not leased.outcome.done():
                 leased.is_cancelled = True
+                # An abandoned run is cancelled, but the worker may still be running it, so it keeps its slot.
                 self.abandoned[leased] = asyncio.get_running_loop().time()
                 ended = self.start(self._hold_slot(leased))
                 if run.holding is not None:
@@ -165,6 +170,7 @@ class PollingWorker(RemoteWorker):
         """Return the response body that describes a run to the HTTP worker."""
         body: dict[str, Any] = PLAIN.decode(encode_inline(run.body))
         names, args = self._options.get("parameters", ()), body.get("args", ())
+        # Pass positional arguments by name if the worker has listed its parameter names, and none collides.
         if 0 < len(args) <= len(names) and not body["kwargs"].keys() & names[: len(args)]:
             body |= {"args": [], "kwargs": dict(zip(names, args, strict=False)) | body["kwargs"]}
         if (scope := current_scope()) is not None and scope.trace_id:
@@ -182,6 +188,7 @@ class PollingWorker(RemoteWorker):
 
     def _finish(self, leased: LeasedRun) -> None:
         """Remove an ended run, and free its slot."""
+        # This stops the timer. An outcome that is already set stays.
         leased.end(b"")
         leased.run.settle(is_begun=False)
         del self._workers.leased[leased.id]

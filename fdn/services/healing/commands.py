@@ -55,6 +55,7 @@ def plan(invocation: Invocation, /) -> None:
         invocation.emit(plain(found))
         return
     lines = [f"{_state(found.policy)}; the budget allows {found.budget_text}"]
+    # Here and below, `[line] * condition` adds the line only if the condition is true.
     lines += [f"stopped: {found.stopped}"] * bool(found.stopped)
     if (running := found.running) is not None:
         lines += _lines(running, f"action {running.number} runs since {_clock(running.at)}")

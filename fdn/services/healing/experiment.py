@@ -26,9 +26,12 @@ _POLL_S: Final = 0.5
 _TREATMENT_S: Final = (2.0, 4.0)  # range of the random minimum length of a span with the remedy
 _FINAL_TREATMENT_S: Final = 10.0
 _SPAN_TIMEOUT_S: Final = 10.0
+# bad calls that are enough for a baseline
 _BASELINE_BAD: Final = 8
+# below this probability of a lasting fault's pattern, the fault counts as ended
 _ENDED_P_VALUE: Final = 0.01
 _CALLS_MIN: Final = 3
+# tolerated share of failed calls with the remedy, beyond twice the share without it
 _MORE_ERRORS: Final = 0.05
 _CONTROL_WEIGHT: Final = 3  # rounds that one recovery is worth if a control group kept failing
 
@@ -56,6 +59,7 @@ class CallGauge(NamedTuple):
         totals = pooled(samples for _, samples in found)
         sides = [totals[key] for it in self.directions if (key := f"{it} {self.service}") in totals]
         bad = max(((count_above(it.seconds, self.slow_s) if self.slow_s else it.errors) for it in sides), default=0)
+        # With `slow_s`, the failed calls are subtracted.
         calls = max((it.seconds.count - it.errors * bool(self.slow_s) for it in sides), default=0)
         return ComparedCalls(nodes=tuple(sorted({name for name, _ in found})), calls=max(bad, calls), bad=bad)
 
@@ -88,8 +92,10 @@ class RemedyExperiment:
         self._settings = settings
         self._rng = rng
         self._now = asyncio.get_running_loop().time
+        # the nodes that get the remedy; the gauges' other nodes are the control group
         self._treated: set[str] = set()
-        self._spans: list[tuple[Sequence[int], _Span]] = []  # each with the suspects for which its nodes had the remedy
+        # each measured span, with the suspects for which its nodes had the remedy
+        self._spans: list[tuple[Sequence[int], _Span]] = []
         self._limit_s = settings.check_s / 2  # the longest span
         self._baseline: dict[CallGauge, float] = {}  # the baseline: the share of bad calls without the remedy
         self._lag_s = 0.0
@@ -167,6 +173,7 @@ class RemedyExperiment:
             # with other suspects left, the control group may be failing because of them
             proof[tried] += min(before, weight, 1.0 if rest else math.inf)
         self._treated.update(self._gauges[0].nodes)
+        # After a clean recovery the final one must be clean too (weight 1). Otherwise a partial one (0.5) is enough.
         if await self._recovers(is_last=True) < (1.0 if weight in (1.0, _CONTROL_WEIGHT) else 0.5):
             raise Unproven("the bad calls did not end with the remedy on all nodes")
         errors = self._gauges[0]._replace(slow_s=0.0)
@@ -194,11 +201,13 @@ class RemedyExperiment:
 
         def is_decided(span: _Span, age_s: float) -> bool:
             states = [self._classify(it, span, self._treated, "good") for it in self._gauges]
+            # An undecided state is "".
             return "good" in states or all(states)
 
         await self._apply(self.suspects, () if is_last else self._treated)
         due_at = self._now() + self._settings.effect_s
         hold_s = _FINAL_TREATMENT_S if is_last else self._rng.uniform(*_TREATMENT_S)
+        # One measurement, and with `may_lag` a second, late one.
         for is_late in (False, True)[: 1 + may_lag]:
             await asyncio.sleep(self._settle_s() + (max(0.0, due_at - self._now()) if is_late else 0.0))
             span = await self._measure_span(self.suspects, hold_s, self._limit_s, is_decided)
@@ -299,6 +308,7 @@ def _on_failing_nodes(gauge: CallGauge, span: _Span) -> CallGauge:
     """Return the gauge without its idle or healthy nodes, because they cannot show a recovery."""
     total = gauge.tally([span], gauge.nodes)
     counts = {name: gauge.tally([span], [name]) for name in gauge.nodes}
+    # A node stays if its share of bad calls is at least a third of the overall share.
     failing = (name for name, it in counts.items() if it.bad and 3 * it.bad * total.calls >= it.calls * total.bad)
     return gauge._replace(nodes=tuple(failing))
 

@@ -107,6 +107,7 @@ def leak_explanations(problem: Problem, situation: Situation, settings: HealingS
     )
     reached = max((it.numbers.get("used_share", 0.0) for it in restarts), default=0.0)
     needed = max(settings.leak_share, (1 + reached) / 2 if reached else 0.0)
+    # `left_s` is the forecast time until the limit is reached.
     is_full = not problem.numbers.get("left_s")
     is_growing = bool(problem.numbers.get("growing", 1))
     # Exhausted descriptors cannot grow further. Memory that stays at its limit again after a restart is a full cache.

@@ -1,7 +1,15 @@
 """The healer's control loop: read the problems, update the open actions, and begin the next action.
 
-Every decision is written to the ledger before it takes effect, so that a successor can continue where this node
-stopped. At most one action of an enabled remedy runs at a time.
+A *step* is a proposed use of a remedy, and an *action* is a step that has begun. The *ledger* is the stored list of
+actions. Every decision is written to the ledger before it takes effect, so that a successor can continue where this
+node stopped. At most one action of an enabled remedy runs at a time.
+
+An action of an enabled remedy begins as `running`, and ends as `helped`, `failed` or `stopped`, or passes through
+`undoing` to `undone`. An action of a disabled remedy is a dry run. It begins as `watching`, and ends as `right` (the
+problem lasted, or the remedy was applied anyway), `needless` or `stopped`. Later evidence can revise `helped` and
+`right`.
+
+`policy.watching` means that healing is on, at least as a dry run.
 """
 
 import asyncio
@@ -287,6 +295,7 @@ class HealingLoop:
 
 def _has_ended(action: HealingAction, situation: Situation) -> bool:
     """Return whether an action's problems are gone. `replace` ignores its first one: the node stays dead."""
+    # The slice starts at 1 for `replace`, and at 0 for the other remedies.
     return situation.problems.keys().isdisjoint(action.problems[action.remedy == "replace" :] or action.problems)
 
 

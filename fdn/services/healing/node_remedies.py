@@ -1,4 +1,9 @@
-"""The remedies for nodes and their data: `restart`, `repair` and `replace`."""
+"""The remedies for nodes and their data: `restart`, `repair` and `replace`.
+
+A *wedged* node has a blocked event loop, but still replies to control requests. A *frozen* node's whole process has
+stopped. An action's `basis` is the id of the target process, as `NODE_ID/GENERATION`. `member.standing` is a member's
+gossiped Raft status: its role, term and voters.
+"""
 
 import asyncio
 import functools
@@ -149,6 +154,7 @@ class RestartRemedy(Remedy):
             outlook = await self.send_request(CheckRestart(), member.node)
         except Error as error:
             return f"{name} does not say whether it is safe to stop: {error.message}"
+        # `way` is how the node would be started again.
         if not outlook.way:
             return f"nothing would start {name} again: it runs neither under `fdn run` nor under a supervisor"
         return f"{name} is not safe to stop: it stops with {'; '.join(outlook.risks)}" if outlook.risks else ""
@@ -168,6 +174,7 @@ class ReplaceRemedy(Remedy):
             curable = [it for it in short if self._has_spare_store(it)]
             has_vote = member.node in _voters(situation)
             has_learner = any(it.role == "learner" for it in living)
+            # What other members can take over. Each list is empty if its factor is false.
             lost = ["vote"] * (has_vote and has_learner) + ["copies"] * bool(curable)
             if lost or short or (has_vote and "consensus:margin" in situation.problems):
                 what = " and ".join(lost or ["vote"] * has_vote + ["copies"] * bool(short))
@@ -225,6 +232,7 @@ class ReplaceRemedy(Remedy):
     def _has_spare_store(self, shortfall: Problem) -> bool:
         """Return whether there are enough healthy stores for the wanted number of replicas."""
         logs = self.kernel.started(_UNDER_REPLICATION[shortfall.kind])
+        # `logs` is the part that replicates the logs, and `health.fit` is its set of healthy stores.
         return logs is not None and len(logs.health.fit) >= shortfall.numbers.get("wanted_copies", 3)
 
 

@@ -65,6 +65,7 @@ class HealingPart(Part):
         self._frozen = FrozenReports(kernel)
         self._readers = PathReaders(kernel)
         self._policy: HealingPolicy | None = None
+        # set while healing is on, at least as a dry run
         self._is_watching = asyncio.Event()
         self._announced: bool | None = None  # the state last gossiped; a policy may arrive before `on_ready`
         self._is_ready = False
@@ -124,6 +125,7 @@ class HealingPart(Part):
             (self.requester_name(request.by) or self.kernel.identity.name)[:_BY_MAX],
         )
         is_on = isinstance(request, requests.EnableHealing)
+        # Disabling no remedy in particular, or all of them, also stops the dry run.
         is_off = not is_on and kinds in ((), REMEDY_KINDS)
 
         def change(former: HealingPolicy | None) -> HealingPolicy:
@@ -239,6 +241,7 @@ class HealingPart(Part):
         self._start_tasks()
         if is_watching != self._announced and self._tasks:
             self._announced = is_watching
+            # One byte while healing is on, and an empty record otherwise.
             self.publish_record(b"\x01" * is_watching)
             self._spawn(f"mark {is_watching}", self._update_marker)
 
@@ -309,4 +312,5 @@ class HealingPart(Part):
 
 
 def _is_leader(member: Member) -> bool:
+    # `standing` is the member's gossiped Raft status.
     return member.standing is not None and member.standing.role == "leader"

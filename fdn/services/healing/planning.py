@@ -3,7 +3,9 @@
 The healer runs one action at a time, each remedy has a budget, and a remedy backs off before it repeats on one target.
 The healer stops altogether without a majority, or when too many members are unhealthy.
 
-A *real* action is one of an enabled remedy, as opposed to a dry run.
+A *real* action is one of an enabled remedy, as opposed to a dry run. The *ledger* is the stored list of actions. A
+step's `obstacle` says why it must wait. Its `is_stopped` marks an obstacle that is a limit of the healer or needs an
+operator, which raises the problem `healing_stopped`.
 """
 
 import math
@@ -73,6 +75,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
 
     def of_kind(self, *kinds: str) -> list[Problem]:
         """Return the built-in problems of these kinds."""
+        # `of_rule` marks a problem that a rule or a pattern of the settings has found.
         return [it for it in self.problems.values() if it.kind in kinds and not it.of_rule]
 
     def recent_actions(self, window_s: float, remedy: str = "", target: str = "") -> list[HealingAction]:

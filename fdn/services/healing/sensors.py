@@ -82,6 +82,8 @@ class PathReaders:
             return {}
         cancel(self._timer)
         self._timer = kernel.host.loop.call_later(_WATCH_READS_S, self.stop)
+        # `readers` identifies each service by the `id` of its `callees`. `in_workers` are the paths read in worker
+        # processes.
         readers, in_workers = tree.watch_reads(paths)
         pools: Mapping[str, Any] = {}
         if in_workers:

@@ -1,4 +1,9 @@
-"""The remedies for services and their configuration: `eject`, `rollback` and `drift`."""
+"""The remedies for services and their configuration: `eject`, `rollback` and `drift`.
+
+A *release* is a numbered change of the live configuration. A *trial* is a release that has not become stable, and can
+be ended at any time. A *regression* is the problem `error_budget` or `service_slow`. An instance's *siblings* are the
+other instances of its service. `eject` and `rollback` are judged by an experiment that switches them on and off.
+"""
 
 import abc
 import asyncio
@@ -203,6 +208,7 @@ class EjectRemedy(ExperimentRemedy):
         view, ready, total = self.kernel.control.last_view, set(), 0
         for node, encoded in view.offers.items():
             offers = decode_offers(encoded)
+            # `aside` lists the services that the node has, but that take no calls now.
             total += any(it.name == service for it in (*offers.services, *offers.aside))
             if view.members[node].reachable and any(it.name == service for it in offers.services):
                 ready.add(view.members[node].name)
@@ -427,6 +433,7 @@ def _ejection_first(situation: Situation) -> str:
 
 def _onset(action: HealingStep) -> float:
     """Return when the bad calls began. A median rises only when the slow calls fill most of its window."""
+    # Only a `service_slow` problem has `usual_s`. For the other problems the correction is 0.
     return action.since - _SLOW_SHARE * action.numbers.get("window_s", 0.0) * ("usual_s" in action.numbers)
 
 

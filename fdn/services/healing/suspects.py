@@ -70,6 +70,7 @@ class RecentReleases(NamedTuple):
     def _suspects(self, releases: Sequence[StoredRelease], regressions: Sequence[Problem]) -> ReleaseSuspects:
         """Return the `releases` that the affected services or their callers read; if none, all that can be reverted."""
         numbers = {it.number for it in releases}
+        # The values that would change if these releases were reverted.
         changes = self.history.values_without(numbers)
         paths = {path_of(key) for key in changes}
         gauges, read = [], set[str]()
@@ -82,6 +83,7 @@ class RecentReleases(NamedTuple):
                 gauges.append(CallGauge(problem.service, (direction,), nodes, slow_limit_s(problem.numbers)))
                 read.update(*reads.values())
 
+        # A release matters if reverting only the others would give a relevant path a different value.
         def matters(release: StoredRelease) -> bool:
             others = self.history.values_without(numbers - {release.number}).items()
             return any(path_of(key) in (read or paths) and (key, it) not in others for key, it in changes.items())

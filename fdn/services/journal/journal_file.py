@@ -42,6 +42,7 @@ class JournalFile:
                 entry = msgspec.json.decode(line, type=JournalEntry)
             except (ValueError, RecursionError):
                 continue
+            # `hlc` is a hybrid logical clock, which grows with each entry. A value out of order, or huge, is damage.
             if self._saved_hlc < entry.hlc < 1 << 62:
                 stored.append(entry if entry.event else _upgraded(entry))
                 self._saved_hlc = entry.hlc

@@ -1,7 +1,11 @@
 """The table `batches` of a stream store. Every read verifies checksums.
 
-A batch's row id is its log's slot and its index. Sequence, time and size rise with the index, so a binary search
-replaces every secondary index, and an append touches one table.
+A batch's row id is its log's *slot* (the log's number in this store) and its index. Sequence, time and size rise with
+the index, so a binary search replaces every secondary index, and an append touches one table.
+
+A batch holds events, and `changes` to the log's key-value state. Its `last` is the sequence number of the log's newest
+event so far. A *header* is a batch without events and changes. A log's *base* is the header of the newest batch that
+retention has removed. `loose_bytes` is the size of the applied changes that compaction has not removed yet.
 """
 
 import bisect
@@ -39,6 +43,7 @@ class BatchTable:
         """Store consecutive batches."""
         epoch = -1
         for it in batches:
+            # A batch without content gets a row only if it begins an epoch, or is the first or the last one here.
             if it.events or it.changes != FOLDED or it.epoch != epoch or it is batches[-1]:
                 changes, epoch = with_header_crc(it), it.epoch
                 header = (_id(log, it.index), epoch, it.last, it.time, it.total_bytes, batch_crc(it, changes))

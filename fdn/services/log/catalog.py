@@ -66,7 +66,8 @@ class LogCatalog:
         self.serial = 0
         self.replica_names: Container[str] = ()
         self._patterns: PatternTrie[str] = PatternTrie()
-        self._subjects: dict[str, tuple[str, ...]] = {}  # by stream
+        # The patterns that this node routes to each stream.
+        self._subjects: dict[str, tuple[str, ...]] = {}
         self._by_subject: dict[str, str] = {}
         self._proposals: dict[str, tuple[LogMetadata, LogMetadata]] = {}  # the current record, and the next one
         self._unverified: set[str] = set()  # the names whose records must be checked against consensus
@@ -129,6 +130,7 @@ class LogCatalog:
             # consensus.
             is_harmless = record.name not in self.replica_names and (is_later or not record.history.written_ms)
             is_credible = is_stored or is_later or is_harmless or not former.history.written_ms
+            # `descends` returns None if the records prove nothing, hence `is False`.
             is_behind = descends(record, former) is False
             is_foreign = is_behind and descends(former, record) is False
             if record.version > former.version and is_credible and not is_behind:

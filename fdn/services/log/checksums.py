@@ -77,6 +77,7 @@ def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> tup
     header = msgspec.msgpack.decode(base, type=EventBatch)
     if len(_decode(base)) == _HEADER_FIELDS:
         return LogRecord(slot, name, uid, header, applied), False
+    # The slice skips the header, then slot, name, uid and applied, and drops the checksum.
     log = LogRecord(slot, name, uid, header, applied, *_decode(base)[_HEADER_FIELDS + 4 : -1])
     if encode_log(log) != base:
         raise Corrupt(f"the description of log {slot} fails its checksum")
@@ -135,6 +136,7 @@ def _header_crc(it: EventBatch, changes: bytes) -> bytes:
 
 def _recounted(encoded: bytes, by: int) -> bytes:
     """Change the number of keys in the head of a MessagePack map."""
+    # The size of the head: 0xDE is a map 16, 0xDF a map 32, and a fixmap has its count in its one byte.
     size = {0xDE: 3, 0xDF: 5}.get(encoded[0], 1)
     count = (int.from_bytes(encoded[1:size]) if size > 1 else encoded[0] & 0x0F) + by
     if count < 16:

@@ -126,8 +126,11 @@ class StreamDisk:
         self._waiting: list[tuple[StoreWrite, Callable[[], None] | None]] = []
         self._submitted = asyncio.Event()
         self._retry: asyncio.TimerHandle | None = None
+        # `_is_writing` lasts from the submission of a group of writes until its success, retries included.
         self._is_writing = self._is_closed = False
         self._watchdog: asyncio.TimerHandle | None = None
+        # Each is a description, or empty. `problem` is the first that is set of: `_damage` (corruption; permanent),
+        # `_hang` (the thread finishes nothing), `_failure` (the last write failed) and `_shortage` (no free space).
         self.problem = self._failure = self._damage = self._shortage = self._hang = ""
         self.fault = StoreFault.NONE
         self.latency = StoreWriteLatency(settings.slow_after_s)
@@ -195,6 +198,7 @@ class StreamDisk:
         closing = self._loop.run_in_executor(self._thread, self.store.close)
         self._thread.post(None)
         finished = -1
+        # Keep waiting only while the thread's count of finished jobs rises.
         while not closing.done() and not self._hang and finished < (finished := self._thread.finished):
             await asyncio.wait([closing], timeout=self._settings.hang_after_s)
         if closing.done():

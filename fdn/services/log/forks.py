@@ -89,6 +89,7 @@ def shared_index(former: LogMetadata, metadata: LogMetadata) -> int:
     """Return the index up to which the logs of two histories are known to be equal."""
     if metadata.uid != former.uid or set(_leaderships(metadata)).isdisjoint(_leaderships(former)):
         return 0
+    # `sealed` is the index at which the epoch before that leadership ended.
     return min((it.sealed for it in new_leaderships(former, metadata) + new_leaderships(metadata, former)), default=0)
 
 

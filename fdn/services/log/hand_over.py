@@ -33,6 +33,7 @@ async def pending_moves(part: "LogsPart[Any]") -> list[PendingMove]:
         metadata.name: await _progress(part, metadata)
         for metadata in [it for it in records if it.moving_to][:_DETAILED_MAX]
     }
+    # `standing` is a member's gossiped Raft status.
     has_consensus = any(it.standing and it.standing.role == "leader" for it in part.kernel.view().members.values())
     lack = "" if has_consensus else "consensus has no leader"
     return [
@@ -67,6 +68,8 @@ def safety_of_stop(part: "LogsPart[Any]") -> StopSafety:
 def _obstacle(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     """Return why this node's replica of a log cannot move now, or an empty string."""
     health = part.health
+    # `fit` holds the stores that can take work, `up` those on living members, and `full` those whose disk is full or
+    # failing.
     if not health.fit:
         return "no other member with a data_dir and free disk space can take it"
     if not is_majority(health.up - health.full, metadata.copies):

@@ -90,6 +90,7 @@ class LeaderRequests:
         renew: Callable[[str, LeaderRequest], None],
         window_bytes: float = math.inf,
     ) -> None:
+        # `bool()` returns False.
         self.is_starved: Callable[[], bool] = bool
         self._loop = loop
         self._leader_of = leader_of
@@ -106,6 +107,7 @@ class LeaderRequests:
         self._renewing: asyncio.TimerHandle | None = None
         self._windows: dict[str, _Window] = {}
         self._timer: asyncio.TimerHandle | None = None
+        # when `_timer` fires; infinity without a timer, and minus infinity after `close`
         self._ticks_at = math.inf
 
     def __len__(self) -> int:
@@ -125,6 +127,7 @@ class LeaderRequests:
         self, log: str, message: Any, size: int, done: Callable[[Any], None], timeout_s: float = math.inf
     ) -> None:
         """Send a message. `done` gets the reply or an `Error` later, unless the caller cancels the message."""
+        # `stands` is the wire name of the long-poll flag. Not every message has it.
         is_long_poll = getattr(message, "stands", False)
         entry = _OpenRequest(log, message, size, done, timeout_s, self._loop.time() + timeout_s, is_long_poll)
         window = self._windows.get(log) or self._windows.setdefault(log, _Window())

@@ -43,6 +43,7 @@ class LogMessageAssembler:
         number, received = self._incomplete.pop(sender, (chunk.number, []))
         if number != chunk.number or not chunk.index:
             received = []
+        # Drop the message unless this is the next chunk, and its count and size are within the limits.
         if not len(received) == chunk.index < chunk.count <= _CHUNKS_MAX or len(chunk.data) > _CHUNK_BYTES:
             return None
         received.append(chunk.data)

@@ -1,4 +1,10 @@
-"""The messages of the protocol `fdn.stream`. `docs/spec/0003-streams.md` specifies them."""
+"""The messages of the protocol `fdn.stream`. `docs/spec/0003-streams.md` specifies them.
+
+A log has one leader in each *epoch*. A failover raises the epoch, and *seals* a majority of the replicas: a sealed
+replica refuses earlier epochs. `uid` distinguishes a log from earlier logs with its name. `boot` is a random number
+that identifies one incarnation of a replica or a process. `round` numbers the leader's exchanges with its followers,
+and matches a reply to its request. `row` is the log's metadata record.
+"""
 
 from typing import Any
 

@@ -3,6 +3,10 @@
 Streams and partitions each derive a part from it, with their own file, metadata records and protocol. `LogsPart`
 connects the catalog, the store, the replicas and the network. It gossips the state of this node's store, and derives
 the health of all stores from the members' gossip. Failover and placement act on that health.
+
+The *catalog* is this node's cache of all logs' metadata records ("rows" on the wire). A *declaration* creates, updates
+or deletes a log, and raises the catalog's *serial*. A replica is named `NODE_ID/STORE_ID`, and is *fit* if it can take
+work. `member.standing` is a member's gossiped Raft status.
 """
 
 import asyncio

@@ -47,6 +47,7 @@ class LogPeerWatchdog:
         self._metadata_of = metadata_of
         self._send = send
         self._on_change = on_change
+        # `bool()` returns False.
         self.is_starved: Callable[[], bool] = bool
         self.silent: set[str] = set()
         self.unresponsive: set[str] = set()

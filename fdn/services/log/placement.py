@@ -1,4 +1,9 @@
-"""Replica placement: chooses the nodes that store a log. Pure: the caller supplies the health of all replicas."""
+"""Replica placement: chooses the nodes that store a log. Pure: the caller supplies the health of all replicas.
+
+A replica is named `NODE_ID/STORE_ID`. In a log's metadata, `copies` lists the current replicas, `moving_to` those that
+will replace them, and `heir` the replica that should lead next. A record with a higher epoch and no leader starts a
+failover.
+"""
 
 import hashlib
 from collections.abc import Collection, Iterable
@@ -79,6 +84,7 @@ def wanted_replicas(metadata: LogMetadata, health: ReplicaHealth) -> tuple[str, 
         *metadata.copies,
     )
     wanted = [replica for replica in dict.fromkeys(preferred) if replica not in health.retiring][:count]
+    # Drop a lost replica if its node has a new, fit store among the wanted ones.
     names = {_store_of(replica)[0] for replica in wanted if replica in health.fit} - {""}
     wanted = [replica for replica in wanted if replica not in health.lost or _store_of(replica)[0] not in names]
     if not health.retiring.isdisjoint(metadata.copies) and not is_majority(health.fit, wanted):

@@ -42,6 +42,7 @@ def store_fault(disk: StreamDisk | None, driver: ReplicaDriver[Any] | None) -> S
         return StoreFault.NONE if disk is None else disk.fault or StoreFault.FULL
     if driver.trust is Trust.ROLLED_BACK:
         return disk.fault or StoreFault.ROLLED_BACK
+    # `INCIDENT` if there are incident files, and otherwise `NONE` (0).
     return disk.fault or StoreFault(StoreFault.INCIDENT * bool(disk.incidents))
 
 

@@ -110,6 +110,7 @@ class ReplicaDriver(Generic[LeaderT]):
         self.is_upgraded: Callable[[], bool] = lambda: False
         self.is_time_confirmed: Callable[[], bool] = lambda: True
         self.trust = disk.store.trust
+        # `Trust.CURRENT` is 0, and higher values mean less trust. A true `trust` therefore means "not trusted".
         self.has_current_metadata = not self.trust
         self._untrusted: set[str] = set()  # the names of the replicas that have not caught up
         self._health = ReplicaHealth()
@@ -253,6 +254,8 @@ class ReplicaDriver(Generic[LeaderT]):
                 and not replica.is_leader
             )
             if theirs and mine and is_current and not self.disk.problem:
+                # A fingerprint is a sequence, a size and a time. Compaction makes the time 0, and it is then not
+                # compared.
                 size = 3 if theirs[2] and mine[2] else 2
                 if tuple(theirs[:size]) != mine[:size]:
                     replica.on_contradiction(index)
@@ -347,6 +350,7 @@ class ReplicaDriver(Generic[LeaderT]):
                 is_shrinking = await disk.run(disk.store.shrink)
             with contextlib.suppress(Error):
                 await disk.run(disk.measure)
+            # A scrub is also due if the wall clock has jumped back.
             if (is_due := not wall < scrubs_at <= wall + _SCRUB_EVERY_S) or is_scrubbing:
                 scrubs_at, is_scrubbing = wall + _SCRUB_EVERY_S, False
                 with contextlib.suppress(Error):

@@ -145,9 +145,11 @@ class LogReplica:
         self.last = self.synced = max(ends.values())
         self.commit = min(commit, self.last)
         self.is_leader = self.is_held = False
+        # `Trust.CURRENT` is 0, so throughout this class a true `trust` means "not trusted".
         self.trust = Trust.CURRENT
         self.has_current_metadata = True
         self.is_seal_blocked = False
+        # when to tell the leader again of a restart or a discard; None once that is not needed
         self._announce_at: float | None = None
         self._audited = (0, "")  # the epoch and the leader whose log was last compared with this one
         self._applied = 0
@@ -163,8 +165,10 @@ class LogReplica:
         self._replies: dict[str, tuple[int, ReplicaMessage]] = {}  # each waits for a number of writes
         self._seals: dict[str, SealedLog] = {}
         self._first_seal_at = 0.0
+        # when this replica next acts in a failover; None if none is scheduled
         self._propose_at: float | None = None
         self._followers: dict[str, _Follower] = {}
+        # the leader's newest batches, kept in memory for the followers
         self._tail: list[EventBatch] = []
         self._eager: list[str] | None = None  # the followers that get the last batch at once; None means all
         self._rounds = 0
@@ -320,6 +324,7 @@ class LogReplica:
             self._host.propose(alone)
             return True
         if not self.is_leader:
+            # `|` instead of `or`, here and below, because both calls must run.
             return self._announce_restart(now) | self._tick_failover(now)
         is_busy = self._record_commit(now, record_every_s) | self._tick_repair(now)
         for replica, follower in self._followers.items():

@@ -465,6 +465,7 @@ class StreamStore:
             return 0, math.inf
         index, due_at = self._future.setdefault(log.uid, FutureBatches()).expired_index(tip.index, wall, keep_s)
         is_future = log.base.index < index <= tip.index and self._batches.header(log, index).time > wall
+        # The index is 0 unless that batch's time is still in the future.
         return index * is_future, due_at
 
     # -- incidents

@@ -55,6 +55,7 @@ class StoreWriteLatency:
             self._streak_s += seconds
             if len(self._uids) < _LOGS_MAX:
                 self._uids.update(uids)
+            # 0 until the streak has enough writes and enough time.
             self.slow_s = seconds * (self._streak >= _STREAK_WRITES_MIN and self._streak_s >= _STREAK_S_MIN)
         elif self._streak:
             self.reset_streak()

@@ -124,6 +124,8 @@ class ChannelTotals:
                 sums = self._totals if name.endswith("_total") else collections.Counter()
                 for key, stats in sources.items():
                     value, before = max(0, getattr(stats, attribute)), last.get((name, key), 0)
+                    # The channel is a listener's whole key, or the second word of a link's key. A lower value is a
+                    # reset.
                     sums[name, key.split()[:2][-1]] += value - before if value >= before else value
                     if sums is self._totals:
                         self._last[name, key] = value
@@ -233,6 +235,7 @@ def _claim_readings(claim_queues: Iterable["ClaimQueue"], ages: "ClaimAges", now
             len(claim_queue.waiting),
         )
         if claim_queue.kind == "queue":
+            # A row's columns are in the order of `_QUEUES`, or of `_LOCKS` below.
             row = queues.setdefault((("queue", name),), [0, 0, 0, 0])
             oldest_s = max(row[3], round(ages.oldest_item_s(claim_queue, now), 1))
             row[:] = row[0] + len(claim_queue.items), row[1] + len(claim_queue.holders), row[2] + waiters, oldest_s

@@ -66,6 +66,7 @@ class DepartedHistories:
 def newest_within(histories: Collection[DepartedHistory], bytes_max: int, since: float) -> list[DepartedHistory]:
     """Return the histories with only the newest intervals after `since` that fit into `bytes_max` together."""
     for each in sorted((it for history in histories for it in history.intervals), key=lambda it: -it.end):
+        # 32 bytes allow for an interval's times and framing.
         bytes_max -= len(each.data) + 32
         if bytes_max < 0:
             since = max(since, each.end)

@@ -1,4 +1,9 @@
-"""Prometheus' exposition formats: text 0.0.4, and delimited protobuf with native histograms. Pure."""
+"""Prometheus' exposition formats: text 0.0.4, and delimited protobuf with native histograms. Pure.
+
+A `Distribution` has exponential buckets, `STEPS` in each doubling, and `bound(index)` is a bucket's upper bound.
+*Native* buckets are exactly those. *Classic* buckets are Prometheus' cumulative `le` buckets, with up to `2 ** scale`
+in each doubling. The numbers passed to `_field` are the field numbers of Prometheus' `metrics.proto`.
+"""
 
 import bisect
 import itertools
@@ -91,6 +96,7 @@ def _classic_buckets(family: Sequence[MetricSeries], scale: int) -> Iterator[lis
     grid = range(low * STEPS, high * STEPS + 1, width if (high - low) << scale <= _DENSE_MAX else STEPS)
 
     def edges(indexes: Iterable[int]) -> set[int]:
+        # Round each index up to a multiple of `width`.
         uppers = {-(-index // width) * width for index in indexes}
         return uppers | {upper - width for upper in uppers}
 

@@ -68,6 +68,7 @@ class MetricsPart(Part):
         super().__init__(kernel, declared)
         self._settings: MetricsSettings = kernel.settings.section("metrics")
         self._channels = ChannelTotals()
+        # the data plane's last known metrics
         self._data: Readings = {}
         self._data_plane: Any = None
         self._reading = LoopReading(kernel.loop, self._read_data_plane)
@@ -83,6 +84,7 @@ class MetricsPart(Part):
         self._storing = asyncio.Lock()
         self._started_at = kernel.wall() - (kernel.loop.time() - kernel.started_at)
         self._collecting = asyncio.Lock()
+        # limits the evaluations and merges that run at once
         self._selecting = asyncio.Semaphore(2)
         self._reads = 0
         self._ticks: asyncio.Task[None] | None = None
@@ -244,6 +246,7 @@ class MetricsPart(Part):
         """Refresh the data plane's metrics. Runs on the user's loop."""
         stats = await self.kernel.node.stats()
         parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in stats.parts]
+        # A part may have the optional method `measure`, which refreshes its statistics.
         if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
             await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_MEASURE_S)
             stats = await self.kernel.node.stats()
@@ -279,6 +282,8 @@ class MetricsPart(Part):
         is_overdue = age_s > 1 + self.kernel.wall() % DETAIL_S
         while True:
             if not is_overdue:
+                # Sleep until the next multiple that is more than 1 s away, so that an early wake-up stores no second
+                # interval.
                 await sleep_on(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
             is_overdue = False
             try:

@@ -110,6 +110,8 @@ class ModelReplica:
         self._is_wanted = False
         self._senders: dict[_InferenceJob, str] = {}
         self._work = collections.Counter[str]()  # the total size of the requests, by sending node
+        # `_seconds` and `_tokens` are decaying sums over the batches, whose ratio is the speed. `_began_at` is the
+        # start of the running batch, and `_stepped_at` the time of its last progress.
         self._seconds = self._tokens = self._began_at = self._stepped_at = 0.0
         self._retry_s = _BACKOFF.first_s
 
@@ -373,6 +375,7 @@ class ModelReplica:
             for job in jobs:
                 job.end(self._not_loaded())
             return
+        # A batch is sorted by size, and every input is padded to the last, longest one.
         padded = len(jobs) * jobs[-1].size
         self._began_at = self._stepped_at = self._loop.time()
         self.counts.update(batches=1, batched=len(jobs), tokens=sum(job.size for job in jobs), padded_tokens=padded)

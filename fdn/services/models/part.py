@@ -185,6 +185,7 @@ class ModelsPart(Part):
     @responds_to(ListModels)
     async def _list(self, request: ListModels) -> ModelList:
         index = self.kernel.directory.index
+        # `beyond` is None for the instances of this cluster.
         every = [it for it in index.every() if it.labels.get(MODEL_LABEL) == it.service and it.beyond is None]
         wanted = [it for it in every if request.name in ("", it.service)]
         if request.name and not wanted:
@@ -301,6 +302,7 @@ class ModelsPart(Part):
         elif replica.state == "failed":
             if now >= replica.retry_at:
                 replica.load()
+        # The minimum is at least 1 until some node has loaded this version.
         elif placement.should_load(me, placed, max(model.replicas_min, not hosted.was_loaded), model.replicas_max):
             replica.load()
 

@@ -57,6 +57,7 @@ def replica_label(placed: ReplicaPlacement) -> tuple[str, str]:
 
 def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[ReplicaPlacement]]:
     """Return the candidate replicas of each version, in rank order. Unhealthy nodes count only if none is healthy."""
+    # `beyond` is None for the instances of this cluster.
     local = [it for it in instances if it.beyond is None and MODEL_LABEL in it.labels]
     rank, found = rank_by(model), collections.defaultdict[str, list[ReplicaPlacement]](list)
     for instance in sorted([it for it in local if it.is_well] or local, key=lambda it: rank(it.node)):
@@ -101,6 +102,7 @@ def should_load(node: str, placed: Sequence[ReplicaPlacement], fewest: int, most
     """Return whether `node` should load: replicas are missing or most ask for one more, and it is next in rank."""
     held = [it for it in placed if it.state in ("loaded", "loading", "leaving")]
     is_busy = 2 * sum(it.wants > len(held) for it in held) > len(held)
+    # `is_busy` adds one replica.
     missing = min(max(fewest, len(held) + is_busy), most) - len(held)
     return node in [it.node for it in placed if it.state == "unloaded"][: max(0, int(missing))]
 

@@ -229,6 +229,7 @@ class Router:
         known, now = [self._loads[node, version] for node in nodes], self._kernel.loop.time()
         best_unit_s = min((it.unit_s for it in known if it.unit_s), default=0.0)
         # Among equals, a replica that has never replied comes first, so that its speed becomes known.
+        # Each tuple is the cost, whether the replica has ever replied, and its index in `nodes`.
         first, second, *_ = sorted(
             (it.cost(size, best_unit_s, now), it.replied_at > -math.inf, rank) for rank, it in enumerate(known)
         )

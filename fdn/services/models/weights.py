@@ -175,6 +175,7 @@ class ModelWeights:
         try:
             for name in listing:
                 blobs[name] = await self._kernel.blobs.make(path if is_file else path / name)
+            # After this swap, `finally` releases the previous offer's blobs. After an error, it releases the new ones.
             blobs, self._offered = self._offered[1], (listing, blobs)
         finally:
             for blob in blobs.values():

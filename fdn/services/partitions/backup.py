@@ -1,11 +1,12 @@
 """Backup and restore of the partitions.
 
-An *item* is a named unit of a backup, which can be restored on its own. Each tenant says which item each of its rows
-belongs to.
+A *tenant* is a part that stores its rows in the partitions, as tasks and actors do. An *item* is a named unit of a
+backup, which can be restored on its own. Each tenant says which item each of its rows belongs to. An *outbox entry* is
+a row that holds an undelivered request for a tenant.
 
 A backup copies a partition's table in pages while writes go on. It then copies the log, from before the first page up
-to the cut. Each change sets a whole row, so replaying the log makes the pages consistent. No tenant runs during a
-restore.
+to the *cut*, the backup's consistent point. Each change sets a whole row, so replaying the log makes the pages
+consistent. No tenant runs during a restore.
 """
 
 import asyncio

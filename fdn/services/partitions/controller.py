@@ -114,6 +114,7 @@ class PartitionController:
         """Let the leader of consensus create the partitions. Returns False if no other member leads."""
         kernel = self._part.kernel
         for node, member in kernel.view().members.items():
+            # `standing` is a member's gossiped Raft status.
             if member.status == "alive" and not member.me and member.standing and member.standing.role == "leader":
                 await kernel.host.run(
                     kernel.control.send_request(node, CreatePartitions.NAME, {}, 2 * _REQUEST_TIMEOUT_S)
@@ -157,6 +158,7 @@ class PartitionController:
 
     async def _step(self) -> bool:
         """Take the next step of recovery or balancing. Return whether another check is needed."""
+        # `fit` holds the stores that can take work.
         part, now, fit = self._part, self._loop.time(), self._part.health.fit
         self._fit_since = {store: self._fit_since.get(store, now) for store in fit}
         records, dead = part.all_metadata(), part.dead_nodes()

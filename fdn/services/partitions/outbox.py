@@ -95,6 +95,7 @@ class PartitionOutbox:
         rows: list[tuple[str, bytes]] = []
         size = 0
         start = self._denied_until.pop((partition, tenant), prefix)
+        # Skip the entries that were denied, unless no later entry exists. "~" sorts after every position.
         start = start if start == prefix or leader.scan(start, prefix + "~", 1) else prefix
         for row in scan_in_pages(leader.scan, start, prefix + "~", _ENTRIES_MAX):
             size += len(row[1])

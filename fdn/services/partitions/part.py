@@ -1,4 +1,12 @@
-"""Partitions as a part of a node. It loads on every member of a cluster that has tasks or actors."""
+"""Partitions as a part of a node. It loads on every member of a cluster that has tasks or actors.
+
+A *partition* is one of a fixed number of replicated logs, each with a table of rows. A *tenant* is a part that stores
+its rows there, as tasks and actors do. It runs on each partition's leader. This part sends requests to the tenants on
+the leaders, and hosts the tenants of the partitions that this node leads. `LogsPart` provides the catalog, the
+replication and the health of the stores.
+
+`member.standing` is a member's gossiped Raft status.
+"""
 
 import asyncio
 import contextlib
@@ -114,6 +122,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
             _WINDOW_BYTES,
         )
         self._tenant_requests.is_starved = self._should_throttle
+        # true until the other members have had the time to dial this node after its start
         self._is_new = True
         self._host = TenantHost(
             self._loop,
@@ -358,6 +367,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
 
     def _is_new_cluster(self, view: View) -> bool:
         gate = self.kernel.events.gate
+        # `founds` marks a member that may bootstrap consensus.
         may_have_missed = gate.lacks_leader if any(it.founds for it in view.raft_statuses()) else gate.is_uninformed
         return is_new_cluster(view, self.kernel.settings) and not may_have_missed
 

@@ -67,6 +67,7 @@ class PartitionLeader:
         )
         self.is_ready = self.ended = self._is_held = False
         self.on_end: Callable[[], None] = lambda: None
+        # The headers of the last batch that is *folded* (applied to the table on disk) and of the last batch.
         self._folded, self._tip, changes = loaded
         self._rows = RowOverlay(stored)
         self._rows.apply(changes, self._tip.index)

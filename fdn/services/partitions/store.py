@@ -1,7 +1,11 @@
 """A node's `partitions.db`: the logs of a stream store, and one table of rows for each log.
 
-The store's thread folds committed batches into the tables. A leader reads them on the user's loop, through a second
-connection that waits for no write.
+The store's thread *folds* (applies) committed batches into the tables. A leader reads them on the user's loop, through
+a second connection that waits for no write.
+
+A log's table is `rows_SLOT`, where the *slot* is the log's number in this store. Its *base* is the header of the newest
+batch that has been removed. A follower that needs removed batches *stages* the leader's rows in `incoming_SLOT`, and
+the write of the leader's base makes that its table.
 """
 
 import collections

@@ -1,7 +1,8 @@
 """Runs the tenants of the partitions that this node leads, and dispatches the members' requests to them.
 
-A tenant is loaded by its first request, or at the start of a leadership if it has rows. A request that arrives before
-the leader or the tenant is ready waits in a backlog.
+A *tenant* is a part that stores its rows in the partitions, as tasks and actors do. It is loaded by its first request,
+or at the start of a leadership if it has rows. A request that arrives before the leader or the tenant is ready waits in
+a backlog. A request's field `stands` marks a long poll.
 """
 
 import asyncio

@@ -55,6 +55,7 @@ class RetirementPart(Part):
         super().__init__(kernel, declared)
         self._task: asyncio.Task[RetireReport] | None = None
         self._pending: Sequence[PendingMove] = ()
+        # an ordered set of all moves that have been pending, for the final report
         self._seen: dict[str, None] = {}
         self._is_draining = False  # a drain cannot be cancelled
 

@@ -124,6 +124,7 @@ class _StubWriter:
 
     def _has_plain_default(self, schema: Schema) -> bool:
         """Return whether the JSON of a field's default is also its value in the stub, and safe to share."""
+        # `...` stands for no default, because None is a valid one.
         default = schema.get("default", ...)
         if isinstance(default, list | dict):
             return not default and any(
@@ -182,6 +183,8 @@ class _StubWriter:
         if names is None:
             return ["*args: typing.Any", "**kwargs: typing.Any"]
         if given.get("additionalProperties") is not False or list(given.get("properties", ())) != names:
+            # The input is the value of the only parameter, if there is one. That is required unless `is_optional` is
+            # set.
             given = {"properties": dict.fromkeys(names, given), "required": names * (not signature.get("is_optional"))}
         written: list[str] = []
         for name, it in given["properties"].items():

@@ -4,6 +4,9 @@ The changes come from operators' requests, and from the streams that a node's se
 one metadata record (`LogMetadata`) in the catalog, which consensus stores. A change is a function from the current
 record to the new one. After an operator's change, the node waits for the members to learn it, so that they store the
 stream's subjects.
+
+A record without a `uid` stands for a stream that does not exist, or was deleted. The catalog's `serial` counts its
+changes. A record's `copies` lists the replicas, and its policy's `copies` is their wanted number.
 """
 
 import asyncio

@@ -299,6 +299,7 @@ class StreamsBackup(LogsBackup):
 
     def _floor(self, end: _StreamAtCut) -> int:
         """Return the sequence number at which the gap after the restored events ends."""
+        # `run.floor` is above every sequence number that the backed-up cluster has issued.
         return max(self.run.floor, end.last + 1)
 
     async def _create(self, name: str, policy: StreamPolicy) -> None:

@@ -61,8 +61,10 @@ class StreamPublishQueue:
         self._loop = asyncio.get_running_loop()
         self._queue: collections.deque[_Entry] = collections.deque()
         self._in_flight: list[_Entry] = []
+        # the size of the queued events, and the request number of the last submission
         self._bytes = self._request = 0
         self._queued_events = 0
+        # whether a submission is scheduled or in flight
         self._is_busy = False
         self._sent_at = 0.0
         # this many queued events are submitted at once, without waiting for the end of the loop iteration
@@ -158,6 +160,7 @@ class StreamPublishQueue:
 
     def _on_reply(self, reply: msgspec.Raw | Error) -> None:
         """Resolve the futures of the submission in flight, choose the next batch size, and submit again."""
+        # The reply lists the duplicates' positions. It also has `~position` if another subject has used that id.
         duplicates = () if isinstance(reply, Error) else _decode_duplicates(reply)
         position = 0
         for events, future, _, _ in self._in_flight:

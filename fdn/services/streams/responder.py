@@ -75,8 +75,10 @@ class LeaderResponder:
         else:
             task = self._spawn(self._handle(leader, sender, request))
             cancel: Callable[[], Any] = task.cancel
+            # `on_end` is a dict that serves as an ordered set of callbacks.
             leader.on_end[cancel] = None
             task.add_done_callback(functools.partial(_on_request_done, leader, cancel, done))
+            # `stands` is the wire name of the long-poll flag.
             if request.stands:
                 self._long_polls.add(sender, request.number, task)
 

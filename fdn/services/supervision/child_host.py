@@ -156,6 +156,7 @@ class ChildHost:
             arguments = declared.arguments(wanted.arguments) | injected
             if wanted.headers:
                 scope_var.set(Scope(headers=wanted.headers))
+            # The lease ends an isolated child's worker process if this node freezes.
             lease = WorkerLease(declared.function, self._settings.silence_s) if declared.is_isolated else None
             function, pool = (lease.function, {"processes": 1}) if lease else (declared.function, None)
             place = FunctionExecutor(self._runner, declared.name, pool=pool, function=function)

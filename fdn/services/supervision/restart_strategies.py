@@ -149,6 +149,7 @@ class SupervisionTree:
         self.changed = dict.fromkeys(self.entries.values())
         return True
 
+    # A child with `record.then` set must stop. No child starts until all of those have stopped.
     def step(self, now: float, place: Callable[[TreeEntry], bool]) -> None:
         """Begin the next stops, or else the next starts. `place` assigns a child to a node, or returns False."""
         if leaving := [each for each in self.leaves if each.record.then]:
@@ -190,6 +191,7 @@ class SupervisionTree:
         supervisor = dead.parent
         assert supervisor is not None
         spec, record = supervisor.spec, self._edit(supervisor)
+        # This death is added only if it `counts`.
         record.recent = [at for at in record.recent if now - at < spec.within_s] + [now] * counts
         if len(record.recent) > spec.restarts_max:
             self._escalate(supervisor, dead, now)

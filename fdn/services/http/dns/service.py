@@ -74,6 +74,7 @@ class DnsService(asyncio.DatagramProtocol):
                         hint="give it another port, or append + to take the next free one",
                     ) from error
             else:
+                # The slice drops "tcp://".
                 self.address = str(dataclasses.replace(at, port=port))[6:]
                 return
 

@@ -152,6 +152,7 @@ class DurableGroup:
                 self._hold(event, consumer)
                 event.attempts, event.due_at, event.pull = event.attempts + 1, None, pull
                 self.position.redelivered += event.attempts > 1
+                # A suspected poison message uses up the whole count, so that no event follows it.
                 count, bytes_max = 0 if is_suspect else count - 1, bytes_max - event.size
                 run.append(event)
             if not run:

@@ -94,6 +94,7 @@ class GroupFeed:
         self._port, self._options, self._identity = port, options, identity
         self._wanted, self._on_runs = wanted, on_runs
         self._holding: dict[int, int] = {}  # by pull, the number of events whose outcome the leader has not confirmed
+        # unreported outcomes, as in `EventOutcome`: sequence, pull, kind, error and traceback
         self._outcomes: list[tuple[int, int, str, str, str]] = []
         self._has_outcomes = asyncio.Event()
 
@@ -149,6 +150,7 @@ class GroupFeed:
                         self.capacity_changed.clear()
                         await self.capacity_changed.wait()
         pull = PullEvents(*self._identity, number, self._wanted(), set(self._holding))
+        # `stands` is the wire name of the long-poll flag.
         pull.stands = self._may_long_poll and bool(pull.count) and not self._holding and not self.problem
         return loop_time(), await self._send_request(pull, POLL_S)
 
@@ -160,6 +162,7 @@ class GroupFeed:
     async def _settle(self, *, leave: bool) -> bool:
         """Send one batch of outcomes. Returns whether another request is needed."""
         sizes = itertools.accumulate(16 + len(each[3]) + len(each[4]) for each in self._outcomes)
+        # The sum counts the leading outcomes that fit into one request.
         batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
         outcomes, leave = cast("list[EventOutcome]", batch), leave and len(batch) == len(self._outcomes)
         report = SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)

@@ -4,6 +4,10 @@
 applies the reported outcomes, retries failed events with backoff, and dead-letters them after the last retry. It also
 takes events back from consumers that vanish.
 
+A *pull* is a consumer's numbered request for events, and its heartbeat. Its field `stands` marks a long poll. A *run*
+is a sequence of events with one key. The *cursor* is the last sequence number that the group has examined. An event is
+*revived* while its dead letter is being retried. A consumer's id on a member is `NODE_ID/GENERATION/RANDOM`.
+
 Invariant: a reply is sent only when its effect is on a majority of the disks. The next leader therefore knows every
 assignment and every attempt, and a deposed leader delivers nothing.
 """
@@ -220,6 +224,7 @@ class GroupCoordinator:
             node, generation, *_ = *name.split("/"), ""
             member = members.get(node) if generation.isdecimal() else None
             # A member that is wrongly declared dead goes on, so its next pull makes it a consumer again.
+            # The tuples compare as: the member has a later generation, or it has the same one and is dead or has left.
             is_gone = member is not None and (
                 (member.incarnation[0], member.status in ("dead", "left"))
                 > (max(int(generation), consumer.generation), False)

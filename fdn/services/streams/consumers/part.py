@@ -179,6 +179,7 @@ class ConsumersPart(Part):
                 message = f"no stream {request.stream[:200]!r} stores a subject of {request.pattern!r}"
                 raise NotFound(message, hint="`fdn stream ls` lists the streams and their subjects")
         if isinstance(request, DeleteGroup | UpdateGroup | RetryDeadLetters | DropDeadLetters):
+            # `order` is the request id, by which the leader recognises a retry.
             request.order = f"{request.NAME}/{request.order or streams.new_request_id()}"
         name = request.NAME.replace(_PREFIX, _AT_LEADER)
         return await streams.request_leader(request.stream, name, request, timeout_s=timeout_s or 2 * POLL_S)
@@ -189,6 +190,7 @@ class ConsumersPart(Part):
             raise NotLeader(f"this node has stopped leading stream {leader.name}")
         if leader not in self._groups_by_leader:
             self._groups_by_leader[leader] = StreamGroups(leader, self.kernel)
+            # `on_end` is a dict that serves as an ordered set of callbacks.
             leader.on_end[lambda: self._groups_by_leader.pop(leader).close()] = None
         return self._groups_by_leader[leader]
 
@@ -200,9 +202,11 @@ class ConsumersPart(Part):
             raise NotFound(f"a stream's leader does not answer {request[:200]!r}")
         self._check(sender, name, payload)
         decoded = found[1].from_payload(payload)
+        # Only the operators' requests have `order`, their request id.
         if (request_id := getattr(decoded, "order", "")) and (
             first := leader.request_replies.find(request_id)
         ) is not None:
+            # The stored reply may be uncommitted. An empty write waits for its commit.
             await leader.write({})
             return msgspec.msgpack.decode(first)
         reply = await dispatch(decoded, self.on_leading(leader))

@@ -157,6 +157,7 @@ async def replay(
             at, place = heapq.heappop(heads)
             cursor = cursors[place]
             if speed:
+                # The first event's stored time, and the loop time at which it was replayed.
                 origin = origin or (at, loop_time())
                 await port.sleep(max(0.0, origin[1] + (at - origin[0]) / speed - loop_time()))
             stored = cursor.events.popleft()

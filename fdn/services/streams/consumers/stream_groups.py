@@ -1,7 +1,7 @@
 """The handlers of consumers', readers' and operators' requests on the leader of one stream.
 
 `ConsumersPart` creates one `StreamGroups` for each stream that the node leads. It has one `GroupCoordinator` for each
-durable group.
+durable group. A request's field `order` is its request id, under which the leader stores the reply for a retry.
 """
 
 import asyncio

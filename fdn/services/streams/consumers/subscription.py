@@ -111,6 +111,7 @@ class DurableSubscription(Generic[T]):
         self._problem = ""
         self._is_declared = is_declared  # declared by an app, so no caller could handle a refusal
         self._refusal: Error | None = None  # why the last attempt to join has failed, unless that was an outage
+        # whether an attempt of `_join_forever` has ended, and whether any join has ever succeeded
         self._has_tried = self._has_joined = False
         self._is_noticed = False  # whether the program has closed the subscription, or has seen its error
         self._is_paused = False
@@ -120,9 +121,11 @@ class DurableSubscription(Generic[T]):
         self._feeds: dict[str, GroupFeed] = {}
         self._runs: collections.deque[EventRun] = collections.deque()
         self._unstarted = self._running = 0
+        # the number of events to fetch ahead, and the moving average of the handler time
         self._prefetch, self._mean_s = 0, 0.0
         self._yield_at, self._leave_s = 0.0, _LEAVE_S
         self._idle: dict[asyncio.Future[None], None] = {}  # workers and readers that wait for an event
+        # the unfinished event of each task that iterates over the subscription
         self._reading: dict[asyncio.Task[Any] | None, _Started] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()

@@ -32,6 +32,7 @@ class StreamTail:
         # each group's pattern; the most recently saved group is last
         self._coordinators: dict[GroupCoordinator, str] = {}
         self._patterns: PatternTrie[GroupCoordinator] = PatternTrie()
+        # the number of groups whose cursors have not been saved since the last commit
         self._unsaved = 0
         self._saving: asyncio.TimerHandle | None = None
         self.examined = last
