@@ -204,6 +204,7 @@ class Node(
             self._closers += [self._close_pools, self._lifespans.leave]
             if not self._lifespans:
                 await self._add_declared(classes=not has_sections())
+            # `joins` is true if seeds or discovery are configured.
             if self.settings.joins or self._identity.cluster_id:
                 self._events.gate.hold()
             self._enable_calls()
@@ -390,6 +391,7 @@ class Node(
         await removal
         self._announcer.service_changed(name)
         if "_pools" in vars(self):
+            # `_pools` is created on first use; the test of `vars` avoids creating it.
             await self._pools.withdraw(name)
 
     # -- starting
@@ -419,6 +421,7 @@ class Node(
         await self._parts.start("control")
         if self.settings.join:
             await self._host.run(self._control.join(self.settings.join))
+        # `looks`: a discovery source is configured. `joins`: seeds or discovery are configured.
         if self.settings.discovery.looks:
             await self._start_discovery()
         if self.settings.joins:

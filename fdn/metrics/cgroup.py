@@ -22,6 +22,7 @@ def container_values(root: Path) -> dict[str, float]:
         names, mount = path.rstrip("/").split("/"), f"{root}/sys/fs/cgroup/{controllers}"
         if not os.path.isdir(mount):  # the line `cpuacct,cpu` belongs to the folder `cpu,cpuacct`
             mount = f"{root}/sys/fs/cgroup/{','.join(sorted(controllers.split(',')))}"
+        # Walk from the process's own group up to the root. The innermost usage and the tightest limit win.
         for group in ("/".join(names[:depth]) for depth in range(len(names), 0, -1)):
             with contextlib.suppress(ValueError, IndexError, ZeroDivisionError):
                 for name, value in _group_values(mount + group):

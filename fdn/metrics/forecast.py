@@ -87,6 +87,7 @@ class Forecaster:
 
     def __init__(self, ahead: int, season: int, *, peak: bool = False) -> None:
         self._ahead, self._season, self._width = ahead, season, ahead if peak else 1
+        # the steps between two "checks": forecasts that are recorded, and scored once their outcome is known
         self._every = max(1, ahead // _CHECKS_PER_HORIZON)
         self._memory = max(_CHECKS_MIN * _CHECKS_PER_HORIZON, season // self._every)  # in checks
         self._days = [season * (math.ceil(ahead / season) + day) for day in range(_WEEK)]  # lags, in steps
@@ -98,11 +99,15 @@ class Forecaster:
         self._levels: list[float] = []  # the values, smoothed
         self._outcomes: list[float] = []  # for each step, the true value of the forecast target
         self._recent: collections.deque[float] = collections.deque(maxlen=self._width)
+        # the forecasts that await their outcome: (step when due, each rule's guess, (median, high))
         self._pending: collections.deque[tuple[int, list[float], tuple[float, float]]] = collections.deque()
+        # each rule's moving average of relative error, in the order of `_guesses`
         self._losses = [0.0] * _RULES
+        # recent outcomes, and recent changes from the level to the outcome one horizon later
         self._typical, self._rises = SortedWindow(self._memory), SortedWindow(self._memory)
         self._errors = SortedWindow(3 * self._memory)
         self._coverage_level = _COVERAGE
+        # counts of forecasts: scored, within `_CLOSE` of the outcome, and with the outcome under their bound
         self._checked = self._close = self._covered = 0
 
     def add(self, value: float) -> None:
@@ -179,6 +184,7 @@ class Forecaster:
         self._errors.add(outcome - median)
         self._close += abs(median - outcome) <= _CLOSE * size
         self._covered += (is_covered := outcome <= high + 1e-9 * size)
+        # A miss raises the quantile by 0.9 of the gain, and a hit lowers it by 0.1: they balance at 90 % coverage.
         cover = self._coverage_level + _COVERAGE_GAIN * (_COVERAGE - is_covered)
         self._coverage_level = 0.5 if cover < 0.5 else 1.0 if cover > 1.0 else cover
 

@@ -45,6 +45,7 @@ class HistogramMetric:
     def observe(self, sample: float) -> None:
         """Record one sample. NaN and infinities are dropped with a warning in the log."""
         pending = self._pending
+        # Adding 0.0 turns an int into a float, and raises in the caller for a value that is no number.
         pending.append(sample + 0.0)
         if len(pending) >= self._batch:
             self._fold()
@@ -79,6 +80,7 @@ class HistogramMetric:
                 self._folded.add(number)
             else:
                 self._invalid += 1
+                # Log only when the count is a power of two.
                 if self._invalid.bit_count() == 1:
                     _log.warning("histogram %s dropped %d sample(s) such as %.40r", self._name, self._invalid, sample)
 

@@ -50,11 +50,13 @@ class GcWatch:
         self.pauses = HistogramMetric("fdn_gc_pause_seconds")
         self._new: collections.deque[float] = collections.deque(maxlen=_PAUSES_MAX)
         self._starts: collections.deque[float] = collections.deque(maxlen=1)
+        # Each `next` on a step runs it once: "start" stores the time, and "stop" appends the time since then to `_new`.
         clock = iter(time.perf_counter, None)
         steps = {
             "start": map(self._starts.append, clock),
             "stop": map(self._new.append, map(operator.sub, clock, iter(self._starts.pop, None))),
         }
+        # The callback is `getattr(phases, phase, info)`, so each step is a property that is named after its phase.
         phases = type("Phases", (), {phase: property(functools.partial(next, step)) for phase, step in steps.items()})
         self._callback: Any = functools.partial(getattr, phases())  # called with (phase, info)
 
@@ -112,6 +114,7 @@ class GilWatch:
     def report(self, frames: dict[int, FrameType], seconds: float, process_s: float) -> None:
         """Attribute a hold to the thread that used the most processor time since `mark`."""
         is_reported = time.monotonic() - self.freezes[-1][0] < _WARN_S if self.freezes else False
+        # A freeze is a duplicate if one has just been recorded; a shorter hold, if the process has hardly run since.
         if is_reported if seconds >= _FREEZE_S else abs(process_s - self._reported_at) < _LATE_S:
             return  # another node of this process has reported it
         self._reported_at = process_s
@@ -128,6 +131,7 @@ class GilWatch:
             is_own = not frames[thread].f_code.co_filename.startswith((*_STANDARD_LIBRARY, _FDN))
             return (
                 used.get(thread, 0.0) > seconds / 4,
+                # in a freeze: 2 for application code that fdn has called, 1 for other application code
                 1 + _is_handler(frames[thread]) if is_own and seconds >= _FREEZE_S else 0,
                 used.get(thread, 0.0),
                 thread == main,

@@ -50,6 +50,7 @@ def readings_delta(now: Readings, earlier: Readings, *, keep_idle: bool) -> Read
         before = earlier[name].series if name in earlier and metric.kind != "gauge" else {}
         series = {labels: _minus(value, before.get(labels)) for labels, value in metric.series.items()}
         if metric.kind != "gauge" and not keep_idle:
+            # Drop the idle series: histograms without samples, and counters without an increase.
             series = {labels: value for labels, value in series.items() if getattr(value, "count", value)}
         if series or metric.kind == "gauge":  # an empty gauge is kept, because it ends the series of earlier intervals
             changed[name] = MetricValues(metric.kind, series, metric.help if keep_idle else "", metric.ranges)

@@ -87,6 +87,7 @@ class RecordAnnouncer:
         Raises:
             Overloaded: The record is larger than members accept. They keep the previous one.
         """
+        # `aside` holds the record's services that must not be called: external ones, and those that are not ready.
         if not self.is_offering or len(self._published.services) + len(self._published.aside) < _AT_ONCE_SERVICES_MAX:
             self.publish()
             return

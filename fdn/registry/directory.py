@@ -71,6 +71,7 @@ class RegistryDirectory:
             if member.me and member.state is NodeState.DRAINING and encoded:
                 self._last_resorts = {(node, offer.name) for offer in decode_offers(encoded).services}
             is_same_status = before is not None and _member_status(before) == _member_status(member)
+            # Re-index the member only if its status or the services section of its record has changed.
             if not is_same_status or (encoded and sections(encoded)[0]) != (
                 former_encoded and sections(former_encoded)[0]
             ):
@@ -302,6 +303,7 @@ def _best(instances: tuple[Instance, ...], match: Match | None = None) -> list[s
     3. The ones that fulfil the most preferences of `match`.
     """
     ready = [instance for instance in instances if instance.ready]
+    # `beyond` is set for a service of another cluster, which a gateway offers here.
     if any(instance.beyond is not None for instance in ready):
         nearest = min(map(_distance, ready))
         ready = [instance for instance in ready if _distance(instance) == nearest]

@@ -46,6 +46,8 @@ class _RunningCheck:
         self.service = service
         self.check = check
         self.endpoint = endpoint
+        # the debounced health, which changes only after `fall` or `rise` consecutive results; `result` is the latest
+        # one
         self.verdict = CheckState(check.fall, check.rise)
         self.result: Health | None = None
         self.note = "not checked yet"

@@ -115,6 +115,7 @@ def instance_of(member: Member, offer: Offer) -> Instance:
         health=Health.CRITICAL if trouble else _health(offer.health),
         load=min(max(offer.load, 0), 10) / 10,
         endpoint=offer.endpoint,
+        # A stalled node's instance stays ready, but is critical, so it gets calls only as a fallback.
         ready=offer.ready and member.state in (NodeState.SERVING, NodeState.STALLED),
         status=member.status,
         external=offer.external,

@@ -107,6 +107,7 @@ class OwnInstances:
         every = sorted(self._composed.values(), key=lambda offer: offer.name)
         return Offers(
             services=tuple([offer for offer in every if offer.ready and not offer.external]),
+            # the services that must not be called
             aside=tuple([offer for offer in every if not offer.ready or offer.external]),
         )
 
@@ -137,6 +138,7 @@ class OwnInstances:
             labels={**offer.labels, **description.labels},
             weight=description.weight,
             endpoint=description.endpoint,
+            # A note in the declared offer overrides the checks, and makes the instance critical.
             health="critical" if offer.note else condition.check_status.health.value,
             note="the healer has taken it out of service"
             if condition.is_ejected

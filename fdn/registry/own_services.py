@@ -176,6 +176,7 @@ class OwnServices:
     def _set_check_status(self, service: str, status: ServiceCheckStatus) -> bool:
         """Store a service's status, and return True. Do nothing if only the check's note differs."""
         condition = self._own.condition(service)
+        # `said` is the deciding check's latest note, whose wording may vary between runs.
         if dataclasses.replace(status, said="") == dataclasses.replace(condition.check_status, said=""):
             return False
         condition.check_status = status

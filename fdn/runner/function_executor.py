@@ -2,6 +2,9 @@
 
 It gives all three the same hooks, timeouts and cancellation. A process can be killed, but a thread cannot. A thread
 that outlives its run is therefore *abandoned*: it keeps its slots until it ends, and the node reports it as a problem.
+
+A *run* is one execution of a function, and a *slot* is one permit of a concurrency limit. `holding` is the run's
+`HeldSlots`: its slots, and the clock that its timeout uses.
 """
 
 import asyncio
@@ -247,6 +250,7 @@ class FunctionExecutor:
 
         `fdn.runner.wait_location` reads the parameter `call` by its name.
         """
+        # Only a run whose caller supplies the slots is interrupted; any other thread is left to finish.
         must_stop = limits.holding is not None
         try:
             await asyncio.wait([call.ended], timeout=limits.timeout_s)

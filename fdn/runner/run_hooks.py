@@ -80,6 +80,7 @@ def enter_hooks(hooks: Hooks, run: FunctionRun, call: tuple[Any, ...] | None = N
         for hook in hooks:
             block = hook(run)
             if inspect.isgenerator(block):
+                # Turn the generator object into a context manager: `iter` returns the generator itself.
                 block = contextlib.contextmanager(iter)(block)
             elif not hasattr(block, "__enter__"):
                 raise bad_hook(hook, "does not yield")

@@ -106,7 +106,9 @@ class HeldSlots:
         self.awaited: dict[object, tuple[str, str]] = {}
         self._held: list[Slots] = []
         self._lent: list[Slots] = []
+        # the number of open `lend` blocks
         self._waits = 0
+        # since when the run queues to reclaim a slot, or None; `_queued_s` sums the earlier times in that queue
         self._queued_at: float | None = None
         self._queued_s = 0.0
         self._is_released = False

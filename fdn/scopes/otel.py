@@ -23,6 +23,7 @@ _NO_SCOPE: Final = Scope()
 
 def has_sampling_decision(scope: Scope) -> bool:
     """Return whether a sampler has made its sampling decision for the scope's trace."""
+    # Bit 0 of the W3C trace flags means sampled.
     return bool(scope.flags & 1) or NOT_SAMPLED in scope.tracestate
 
 

@@ -181,6 +181,7 @@ class _ObservingPicker(InstancePicker):
     def _on_reply(self, backend: Backend, began_at: float, reply: "asyncio.Future[Any]") -> None:
         now = self._clock()
         failed = None
+        # `failed` stays None (no outcome) for a cancelled call, and for an error whose `facts` mark an early refusal.
         if not reply.cancelled() and "refused_early" not in getattr(reply.exception(), "facts", ()):
             failed = isinstance(reply.exception(), _FAILURES)
         self._pool.end(backend, now - began_at, now, failed)

@@ -130,6 +130,7 @@ class BackendPool:
         for backend in self.backends.values():
             if backend.ejected_until and backend.ejected_until <= now:
                 backend.ejected_until = 0.0
+            # called for its side effect: it ends a slow start that is over
             backend.weight(now)
         self._changed()
 

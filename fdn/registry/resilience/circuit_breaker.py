@@ -4,8 +4,7 @@
 |---|---|---|
 | closed | go through | open, when the share of failures within ten seconds is reached |
 | open | are refused at once | trial, after `open_s` |
-| trial (half-open) | one at a time | closed after three consecutive successes; open after a failure, for twice as long
-|
+| trial (half-open) | one at a time | closed after three successes; open after a failure, for twice as long |
 
 After Nygard, Release It!, 2007. Each change of state starts a new *generation*, and each attempt carries the generation
 that admitted it. Outcomes of earlier generations are ignored, because they say nothing about the current state.

@@ -211,6 +211,7 @@ class ResilientCaller:
             if not call.tried and observer is not None:  # the policy refused it before any attempt
                 observe_instant(observer, "call.out", call.target, None, "", error)
             if call.may_have_run:
+                # marks the error, because one of the attempts may have been executed
                 may_have_run(error)
             raise
 
@@ -238,11 +239,14 @@ class ResilientCaller:
                 if not error.node and len(call.tried) > before and was_not_begun(error, "") and self._has_untried(call):
                     continue  # the request never reached the instance, so another is tried without counting a retry
                 made += 1
+                # `tries.attempts` is the number of retries after the first attempt.
                 if made > tries.attempts or not may_retry(error, call.tried[-1] if call.tried else "", may_run_twice):
                     raise
                 backoff_s = tries.pause(made, self._caller.rng)
                 if now + backoff_s + retry_needs_s(error) >= call.deadline_at:
                     raise
+                # Each retry needs the retry budget, unless this node abandoned the attempt because its target became
+                # suspect.
                 if not (error.facts.get("abandoned") and not error.node) and not safeguard.take_retry(now):
                     raise
             safeguard.n_retried += 1
@@ -270,6 +274,7 @@ class ResilientCaller:
         except Error as error:
             call.may_have_run = call.may_have_run or not error.retryable
             # An error that is raised locally, before any instance got the request, says nothing about the service.
+            # `error.node` names the node that raised the error; it is empty for a local error.
             failed = is_failure(error) or (False if error.node else None)
             is_dropped = isinstance(error, DeadlineExceeded | Overloaded)
             raise

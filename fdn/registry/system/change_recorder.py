@@ -21,8 +21,11 @@ if TYPE_CHECKING:
 
 __all__ = ("ChangeRecorder", "CodeDeployment", "own_deployment")
 
+# system request -> the kind of journal entry that names the request's caller as its actor
 _REQUESTS: Final = {"fdn.topology.set": "topology", "fdn.keys.put": "keys", "fdn.raft.transfer": "leader"}
+# a change within this time after such a request is attributed to the request's caller
 _REQUEST_EFFECT_S: Final = 10.0
+# settings that differ between nodes, and are left out of the settings' checksum
 _PER_NODE: Final = ("name", "bind", "advertise", "join", "data_dir", "key_file", "audit_file", "http", "dns")
 _GONE: Final = {"dead": "its node is dead", "left": "its node has left"}
 _RUNS_MAX: Final = 10_000

@@ -5,7 +5,8 @@ effect. The references are the voters, and further nodes that may store state; s
 reading is a `fdn.node.info` request, bounded by its round trip as in Cristian's algorithm.
 
 The node synchronises when the references change, when a clock steps, and once a minute while the time is being read.
-Between two synchronisations it ignores a step of its own wall clock, and extrapolates from the monotonic clock.
+Between two synchronisations it ignores a step of its own wall clock, and extrapolates from the monotonic clock. A
+*step* is a sudden change of a machine's wall clock; a *jump* is a sudden change of the cluster's time.
 
 All clocks are kept as offsets from the monotonic clock, because an offset stays valid while time passes.
 """
@@ -70,6 +71,7 @@ class ClusterClock:
         self._is_alone = True  # whether the own clock is the only reference
         self._stale_at = math.inf
         self._references: list[Member] = []
+        # the state of the references at the last view, to detect a change
         self._seen: object = None
         self._changes = 0
         self._skipped_s = 0.0  # the total that tests have skipped; a skip may fall into a running synchronisation
@@ -145,8 +147,10 @@ class ClusterClock:
         references = self._references = references_of(view)
         others = [it for it in references if not it.me]
         seen = [(it.node, it.incarnation[0], it.reachable, view.parts.get(it.node, {}).get(_RECORD)) for it in others]
+        # `standing` is the member's gossiped Raft status: its role, the voters and the cluster id.
         me = view.members[self._control.node].standing
         is_only_voter = me is not None and me.role in VOTING and len(me.voters) == 1
+        # whether no other current member can hold state
         is_first = all(it.me or it.status == "left" or it.is_stateless for it in view.members.values())
         is_first &= me is None or not me.cluster_id  # in a bootstrapped cluster, absent reference nodes may return
         self._is_alone = not others and (is_only_voter or is_first or not self.is_confirmed)
@@ -200,9 +204,11 @@ class ClusterClock:
         links, references = self._control.links, self._references
         peers = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
         former_s = self.last_stored_at - monotonic() - self._skipped_s
+        # The own clock counts only if this node is a reference: the list is multiplied by a boolean.
         readings = [ClockReading(own_s, former_s=former_s)] * any(it.me for it in references)
         waiting = {as_future(self._read_clock(node, known_s, monotonic)) for node in peers}
         try:
+            # Stop early once there are at least two readings, and a majority agrees.
             while waiting and not (readings[1:] and _is_decided(readings, len(references))):
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 readings += sorted(filter(None, (it.result() for it in done)), key=lambda it: it.machine_s)
@@ -236,6 +242,7 @@ class ClusterClock:
         """Set the cluster's time to the monotonic clock plus `offset_s`, and announce a step or a jump."""
         own_s = self.machine() - monotonic()
         correction_s = offset_s + self._skipped_s - own_s
+        # A correction within the tolerance becomes 0.
         correction_s *= abs(correction_s) > TOLERANCE_S
         before, self._offsets = self._offsets, (own_s, correction_s)
         has_stepped = abs(own_s - before[0]) > TOLERANCE_S

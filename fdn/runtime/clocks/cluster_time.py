@@ -36,10 +36,12 @@ def references_of(view: View) -> list[Member]:
     """Return the live members whose clocks are read: all voters, filled up to three with nodes that hold state."""
     voters, others = [], []
     for member in view.members.values():
+        # `standing` is the member's gossiped Raft status.
         if (standing := member.standing) is None or member.status not in ("alive", "suspect"):
             continue
         if standing.role in VOTING:
             voters.append(member)
+        # `aside`: the node is configured to hold no Raft log. `few_links`: the overlay is partial.
         elif not (standing.stateless or standing.aside or view.few_links):
             others.append(member)
     others.sort(key=lambda it: (not (it.standing and it.standing.role), it.name))

@@ -85,6 +85,8 @@ class Cron:
     def __init__(self, expression: str, timezone: str = "UTC") -> None:
         self._expression = plain_cron(expression)
         minute_and_hour = self._expression.split()[-5:-3]
+        # whether both minute and hour are fixed; only such a job follows the local time through a daylight saving
+        # change
         self.fixed_time = not any(field.startswith("*") for field in minute_and_hour)
         try:
             self._zone = datetime.UTC if timezone == "UTC" else zoneinfo.ZoneInfo(timezone)
@@ -106,9 +108,11 @@ class Cron:
         return f"{self._expression} {self._zone}"
 
     def first(self, now: float) -> float:
+        """Return the first due time after `now`."""
         return next(self._ticks(now))
 
     def after(self, due: float, now: float) -> tuple[float, int]:
+        """Return the next due time after both `due` and `now`, and the number of due times missed between them."""
         missed = 0
         for at in self._ticks(due):
             if at > now:

@@ -135,6 +135,7 @@ class AskAll:
                 return
             reply = decode_reply(body)
         except Error as error:
+            # Without `error.node`, the error was raised locally, so the member has not replied.
             if isinstance(error, DeadlineExceeded | Unreachable) and not error.node:
                 self._missing[name] = MissingAnswer("silent", error.message)
             else:

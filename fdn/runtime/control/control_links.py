@@ -7,9 +7,11 @@ sessions, so a reply to a member travels on the replier's own link. There are fo
   for the failure detector.
 - A *transient* link is opened for a request or probe to any other member, and is closed when idle.
 - A *seed dial* is a single attempt to reach a bare endpoint, of a seed or of a member declared dead. If the handshake
-  succeeds, the connection becomes that node's link.
+  succeeds, the connection becomes that node's link. Until then its `peer` is empty.
 - A *claimed-address* link leads to the address in a node's HELLO while membership has another address; see
   `send_to_claimed`.
+
+In a *join storm*, many members arrive at once. Their kept links are then *paced*: `MeshPacer` dials them in turn.
 """
 
 import asyncio
@@ -137,12 +139,15 @@ class ControlLinks:
         self._sweeper: asyncio.TimerHandle | None = None
         self._skipped_sweeps = 0
         self._pacer = MeshPacer(loop, rng, self._open)
+        # the neighbours to which only the `gossip` link is kept
         self._gossip_only: set[str] = set()
+        # see `was_paced`
         self._paced: set[str] = set()
         self._slow: set[str] = set()  # endpoints at which the last dial timed out
         self._sessions = Sessions(
             greeter,
             settings.sessions_max,
+            # each session's credit in messages and bytes: in effect, no limit
             (1 << 30, 1 << 40),
             self._on_session,
             self._on_session_refused,
@@ -609,6 +614,7 @@ class ControlLinks:
 
     def _mark_transient(self, link: Link) -> None:
         """Mark a link as transient, so that `_sweep` closes it when it is idle."""
+        # No count of sent messages equals -1, so the link survives its first sweep.
         self._transient[link] = -1
         if self._sweeper is None:
             self._sweeper = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
@@ -619,6 +625,7 @@ class ControlLinks:
         During a join storm most sweeps are skipped, because the links would be redialled.
         """
         self._sweeper = None
+        # In a slow cluster, only one sweep in `JOIN_STORM_TIMEOUT_FACTOR` runs. None runs while joiners wait.
         self._skipped_sweeps = (self._skipped_sweeps + 1) % JOIN_STORM_TIMEOUT_FACTOR if self._is_cluster_slow() else 0
         for link, sent_before in [] if self._skipped_sweeps or self._has_joiners() else list(self._transient.items()):
             sent = -1 if link.connection is None else link.connection.stats().messages_sent

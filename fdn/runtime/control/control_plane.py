@@ -175,7 +175,10 @@ class ControlPlane:
         self._changed: dict[NodeId, None] | None = None
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
+        # when the load is next checked, and until when views wait for a first neighbour (`_lacks_first_neighbour`)
         self._load_due_at = self._views_wait_until = loop.time()
+        # `_has_linked_neighbour`: a link leads to a neighbour. `_was_overloaded`: the result of the last load check.
+        # `_is_link_report_due`: `_report_links_soon` has scheduled a report.
         self._closed = self._has_linked_neighbour = self._is_newcomer = self._was_overloaded = (
             self._is_link_report_due
         ) = False
@@ -619,6 +622,7 @@ class ControlPlane:
         if self._joiner.is_newcomer != self._is_newcomer:
             self._is_newcomer = not self._is_newcomer
             self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
+            # Only in a huge cluster do views wait for the first neighbour.
             self._views_wait_until = self._loop.time() + _FIRST_NEIGHBOUR_S * (len(self._claims) > HUGE_MEMBERS)
         if self._swim is not None and self._swim.is_joining:
             self._end_joining()
@@ -794,6 +798,7 @@ class ControlPlane:
                 assert self._records is not None
                 moved = self._records.peers()
             for node in self._claims if moved is None else filter(self._claims.__contains__, moved):
+                # whether the member was a neighbour, and is one now
                 was, is_one = (peers is None or node in peers for peers in (former, self._neighbours))
                 if was and not is_one:
                     self._feed(RECORDS, records.PeerDown(node))

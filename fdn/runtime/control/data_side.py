@@ -66,6 +66,7 @@ class LoopSide:
         self._cpu_ns = 0
         self._checked_ns = time.monotonic_ns()
         self._periodic_work_at = 0.0
+        # the calls that wait for the user's loop; `_is_woken` is true while `_run_posted` is scheduled for them
         self._posted: collections.deque[tuple[Callable[..., None], tuple[Any, ...]]] = collections.deque()
         self._is_woken = False
         self._was_asleep = False
@@ -138,6 +139,7 @@ class LoopSide:
             self._cpu_ns = time.clock_gettime_ns(self._cpu_clock)
         except OSError:  # the thread has just ended
             return False
+        # A thread that has used no processor time has not moved, so the previous verdict stands.
         if self._cpu_ns != before_ns:
             frame = current_frames().get(self._thread_id) if self._cpu_ns - before_ns < quiet_ns else None
             caller = (

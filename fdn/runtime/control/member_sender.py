@@ -57,6 +57,7 @@ class MemberSender:
             self._bulk.send(peer, protocol, body)
             return
         claim = self._claims.get(peer)
+        # Membership's endpoints win; the given ones serve only for an unknown peer.
         known = endpoints or {} if claim is None else claim.endpoints
         endpoint = known.get(Channel.GOSSIP.value, "")
         envelope = Envelope(Kind.CORE, protocol, body=msgspec.Raw(body))

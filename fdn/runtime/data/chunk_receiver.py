@@ -73,6 +73,7 @@ class ChunkReceiver:
         if assembly is None:  # the message's connection has closed
             self._pool.release(size)
         else:
+            # The result is the new total of credit to send, or None if no grant is due.
             self._grant(session, assembly.consumed(size))
 
     def session_closed(self, session: Session) -> None:

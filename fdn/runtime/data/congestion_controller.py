@@ -7,6 +7,13 @@ probed, and uses all of its credit.
 Probes and their replies are `CORE` envelopes to `fdn.probe` (docs/spec/0001-wire.md, section 6.1). A probe overtakes
 our send queue, but nothing that has left it. So a reply gives the round trip and the receiver's count of consumed
 messages. It also confirms that everything that had left before the probe was received.
+
+Terms:
+
+- *Credit* is the window of messages and bytes that the receiver allows. It renews the window in *steps*, one grant
+  each.
+- *Lanes* are parallel links to one peer. Lane 0 is the link `first`, and the other lanes are its `siblings`.
+- *Stripes* are parallel connections of one link, for the chunks of large messages.
 """
 
 import asyncio
@@ -91,7 +98,9 @@ class _LinkEpochState:
         self.epoch = link.epoch
         self.cwnd = CongestionWindow(backlog_s)
         self.cwnd.on_sample(CongestionSample(now, True, 0, False, 0, link.handshake_s or None, 0))
+        # the connection's counters at the last poll, and that poll's time
         self.before, self.polled_at = stats, now
+        # the number of the latest probe
         self.number = 0
         self.message_bytes = 1  # the mean of the last sample that had messages
         self.probed_at: float | None = None  # the send time of the probe in flight
@@ -100,6 +109,7 @@ class _LinkEpochState:
         # the time of the last reply, and its count of consumed messages
         self.last_reply: tuple[float, int] | None = None
         self.rate: float | None = None  # messages consumed per second, between the last two replies
+        # the messages and bytes of the peer's credit that the link must not use
         self.held_back = (0, 0)
         self.used_at = float("-inf")
         self.steps = STEPS_MIN  # the grants per credit window that the peer has confirmed

@@ -5,6 +5,9 @@ relayed. Links only send: a peer replies on its own link, so all incoming traffi
 
 There are three special kinds of link. A *trial* tests whether a relayed member can be reached directly again. A
 *claimed-address* link carries only replies; see `claimed_link`. A *private* link belongs to one other component.
+
+*Lanes* are parallel links to one peer on one channel: lane 0 is the link `first`, and the others are its `siblings`.
+`node in self._routes` means that the node is reached over relays. A member's `via` lists those relays.
 """
 
 import asyncio
@@ -291,6 +294,7 @@ class DataLinks:
     def queued(self) -> int:
         """Return the number of messages that wait to be sent on all links, open or not."""
         return sum(
+            # `held` counts the messages that wait for the link to open.
             link.held + (0 if link.connection is None else link.connection.stats().queued_messages)
             for link in self.all_links()
         )
@@ -487,6 +491,8 @@ class DataLinks:
             lender = self.lender(link.peer)
             if lender is not None:
                 link.connection.set_lender(lender)
+        # A detour takes large messages off the connection itself: through shared memory (`staging`), or over parallel
+        # connections (stripes).
         if DETOURS in welcome.features and link.connection is not None:
             staging = self.staging if SHARED_MEMORY in welcome.features else None
             link.connection.use_detour(staging, self._settings.data.stripes)

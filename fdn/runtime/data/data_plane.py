@@ -216,7 +216,9 @@ class DataPlane:
         self._listeners: dict[Channel, Listener] = {}
         self._unknown_kinds = self._malformed = self._handler_faults = self._overdrawn = 0
         self._expired = 0
+        # when a message last expired on arrival
         self._missed_at = -math.inf
+        # members that have left, but whose last replies may still arrive: (the timer of that wait, the reason)
         self._leaving: dict[str, tuple[asyncio.TimerHandle, str]] = {}
         self._overdrawing: dict[Session, int] = {}  # messages sent without credit that no fact has reported yet
         self._overdraft_max = settings.data.credit_bytes
@@ -387,6 +389,7 @@ class DataPlane:
                 self._drop_overtaken(session, envelopes)
                 return
             handlers = self.handlers
+            # A RUN envelope packs several messages; `in_runs` counts the additional ones.
             messages = len(envelopes) + batch.in_runs
             if session.grant.on_received(messages, batch.size):
                 credit = BatchCredit(session, envelopes, messages, batch.size, self.consumed)
@@ -398,6 +401,7 @@ class DataPlane:
                 ticket = _Overdraft(session, batch.size)
         if batch.has_handles:
             envelopes[:] = self.map_shared(session, envelopes)  # in place, because the credit refers to the list
+        # A leading SENT envelope carries the sender's clock in its `id`, from which the delay in transit is estimated.
         if envelopes and envelopes[0].kind == _SENT:
             session.transit.on_clock(envelopes[0].id / 1000, self._loop.time())
             del envelopes[0]

@@ -28,6 +28,7 @@ class DataRoutes:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._routes: dict[str, Relays] = {}
+        # provisional routes, each with the time of its adoption; see `adopt`
         self._adopted: dict[str, float] = {}
         self._failing: set[str] = set()  # members to which the last direct attempt has failed
         self._used_at: dict[str, float] = {}

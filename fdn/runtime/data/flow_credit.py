@@ -152,6 +152,7 @@ class _Share:
     def on_released(self, held: int) -> None:
         # A queue may split a RUN envelope, and then holds the ticket once for each message in it.
         self._holds = min(max(self._holds, held + 1), self._messages)
+        # The messages still queued are the ticket's, in proportion to its remaining holds; `-(-a // b)` rounds up.
         taken = self.left - -(-self._messages * held // self._holds)
         if taken > 0:
             self.left -= taken
@@ -305,6 +306,7 @@ class FlowCredit:
         self._is_lowered = data.credit_messages < default.credit_messages or data.credit_bytes < default.credit_bytes
         self._accounts: dict[Hashable, FlowAccount] = {}
         self._recent: list[BatchCredit] = []  # held since the last tick
+        # held since the tick before that; the next tick moves them
         self._older: list[BatchCredit] = []
         self._size = self._fill = 0.0  # totals of all flows
         self._timer: asyncio.TimerHandle | None = None
@@ -325,6 +327,7 @@ class FlowCredit:
         credit = ticket.credit
         assert credit is not None
         session, tickets = credit.session, credit.tickets
+        # Only the dispatch holds the ticket, so no handler has queued a message.
         if ticket.held == 1 and not tickets:
             credit.give_back(session, credit.messages, credit.size)
             return

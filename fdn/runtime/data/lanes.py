@@ -57,6 +57,7 @@ class Lanes:
         self._make = make
         self.lanes_max = lanes_max
         self._limit = lanes_max  # set by `limit`; at most `lanes_max`
+        # the open lane that was last chosen for a message of priority 0 or lower
         self._current = 0
 
     @property

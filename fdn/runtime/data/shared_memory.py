@@ -57,6 +57,7 @@ class NodeSharedMemory:
         self._loop = loop
         self._pool = SegmentPool(settings.bytes_max, settings.segments_max, settings.spare_bytes_max)
         self._probe = ProbeFile() if settings.enabled else None
+        # one lender per connection to a peer on this host
         self._loans: set[SegmentLender] = set()
         self._sweep: asyncio.TimerHandle | None = None
         self._sweeping: asyncio.Future[int] | None = None

@@ -82,6 +82,7 @@ class LoadedCode:
         self._packages: set[str] = set()
         self._real_paths: dict[str, str] = {}
         self._kept: dict[str, tuple[object, ModuleSource]] = {}  # by path; a reload gives a module a new spec
+        # the first call of `remember`; a file that was changed later may differ from the loaded code
         self._started_at = float("inf")
         # A cache, so that further nodes of this process skip the scan unless a module was imported or reloaded.
         self._checksums: dict[tuple[frozenset[str], int], tuple[list[tuple[str, object]], int]] = {}
@@ -109,6 +110,7 @@ class LoadedCode:
 
     def importable(self) -> dict[str, ModuleSource]:
         """Return the application's modules by name, without the main program."""
+        # Each item is (importable name, module globals). The two names differ only for the main program.
         chosen = (each for each in self._application(self._packages) if each[0] == each[1]["__name__"])
         return {it.name: it for each in chosen if (it := self._source(*each, float("inf")))}
 

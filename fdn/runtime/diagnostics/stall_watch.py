@@ -62,6 +62,7 @@ class StallWatch:
 
     def handle(self, input: Tick, now: float) -> list[StallAction]:
         """Process a tick, and return the actions that are due."""
+        # Each list is multiplied by a boolean. `check` and `due` also update the state.
         return [StallAction.TELL] * self.check(now) + [StallAction.BEAT] * self.due(now)
 
     def due(self, now: float) -> bool:

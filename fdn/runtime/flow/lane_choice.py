@@ -93,6 +93,7 @@ def choose_lane(lanes: Sequence[LaneLoad | None], current: int, size: int, prior
     last = len(lanes) - 1
     if size > BULK_BYTES and last > 0 and lanes[last] is not None:
         return last, "large: the last lane, out of the way of small messages"
+    # A rank is (0 with credit or 1 without, backlog), and the lowest wins. Every open lane beats the initial rank.
     best, best_rank = 0, (2, 0)
     for index, lane in enumerate(lanes):
         # the last lane is busy with large messages

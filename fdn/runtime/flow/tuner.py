@@ -79,8 +79,10 @@ class LinkTuner:
         self._held_up = 0  # consecutive samples in which the network was the limit
         self._quiet = 0
         self._rate = 0.0  # bytes a second, smoothed
+        # the highest smoothed rate, which decays slowly
         self._best = 0.0
         self._trial = 0  # the remaining samples of the current trial of a lane
+        # the rate before the current trial; `_trial_sum` sums the rates during the trial
         self._rate_before = 0.0
         self._trial_sum = 0.0
         self._backoff = _BACKOFF_MIN

@@ -50,7 +50,12 @@ _STALLED_S = 1.0  # a connection in a TCP retransmission backoff this long is dr
 
 
 class LinkState(enum.Enum):
-    """The state of a link."""
+    """The state of a link.
+
+    A dial leads from `IDLE` or `WAITING` to `DIALING`, and the WELCOME from there to `OPEN`. A loss leads to `WAITING`
+    if the link redials by itself, and otherwise to `IDLE`. `reroute` leads from `OPEN` through `DRAINING` to `DIALING`.
+    `hang_up` leads to `IDLE`, and `close` from any state to `CLOSED`.
+    """
 
     IDLE = "idle"  # no connection; the next use dials
     DIALING = "dialing"  # connecting, or waiting for WELCOME
@@ -148,10 +153,13 @@ class Link:
         self._rng = rng
         self._epoch = rng.getrandbits(32)
         self._attempts = 0  # failed attempts since the link was last open
+        # set by `dial_until_open`: the link redials as if it were kept, until it has opened
         self._retries_until_open = False
         self._is_second_try = False
+        # by state: the next dial, the handshake timeout, or the next poll of `_drain`
         self._timer: asyncio.TimerHandle | StallAwareTimeout | None = None
         self._waiters: list[asyncio.Future[None]] = []
+        # the envelopes of `send_exempt` that wait for the link to open
         self._pending: collections.deque[Envelope] = collections.deque()
         self._pending_bytes = 0
         self._not_before = 0.0
@@ -486,6 +494,7 @@ class Link:
             self._timer = self._loop.call_later(backoff_s, self._dial)
         else:
             self.state = LinkState.IDLE
+            # The link stays idle, but its next dial still waits for this backoff.
             self._not_before = self._loop.time() + backoff_s
         self._fail_waiters(failure)
         return dropped

@@ -66,6 +66,7 @@ class StorageThread(Generic[_Write, _Opened]):
         self._storage = storage
         self._loop = loop
         self._on_failure = on_failure
+        # the thread that writes the log; `_files` is the thread for snapshots
         self._log = DiskThread(name)
         self._files = DiskThread(f"{name}-files")
         # An item is (write, callback), or (None, maintenance job). None ends the thread's wait for further items.
@@ -110,6 +111,7 @@ class StorageThread(Generic[_Write, _Opened]):
         written.acquire()
         self._blocked.append(written)
         self.write(write, done)
+        # After the timeout, take the lock back. If the thread has popped it first, the write has completed after all.
         if not written.acquire(True, wait_s) and self._unblock():
             return False
         self._unreported -= 1

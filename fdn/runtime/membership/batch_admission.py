@@ -95,6 +95,8 @@ class BatchAdmission:
         earlier = {node for node, claim in self._claims.items() if is_live(claim)} - set(joiners)
         for protocol, body in announcements:
             is_many = len(earlier - self._recent.keys()) > _DIRECT_MAX
+            # `_broadcast` sends, and returns whether a tree exists. With a tree, only recent members also get it
+            # directly.
             has_tree = is_many and self._broadcast(protocol, body)
             for node in sorted(earlier & self._recent.keys() if has_tree else earlier):
                 self._send(node, protocol, body)

@@ -79,6 +79,7 @@ def make_view(
     members: dict[str, Member] = {}
     offers: dict[str, bytes] = {}
     parts: dict[str, Mapping[str, bytes]] = {}
+    # Workers are stateless members, and visitors are scripts without a vote. The sets outlast the members' records.
     dead_workers = set(former.dead_workers)
     dead_visitors = set(former.dead_visitors)
     # In a partial overlay, a missing link proves nothing about a member. But without any linked neighbour, this node is
@@ -107,6 +108,7 @@ def make_view(
             me=is_me,
             neighbour=not is_me and is_live and (neighbours is None or node in neighbours),
             via=routes.get(node, ()),
+            # the member's Raft status
             standing=record.standing,
             pid=record.pid,
             version=record.version or ("" if kept is None else FIRST_VERSION),

@@ -66,6 +66,7 @@ class Joiner:
         self._backoff_s = 0.0
         self._attempts: list[JoinAttempt] = []
         self._list_senders: set[NodeId] = set()  # live members that have sent their member list
+        # None until discovery has reported; `looks` is true if any discovery source is configured
         self._discovered: tuple[str, ...] | None = None if settings.discovery.looks else ()
         self._node_at_seed: dict[str, str] = {}  # the node id that last replied at each seed, or `VACANT`
 
@@ -181,6 +182,7 @@ class Joiner:
         """Pass the outcome of a dial to the healer and to the join attempts."""
         if isinstance(outcome, Identity):
             self._feed(SeedReplied(endpoint, NodeId(outcome.node)))
+        # Only a node with the setting `expect`, which bootstraps together with others, records the node at each seed.
         if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
             if isinstance(outcome, Identity):
                 self._node_at_seed[endpoint] = outcome.node

@@ -31,6 +31,7 @@ class MeshPacer:
         self._waiting: dict[str, None] = {}
         self._untried: set[str] = set()  # `_waiting`, and the members whose first dial has no outcome yet
         self._turn = ""
+        # Dialling begins at the earlier of these times. `_turn` is the member that is being dialled, or empty.
         self._quiet_at = self._latest_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 

@@ -58,5 +58,5 @@ def _is_cut_off(reached: list[Member], lost: list[Member]) -> bool:
 
 
 def _roles(members: list[Member]) -> list[str]:
-    """Return the roles of the members that take part in consensus."""
+    """Return the roles of the members that take part in consensus. `standing` is a member's Raft status."""
     return [each.standing.role for each in members if each.standing is not None and each.standing.role]

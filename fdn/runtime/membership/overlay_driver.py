@@ -106,6 +106,7 @@ class OverlayDriver:
         self._loop = pump.loop
         self._has_known_all = False  # whether this node has at some time held the records of all members
         self._deferred: list[MemberChanged] = []
+        # the state that `_check_neighbours` has last reported
         self._known: tuple[Any, ...] = ()
         self._waiting: list[asyncio.Future[switching.SwitchEnded]] = []
         self._history: collections.deque[tuple[float, int, str, str]] = collections.deque(maxlen=_HISTORY_MAX)
@@ -205,9 +206,12 @@ class OverlayDriver:
                 join storm some record is always missing. So such a member is ignored, once this node has held all
                 records at some time.
         """
+        # `settled` is the switch that was last decided, and its `layer` the overlay in force; `planned` is one in
+        # preparation.
         layer = self._core.settled.layer
         if not self._settings.adapts_topology or layer.epoch or layer.shape != Shape.FULL_MESH:
             return
+        # members by answer: True allows an automatic topology, False forbids it, and None has no record yet
         counts = collections.Counter(map(adapts, self.members))
         self._has_known_all |= not counts[None] and bool(self.members or not self._settings.joins)
         is_large = counts[True] + 1 > self._settings.overlay.mesh_members_max

@@ -67,6 +67,7 @@ class OwnRecord:
         self._loop = loop
         self._data_side = data_side
         self._publish = publish
+        # nil, as MessagePack
         self._offers: msgspec.Raw = msgspec.Raw(b"\xc0")
         self._draining = False
         self._raft_status: Standing | None = None
@@ -166,8 +167,10 @@ class OwnRecord:
     def carry_out(self, effect: StallAction) -> None:
         """Send a beat, or report a stall in the log, as a fact and in the record."""
         if effect is StallAction.BEAT:
+            # True means that the user's loop is idle and will not reply, so the beat counts as answered.
             if self._data_side.beat():
                 self.watch.on_reply(self._loop.time())
+                # Idle beats are counted only while beats may be deferred.
                 self._asleep_count += self._may_defer_beats()
             else:
                 self._asleep_count = 0

@@ -48,6 +48,7 @@ class ViewPacer:
     ) -> None:
         self._deliver_fact = deliver_fact
         self._held: list[Fact] = []
+        # `_is_gathering` is true during a timed cooldown, in which facts are held back even if no view is requested.
         self._is_gathering = self._is_closed = False
         self._is_starved = is_starved
         self._pump = pump
@@ -94,6 +95,7 @@ class ViewPacer:
             if members < _MANY:
                 self._loop.call_soon(self._on_next_pass)
             else:
+                # 0 unless the machine is starved
                 starved_s = min(_STARVED_FACTOR * _COOLDOWN_S * members, _STARVED_S_MAX) * self._is_starved()
                 cooldown_s = max(_COOLDOWN_S * members, starved_s) + self._lag_s
                 timer = self._loop.call_later(cooldown_s, self._on_cooldown_end, self._loop.time() + cooldown_s)

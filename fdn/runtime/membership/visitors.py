@@ -5,7 +5,11 @@ is a node that may store state, and has an app or a `data_dir`. A script or note
 vote, its end could cost the server its majority.
 
 Each node decides once whether it is a visitor, from the members that it finds. So the nodes of a cluster that began
-without a server keep their votes when a server joins. The autopilot lets one visitor break the tie between two servers.
+without a server keep their votes when a server joins. The autopilot (outside this module) lets one visitor break the
+tie between two servers.
+
+A member's `standing` is its gossiped Raft status. There, `visits` marks a visitor, `aside` a node that holds no Raft
+log, and `expect` the number of nodes that bootstrapping waits for. `role` is empty for a node without a log.
 """
 
 from collections.abc import Mapping
@@ -24,6 +28,7 @@ def is_visitor(members: Mapping[str, Member], expect: int) -> bool | None:
     standings = [it for it in living if it is not None]
     if not living or len(standings) < len(living):
         return None
+    # This node is needed to reach the expected number of nodes, so it is no visitor.
     if sum(it.expect == expect and not it.visits for it in standings) < expect:
         return False
     if any(map(_is_server, others)):

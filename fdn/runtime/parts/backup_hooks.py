@@ -195,6 +195,7 @@ class PartBackup:
 
     async def verify(self) -> AsyncGenerator[None, None]:
         """Read the restored data back, and yield after each chunk. Raise `lost_in_restore` if some is missing."""
+        # The empty loop makes this default an async generator, as in `copy` and `export`.
         for _ in ():
             yield
 

@@ -60,6 +60,7 @@ def eligible_successors(members: Mapping[str, Member]) -> list[Member]:
 
     Stored data passes only to members with a `data_dir`.
     """
+    # `standing` is a member's gossiped Raft status. Visitors are scripts that get no vote and no replica.
     own = next(it.standing for it in members.values() if it.me)
     visiting = visitors(members)
     able = [

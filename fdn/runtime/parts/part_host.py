@@ -56,13 +56,16 @@ class PartHost:
         self._by_protocol = {protocol: name for name, each in self.declared.items() for protocol in each.protocols}
         self._started: Mapping[str, Part] = {}
         self._loading: dict[str, asyncio.Task[Part]] = {}
+        # every constructed part, even one whose start has failed
         self._to_close: dict[str, Part] = {}
+        # by part: the messages (sender, protocol, body) that have arrived while it loads
         self._early: dict[str, list[tuple[str, str, bytes]]] = {}
         self._closed: set[str] = set()
         self._importing = asyncio.Lock()
         self._paths: PathWatch | None = None
         # the parts whose `on_ready` was called; None until the node is ready. Belongs to the user's loop.
         self._notified_ready: set[str] | None = None
+        # by plane and problem id: when the problem began, or was first seen
         self._problems_since: dict[str, dict[str, float]] = {"data": {}, "control": {}}
 
     def attach(self, kernel: "Kernel") -> None:

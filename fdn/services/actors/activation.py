@@ -1,5 +1,9 @@
 """The activation of one actor on the node that holds it: its mailbox, its turns and its commits.
 
+The activation first *claims* the actor. The *grant* makes this node the *holder*, and brings the stored state. The
+*release* is the last commit, which gives the grant up. *Kept replies* answer duplicates of earlier calls; a *review*
+renews or drops the long-term ones. The *outbox* holds the tasks that turns have submitted.
+
 A *turn* is one call or alarm. Turns run one at a time. Invariants for an actor with saved state:
 
 - A reply is sent only after its turn's commit, even for a read. The commit's fencing token keeps a former holder from
@@ -56,6 +60,7 @@ _QUICK_S: Final = 0.002
 _BRIEF_S: Final = 0.02  # a caller's `CallWindow` holds enough calls this brief to keep any node busy
 _REQUEST_ID_KEEP_S: Final = 60.0  # how long the id of an operator's request is kept, to detect retries
 _REVIEW_S: Final = 10.0  # between two checks of the replies that are kept while their tasks live
+# the alarm name of the empty turn that `confirm` commits
 _NO_ALARM: Final = "\0"
 _NEVER_QUEUED: Final = CallAdmission()  # the admission state of every method whose calls have never queued
 _Reply = CallOutcome | ActorRedirect
@@ -106,6 +111,7 @@ class Activation:
         self.running: ActorTurn | None = None
         self.state, self.calls, self.busy_s, self.load, self.rival = b"", 0, 0.0, 0.0, ""
         self.started_at = self.used_at = self._loop.time()
+        # the turns whose callers still wait for the reply
         self._open: dict[ActorTurn, None] = {}
         self._mailbox: collections.deque[ActorTurn] = collections.deque()
         self._notes = b""  # the type notes of `state`
@@ -115,7 +121,9 @@ class Activation:
         self._next_commit = CommitActor(self.actor, (0, 0), 1, host.declared.version)
         self._uncommitted: list[tuple[ActorTurn, bytes | BaseException]] = []  # finished turns, for the next commit
         self._committing: asyncio.Future[bool] | None = None  # stays set after a failure, which bars further commits
+        # the turns of the commit in flight
         self._in_commit: list[tuple[ActorTurn, bytes | BaseException]] = []
+        # wakes `_serve`; `_is_idle` is true while `_serve` waits between turns
         self._has_work = asyncio.Event()
         self._instance: ActorInstance | IsolatedInstance | None = None
         self._is_idle = False
@@ -124,6 +132,7 @@ class Activation:
         self._leaving: tuple[str, bool] | None = None  # the successor's node id, and whether to pin the actor there
         self._deletes = self.is_released = False
         self._request_id = ""
+        # what the open calls get when the activation ends
         self._end_reply: ActorRedirect | Error = ActorRedirect()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._has_started = self._loop.create_future()
@@ -379,6 +388,7 @@ class Activation:
             return ActorRedirect()
         if len(self._mailbox) > 2 * len(self._open) + 16:  # purge the turns whose callers gave up during a long call
             self._mailbox = collections.deque(each for each in self._mailbox if not each.answer.done())
+        # Both dicts serve as ordered sets. `warm` holds the activations that the balancer measures.
         self._open[turn] = self._host.warm[self] = None
         if not has_run:
             self._mailbox.append(turn)
@@ -493,6 +503,7 @@ class Activation:
         """
         assert self.record is not None
         alarms = self.record.alarms
+        # Empty state means that the turn has deleted the actor, and with it the alarms.
         if effects.state == b"":
             alarms = {}
         elif effects.alarms or fired:

@@ -155,6 +155,7 @@ class ActorHost:
                 return await self._activation(key).call(method, arguments, call, context)
             return await self.peers.forward(node, declared.target, msgspec.structs.replace(call, hop=2))
 
+        # `hop` 2 marks a call that another node has forwarded.
         if call.hop == 2:
             return await run_on(self.peers.node)
         if needs_id := not (call.number or call.handle):
@@ -167,6 +168,7 @@ class ActorHost:
             return await self._route(key, run_on, context.deadline_at, call)
         except Overloaded as error:
             if call.is_repeated:
+                # `has_copies` tells the caller that an earlier attempt may still run, so that it retries.
                 may_have_run(error).facts["has_copies"] = True
             raise
         finally:
@@ -179,6 +181,7 @@ class ActorHost:
 
         async def run_on(node: str) -> _Reply:
             if node == self.peers.node:
+                # The act "ring" runs the actor's due alarms.
                 is_alarm = request.act == "ring"
                 with self.peers.limits.alarm_slot(self.declared.name) if is_alarm else contextlib.nullcontext():
                     return await self._act(key, request)
@@ -327,6 +330,7 @@ class ActorHost:
         assert activation.record is not None
         if request.act == "ring":
             return await activation.run_alarms() or CallOutcome(holder, b"")
+        # `order` is the request's id, by which a retry is recognised.
         is_repeated = activation.has_applied(request.order)
         if request.act == "start" or (request.act == "move" and is_repeated):
             activation.load = max(activation.load, request.load)
@@ -417,6 +421,7 @@ class ActorHost:
         for key in request.keys:
             if (found := self.active.get(key)) is None:
                 continue
+            # Our own claim is still in flight (no record), and the claimant has the lower id, so it wins.
             if found.record is None and "" < request.claimant < self.peers.node:
                 found.rival = request.claimant
             elif found.record is not None or not request.running:

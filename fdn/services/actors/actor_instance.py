@@ -2,6 +2,9 @@
 
 Each call brings the stored state as input, and nothing here talks to the cluster. So an instance also works in a worker
 process.
+
+*Type notes* are stored beside the state; see `fdn.services.actors.type_notes`. A *fence* (`StateFence`) gives the tasks
+and threads that a failed call has left running their own copy of the state.
 """
 
 import contextlib
@@ -127,6 +130,7 @@ class ActorInstance:
         except BadRequest as error:
             blame_handler(error)
             raise
+        # The state is set this early only by `ActorContext.delete`, so the next call gets a new object.
         if effects.state is not None:
             self._object = self._fence = self._fences = None
         elif declared.is_saved:

@@ -112,6 +112,7 @@ def plan_moves(
         cost, target = costs[key], max(spare, key=spare.__getitem__)
         if len(moves) >= limit or cost <= 0 or loads[own] <= mean * weights[own]:
             break
+        # Move only if more than half of the actor fits, and the target stays 2 % below this node's load per weight.
         if cost < 2 * spare[target] and (loads[target] + cost) / weights[target] < 0.98 * loads[own] / weights[own]:
             moves[key] = target
             spare[target] -= cost

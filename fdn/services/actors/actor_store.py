@@ -57,7 +57,7 @@ _Changes = dict[str, bytes | None]
 
 
 class ActorStore:
-    """The tenant `actors` of one partition. It exists for one leadership.
+    """The tenant `actors` of one partition: the feature that owns a table in it. It exists for one leadership.
 
     Args:
         table: The tenant's rows.
@@ -147,6 +147,7 @@ class ActorStore:
             if row != prefix + after and size < _PAGE_BYTES:
                 state = self._table.get(f"s/{row[2:]}") or b""
                 record = _decode_record(value)
+                # one further column with the alarms if `has_alarms`, otherwise none
                 alarms = [[(it.method, it.args) for it in record.alarms.values()]] * has_alarms
                 page.append((row.removeprefix(prefix), record.version, state, *alarms))
                 size += len(state) + len(value)
@@ -343,6 +344,7 @@ class ActorStore:
         return {} if was_failing == (actor in self.failing) else {f"f/{actor}": None if was_failing else b"1"}
 
     def _load_failures(self) -> None:
+        # "0" follows "/" in ASCII, so this scans all `f/` rows. A row whose actor has no failing alarm is deleted.
         for row, _ in self._table.scan("f/", "f0", _FAILING_MAX):
             if not self._note_failures(row[2:], self._record(row[2:]) or ActorRecord()):
                 self._table.write({row: None})

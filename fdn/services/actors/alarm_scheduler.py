@@ -138,6 +138,7 @@ class AlarmScheduler:
         for kind, state in list(self._classes.items()):
             self._catch_up(kind, state, now)
         self._left, rows = self._window, self._table.scan(self._cursor, end, _PAGE)
+        # After a full page, continue with the smallest key after its last row.
         self._cursor = rows[-1][0] + "\0" if len(rows) == _PAGE else end
         for row, _ in rows:
             if not (state := self._state_of(row)).cursor and not self._try_handle(state, row, now):

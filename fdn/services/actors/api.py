@@ -108,6 +108,7 @@ class _ActorCaller:
             return (await self._send(name, method, call, timeout_s)).result
         window = self._windows.get(name) or self._new_window(name)
         number = window.enter(now := port.steady())
+        # The number 0 means that the call must wait for the window.
         if has_waited := not number:
             budget_s = port.timeout_s if timeout_s is None else timeout_s
             number = await window.wait(deadline_at := now + budget_s, budget_s)
@@ -221,6 +222,7 @@ class ActorProxy(Handle):
         return functools.partial(self._call, method)
 
     async def _call(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        # The last argument is `hop`: 1 requests a `CallOutcome`, which names the holder.
         caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 1)
         if args:
             call.args = [msgspec.Raw(pack(each, "an argument")) for each in args]

@@ -113,6 +113,7 @@ class KeptReplies:
         kept = self._short_term.replies.get(call_id) or self._long_term.replies.get(call_id)
         if kept is None or kept.number < number or (kept.expires_at <= now and (task is None or task != kept.task)):
             return None
+        # An inverted digest (`~digest`) marks a kept error; see `keep_error`.
         if kept.number != number or kept.digest not in (digest, ~digest):
             hint = "give each call its own id"
             raise Conflict(f"actor {self._actor} has run another call with the id {call_id!r}", hint=hint)
@@ -130,6 +131,7 @@ class KeptReplies:
         """Keep the result of a call that has `left_s` until its deadline. `is_read` says that it changed nothing."""
         if is_read and (len(result) > _READ_BYTES_MAX or self._short_term.size + len(result) > self._bytes_max):
             return  # an earlier reply under this id stays, and still bars duplicates of its own call
+        # The number 0 marks a user's id.
         if not call.number:
             reply = KeptReply(0, digest, now + self._settings.dedup_window_s, result, call.task, now)
             self._put(call.id, reply, call.task is not None, now, changes)

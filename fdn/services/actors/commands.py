@@ -97,6 +97,7 @@ def move(invocation: Invocation, /, actor: tuple[str, ...], to: str) -> None:
 
     Waiting calls follow the actor. Rebalancing leaves it on the new node until it is put away.
     """
+    # The actor is one word (CLASS/KEY) or two (CLASS KEY). One further word is the target node.
     if not to and len(actor) == 2 + ("/" not in actor[0]):
         actor, to = actor[:-1], actor[-1]
     name, key = _split(actor)

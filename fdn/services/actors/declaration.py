@@ -113,7 +113,7 @@ class ActorClass:
     """The checked declaration of an actor class. `fdn.App.actor` describes the options.
 
     Attributes:
-        state_type: The annotation of `state_codec`, or None for actors that save nothing.
+        state_type: The annotation of `state`, or None for actors that save nothing.
         codec: Reads and writes the state.
         injected: The types of the attributes that fdn supplies, by name.
         constructor: The types of the constructor's parameters that fdn supplies, by name.
@@ -196,7 +196,7 @@ class ActorClass:
 
     @functools.cached_property
     def is_saved(self) -> bool:
-        """Whether the class declares `state_codec`."""
+        """Whether the class declares `state`."""
         return self.state_type is not None
 
     def read_state(self, actor: str, stored: bytes, version: int) -> tuple[Any, dict[Any, Any]]:

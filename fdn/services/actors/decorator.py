@@ -27,8 +27,8 @@ def actor(
 ) -> Callable[[type[T]], type[T]]:
     """Declare an actor class. Each key has one object in the cluster, which runs one call at a time.
 
-    `node.actor(CLASS, key)` calls the public methods. The attribute `state_codec`, if the class annotates it, is saved
-    before each reply. An attribute or parameter of the type `fdn.ActorContext` or `fdn.Node` is supplied.
+    `node.actor(CLASS, key)` calls the public methods. The attribute `state`, if the class annotates it, is saved before
+    each reply. An attribute or parameter of the type `fdn.ActorContext` or `fdn.Node` is supplied.
 
     Args:
         name: Dotted name. It is also the name of the service that callers reach.

@@ -269,5 +269,6 @@ def is_lost(error: Error) -> bool:
 
     The call has failed in transit, or it was refused for overload while an earlier attempt may still run.
     """
+    # The fact `has_copies` means that an earlier attempt of the call may still run.
     is_open = isinstance(error, _LOST) or (isinstance(error, Overloaded) and "has_copies" in error.facts)
     return is_open and not error.facts.get("from_actor")
