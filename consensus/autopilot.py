@@ -266,6 +266,7 @@ class _MembershipPlanner:
         )
         if not dead:
             return None
+        # One change removes at most a minority of the voters. Members that have left are sorted first.
         dead = dead[: (len(self._voters) - 1) // 2]
         replacements = self._ready_learners(self._voters - frozenset(dead), len(dead))
         # Dead voters without a replacement are removed only while enough voters remain.
@@ -292,6 +293,7 @@ class _MembershipPlanner:
         missing = self._settings.voters_target - len(self._voters)
         if missing <= 0:
             return None
+        # A set of at most one member, so that it combines with the other sets.
         witness = self._witness()
         added = frozenset(self._ready_learners(self._voters, missing - len(witness)))
         if len(self._voters | added) < self._settings.voters_min:

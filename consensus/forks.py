@@ -32,6 +32,7 @@ __all__ = (
     "refuses_candidate",
 )
 
+# An entry is (term, index), here and in `last_entry` and `acknowledged`.
 NO_ENTRY: Final = (0, 0)
 _CLOCK_SLACK_MS: Final = 1000  # elections that are closer in time may have overlapped
 
@@ -173,6 +174,8 @@ def must_discard_log(mine: LogSummary, other: LogSummary, *, has_kept_lead: bool
         return is_sure and other.leader == other.node and (theirs.began_ms, theirs.nonce) > (ours.began_ms, ours.nonce)
     if other.leader == other.node and (has_kept_lead or not _may_be_later(mine, other, index)):
         return True
+    # This member's history is the earlier one if its log ends in the last tenure that both logs share, or if the other
+    # history began later, on a member that was restored.
     shared = other.tenure_at(index - 1)
     has_no_own_leader = shared.index < index and shared.term == mine.last_entry[0]
     is_earlier = has_no_own_leader or (_began_later(other, mine) and _was_rolled_back_from(other, mine, index))

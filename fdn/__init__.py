@@ -266,6 +266,7 @@ __all__ = (
 # The build reads this too (setup.cfg), so it must stay a plain string.
 __version__ = "0.5.0"
 
+# The module of each public name. A name of `__all__` that is missing here comes from `fdn.errors`.
 _DEFINING_MODULES: Final = {
     "Add": "fdn.consensus.machine.commands",
     "ActorContext": "fdn.services.actors.context",

@@ -115,7 +115,7 @@ class App(AppContents, AppDecorators):
             threads: The number of threads for plain `def` handlers.
             labels: Labels that callers can select with `match`, such as `{"zone": "eu"}`.
             weight: The load balancing weight, from 1 to 1000.
-            endpoint: The service's own `host:typed`, for consumers outside fdn.
+            endpoint: The service's own `host:port`, for consumers outside fdn.
             checks: Health checks, as `fdn.Check` objects, strings or functions.
             retries: How often the handler of a cast runs again after it has raised. Calls use their caller's `retry`.
             processes: The number of worker processes that run the handlers, or "auto" for one on each core. Each

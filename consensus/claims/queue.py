@@ -1,4 +1,8 @@
-"""The wait queue of one lock, semaphore, election, barrier or job queue: its holders, waiters and admission rule."""
+"""The wait queue of one lock, semaphore, election, barrier or job queue: its holders, waiters and admission rule.
+
+A claim is one holder or waiter, and its number is the log index of its request. Its fencing token is 0 while it waits,
+and negative during a lock delay, when the holder's session has ended and the claim still blocks the waiters.
+"""
 
 import bisect
 
@@ -65,6 +69,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         else:
             self.waiting.remove(claim)
         if claim.item is not None and not done:
+            # A delivery that no worker has seen does not count as an attempt: subtract 1 for it.
             attempt = claim.item.attempt - (unseen or claim.value == UNSEEN)
             bisect.insort(self.items, msgspec.structs.replace(claim.item, attempt=attempt), key=_number)
 

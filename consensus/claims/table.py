@@ -170,6 +170,7 @@ class ClaimTable:
         )
         self._check_limits(queue, request.value + request.party.encode(), _size_of(claim))
         self._register(queue)
+        # `said` is the size that the latest claim stated; `_resize` falls back to it.
         queue.said = max(0, request.size)
         self._bytes += _size_of(claim)
         before = None
@@ -183,6 +184,7 @@ class ClaimTable:
             self._admit(queue, index)
         found = queue.find(index)
         assert found is not None
+        # A token of 0 means that the claim was not admitted.
         if not found.token and not request.waits:
             self._remove_claim(request.kind, request.name, index, False, index)
             return None
@@ -240,6 +242,7 @@ class ClaimTable:
     def _set_value(self, operation: SetClaimValue, index: int) -> Claim | None:
         queue = self._queues.get((operation.kind, operation.name))
         claim = queue.find(operation.claim) if queue is not None else None
+        # A negative token marks a claim in its lock delay: its owner's session has ended.
         if queue is None or claim is None or claim.token < 0:
             return None
         updated = msgspec.structs.replace(claim, value=operation.value)

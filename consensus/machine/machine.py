@@ -42,7 +42,13 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
-    """The first frame of a snapshot. It counts the frames that follow: sessions, wait queues, key-value entries."""
+    """The first frame of a snapshot. It counts the frames that follow.
+
+    Attributes:
+        sessions: The number of sessions, which come first.
+        lines: The number of wait queues, which come second.
+        rows: The number of key-value entries, which come last.
+    """
 
     format: int
     index: LogIndex

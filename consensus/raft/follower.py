@@ -1,7 +1,7 @@
 """A Raft follower's handling of its leader's messages. Dissertation sections 3.5 and 5.3.
 
 `Raft` has already checked that the sender is the leader of the current term. Replies that report the state of the disk
-are held back until the writes finish.
+are sent with `log=True`, which holds them back until the writes finish. A witness is a voter that holds no data.
 """
 
 from collections.abc import Sequence

@@ -80,7 +80,9 @@ class Leadership:
         self._heartbeat_at = state.now
         # The index of a final configuration. Once that entry is committed, removed members are dropped.
         self._final_config_index = None if state.configuration.is_voter(state.me) else state.log.configuration_index
+        # The index of this leader's first entry. Once that is committed, the leader knows the true commit index.
         self._first_index = LogIndex(state.log.last_index + 1)
+        # The first entry records the bootstrap configuration, if that has several voters and is not in the log yet.
         if state.settings.logs_first_voters and not state.log.configuration_index and state.configuration.voters[1:]:
             self._append(EntryKind.CONFIGURATION, configuration.encode(state.configuration))
         else:

@@ -2,6 +2,9 @@
 
 A leader serves its followers from here, so the core never waits for a disk. Compaction (`snapshot_after_bytes`,
 `trailing_bytes`) and `uncommitted_bytes_max` bound its size. `Durability` knows which part is on disk.
+
+For fork detection, the log also keeps its *lineage*: the list of its tenures. A *tenure* is the run of entries that one
+leader wrote. The leader's first entry holds a *stamp*: a random nonce and the time. See `fdn.consensus.raft.lineage`.
 """
 
 import bisect

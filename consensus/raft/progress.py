@@ -82,6 +82,7 @@ class Progress:
         self.is_leaving = False
         self.transfer: SnapshotTransfer | None = None
         self.retry_at = -math.inf
+        # The last index and the bytes of each unacknowledged append, oldest first.
         self._inflight: collections.deque[tuple[LogIndex, int]] = collections.deque()
         self._inflight_bytes = 0
 

@@ -7,16 +7,16 @@ one leader a term, lets only that one append, and calls an entry committed when 
 append; logs that agree on an entry agree on all before it; a leader holds everything committed before its term; and
 no two state machines apply different entries at one index.
 
-Where to look: the voters are in `configuration` and `quorum`; when to ask for votes in `election`; what a leader does
-in `leadership`, how it sends in `replication` and `progress`; what waits for the disk in `durability`; reads in
-`reads`; snapshots in `snapshots`; one change of members in `membership`; a follower's answers in `follower`. This
-module holds the roles, and how one becomes another.
+Where to look: the voters are in `configuration` and `quorum`; when to ask for votes in `election_timer`;
+what a leader does in `leadership`, how it sends in `replication` and `progress`; what waits for the disk in
+`durability`; reads in `reads`; snapshots in `snapshots`; one change of members in `membership`; a follower's answers in
+`follower`. This module holds the roles, and how one becomes another.
 
 Where we go beyond the dissertation or depart from it, and why:
 
 - A PreVote (section 9.6) and the refusal to vote while a leader is heard (section 4.2.3) come always, and a leader
   steps down without a majority (section 6.2): a node cut off for a while disturbs no member when it comes back.
-- A follower whose connection to the leader ends forgets it at once (`election`); the others then do not refuse.
+- A follower whose connection to the leader ends forgets it at once (`election_timer`); the others then do not refuse.
 - Writes are asynchronous, at the leader and at followers (section 10.2 has the leader's half); see `durability`.
 - A witness votes and holds no data (`replication`).
 - Configurations take effect when appended, as in the dissertation, and every change of voters is joint.
@@ -37,7 +37,7 @@ The driver's duties, in order:
 5. Keep the files of a snapshot while `ReadChunk`s ask for it; when it is gone, say so with `data=None`.
 6. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
 7. Give `ConnectionLost` for every connection that ended, also if the peer was back at once: it may have started anew.
-8. Messages are checked with `messages.flaw` (`decode` does) before they come in here.
+8. Messages are checked with `messages.validation_error` (`decode` does) before they come in here.
 """
 
 import math
@@ -376,6 +376,7 @@ class Raft:
         state = self._state
         self._unreachable.discard(sender)
         if message.term == state.term and not isinstance(message, _ELECTION_MESSAGES):
+            # The usual case: a message of the current term. It is counted if `_dispatch` has ignored it.
             self._ignored += not self._dispatch(sender, message)
             return
         if message.term - state.term > TERM_LEAP_MAX:

@@ -241,6 +241,7 @@ class Replication:
         progress.priority = priority
         match progress.state:
             case ProgressState.PROBE:
+                # A reply to a heartbeat that is later than the probe shows that the probe, or its reply, is lost.
                 progress.is_paused = progress.is_paused and round_ <= progress.paused_in
             case ProgressState.REPLICATE if progress.match_index < progress.next_index - 1:
                 self._append_without_entries(node, progress)
@@ -248,7 +249,7 @@ class Replication:
                 pass
 
     def ranks(self) -> dict[NodeId, int]:
-        """Return the order in which voters should campaign if this leader falls silent. `election` explains why."""
+        """Return the order in which voters should campaign if this leader falls silent. See `ElectionTimer`."""
         commit_index = self._state.commit_index
         voters = [(node, it) for node, it in self.followers.items() if self._state.configuration.may_lead(node)]
         voters.sort(key=lambda it: (it[1].match_index < commit_index, -it[1].priority, -it[1].match_index, it[0]))

@@ -68,8 +68,10 @@ class RaftState:
         self.commit_index = self.applied_index
         self.requests: dict[LogIndex, int] = {}
         self.history: collections.deque[RoleChanged] = collections.deque(maxlen=settings.history_count)
+        # The (index, term) that the log had reached before the disk lost entries; zeros if it lost none.
         self._floor = durable.floor
         self._effects: list[Effect] = []
+        # Each message of this input, and whether it must wait for the log to be on disk.
         self._outgoing: list[tuple[Send, bool]] = []
         self._reads: list[tuple[LogIndex, int]] = []  # a heap: reads that wait until their index is applied
         self._vote_is_dirty = False

@@ -81,6 +81,7 @@ class QuorumOperation:
         self._unique = unique
         self._counter_min = counter_min
         self._stand_ins = [*(stand_ins or ())]
+        # A write waits for W replicas. A read does so only if R + W > N (`is_strict`), and the quorum is not sloppy.
         self._needs_write_quorum = new is not None or (quorum.is_strict and stand_ins is None)
         self._stand_in_of: dict[str, str] = {}  # the stand-in of each replica
         self._reported: dict[str, Stamp] = {}  # the stamp that each replica has reported

@@ -1,5 +1,8 @@
 """Versioned values in SQLite: a node's storage for quorum registers and CRDTs, which need no log.
 
+The table `copies` holds the values, with their versions in the columns `high` and `low`. The table `facts` holds the
+number of commits, which a *progress mark* in a separate file repeats, so that a rollback of the database shows.
+
 The table `checks` holds a checksum for each value. Triggers remove a checksum whenever its value changes, so a version
 of fdn that knows only the table `copies` leaves no wrong checksum behind.
 """
@@ -139,6 +142,7 @@ class CopyStorage:
             elif crc == _crc(copy):
                 intact.append(copy)
                 del checks[space, key]
+        # The remaining checksums have no matching value.
         self.damaged = len(checks)
         if self.damaged:  # a value without a checksum may then be a value with a damaged key
             mark.set_trust(trust := Trust.ROLLED_BACK)

@@ -57,7 +57,8 @@ def open_database(path: Path, *pragmas: str, has_readers: bool = False) -> sqlit
             sync(file.fileno())
     database = _connect(path, has_readers)
     try:
-        for pragma in (*["locking_mode=EXCLUSIVE"] * (not has_readers), *pragmas, *_DURABLE):  # no shared-memory file
+        # Without readers, exclusive locking spares SQLite its shared-memory file.
+        for pragma in (*["locking_mode=EXCLUSIVE"] * (not has_readers), *pragmas, *_DURABLE):
             database.execute(f"PRAGMA {pragma}")
     except BaseException:
         database.close()
@@ -111,5 +112,6 @@ def is_damage(error: BaseException) -> bool:
     """Return whether an error of reading or writing a database shows wrong content, and not a failing disk."""
     if isinstance(error, sqlite3.Error):
         code = getattr(error, "sqlite_errorcode", None)
+        # The low byte of an extended result code is the primary code. Python's own errors have no code.
         return type(error) is sqlite3.DatabaseError if code is None else code & 0xFF in _DAMAGE
     return isinstance(error, ValueError | TypeError | LookupError | AttributeError | OverflowError)

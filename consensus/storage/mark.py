@@ -75,6 +75,7 @@ class _Slots(Generic[_M]):
         """Return the newest intact value, or the zero value."""
         slots = os.pread(self._descriptor, 2 * _SLOT_BYTES, 0)
         first, second = self._unpack(slots[:_SLOT_BYTES]), self._unpack(slots[_SLOT_BYTES:])
+        # The slot with the older value is written next.
         self._slot = int(first > second)
         return first if self._slot else second
 
@@ -147,6 +148,7 @@ class ProgressMark:
         last = self._last
         if last.number and last.store == store:
             is_copy = last.origin != self._origin
+            # `Trust(True)` is COPIED, and `Trust(False)` is CURRENT.
             self.trust = Trust.ROLLED_BACK if progress < last.progress else max(last.trust, Trust(is_copy))
         self._last = _Progress(last.number, store, progress, self._origin)
         self.set_trust(self.trust)

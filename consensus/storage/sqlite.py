@@ -1,13 +1,14 @@
 """Raft storage on disk: log, term and vote in SQLite, with the mark file and the snapshot files beside it.
 
 SQLite's write-ahead log, with `synchronous=FULL`, makes a transaction durable with one fsync. All writes that queued up
-during the previous fsync share it. The mark (see `fdn.consensus.storage.mark`) costs a second fsync, so `keep_up`
-writes it a little later. Automatic checkpoints are off, because one in the middle of a burst would stall the burst for
-its own fsyncs. `tidy` makes a checkpoint when the node is idle, and `keep_up` when the write-ahead log exceeds
-`_WAL_PREALLOCATED_BYTES`.
+during the previous fsync share it. The *mark* records in a separate file how far the log has come; see
+`fdn.consensus.storage.mark`. It costs a second fsync, so `keep_up` writes it a little later. Automatic checkpoints are
+off, because one in the middle of a burst would stall the burst for its own fsyncs. `tidy` makes a checkpoint when the
+node is idle, and `keep_up` when the write-ahead log exceeds `_WAL_PREALLOCATED_BYTES`.
 
-Everything that is read is verified. Each entry carries a chained checksum, the metadata has its own checksum, and the
-mark says how much must be there.
+Everything that is read is verified. Each entry carries a chained checksum, its *link*. The metadata, in the table
+`facts`, has its own checksum, and the mark says how much must be there. If less is there, the *floor* records the lost
+index and term, and keeps the node from voting until it has those entries again.
 """
 
 import contextlib

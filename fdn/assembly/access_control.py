@@ -154,6 +154,7 @@ class AccessControl:
 
     def _authorise(self, session: Session, request: str, payload: Any) -> Denied | None:
         """Return the error that denies a system request, or None to allow it. Write the audit entries."""
+        # `may_change` is true for a node's key and false for a client's, so it also tells members from clients below.
         changes_keys = changes_authorized_set(request, payload)
         if changes_keys and not self.keyring.may_change(session.key):
             reason = f"the key of {session.peer} is a client's: only nodes change the authorised keys"

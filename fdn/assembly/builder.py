@@ -242,6 +242,7 @@ class Assembly:
                 loop=self._host.loop,
                 rng=random.Random(self._rng.getrandbits(64)),
                 data_side=data_side,
+                # With another transport, as in a simulation, the machine's load is ignored: `bool()` is False.
                 is_overloaded=is_overloaded if self._make_transport == self._zmq_transport else bool,
             )
             created.append(control)

@@ -45,6 +45,7 @@ def check_subscription(subscription: DeclaredSubscription) -> None:
     options = {
         name: getattr(subscription, name) for name in ("queue", "policy", "queue_max", "concurrency", "ordered_by")
     }
+    # A part is a pluggable feature of a node. One with `durable_options` names a function that checks them.
     for part in PARTS:
         if part.durable_options and subscription.durability:
             resolve(part.durable_options)(

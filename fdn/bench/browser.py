@@ -146,10 +146,11 @@ class Browser:
         self.send("Input.dispatchMouseEvent", type="mouseMoved", x=0, y=0)
 
     def press(self, *keys: str, shift: bool = False) -> None:
-        """Press keys in turn. Each is one character, or a name such as `AddClaim`."""
+        """Press keys in turn. Each is one character, or a key name such as "Enter"."""
         for key, kind in itertools.product(keys, ("keyDown", "keyUp")):
             text = key if len(key) == 1 else "\r" if key == "Enter" else ""
             fields = {"key": key, "text": text, "windowsVirtualKeyCode": _KEY_CODES.get(key, 0)}
+            # 8 is the modifier bit of Shift.
             self.send("Input.dispatchKeyEvent", type=kind, modifiers=8 * shift, **fields)
 
     def screenshot(self) -> bytes:
@@ -157,6 +158,7 @@ class Browser:
         return base64.b64decode(self.send("Page.captureScreenshot")["data"])
 
     def _load(self, url: str) -> str:
+        # Mark the old document, so that the wait below can tell it from the new one.
         self.evaluate("window.outdated = true")
         failure: str = self.send("Page.navigate", url=url).get("errorText", "")
         self.wait("!window.outdated && document.readyState === 'complete'")

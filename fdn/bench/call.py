@@ -25,6 +25,11 @@ def measure_call(plan: Plan) -> dict[str, Any]:
 
 
 def _one_round(kind: str, pair: Pair, workload: dict[str, Any], in_flight: int) -> dict[str, Any]:
+    """Run one round of sequential calls, and one of concurrent calls. `kind` is a kind of handler, or "raw".
+
+    `pair` holds two worker processes; see `fdn.bench.worker`. A bare pyzmq receiver echoes only on command, so it gets
+    one command for each half.
+    """
     if kind == "raw":
         pair.receiver.send("echo")
         single = pair.sender.request("latency", REPLY_TIMEOUT_S, **workload)

@@ -33,6 +33,7 @@ _READS: Final = 50_000
 
 
 class _BenchConfig(Config):
+    # `mark` numbers the changes, and `failing` is the share of calls that fail.
     mark: int = 0
     failing: float = 0.0
     work_s: float = _WORK_S
@@ -99,6 +100,7 @@ async def member(join: str, voters: int, data_dir: str) -> None:
         settings=settings_of("tcp://127.0.0.1:0", join, voters, data_dir=data_dir, expect=voters if voters > 1 else 0)
     ) as node:
         commands = _Commands(node)
+        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({"endpoint": node.endpoint}, lambda it: getattr(commands, it.pop("order"))(**it))
 
 
@@ -130,6 +132,7 @@ class _Commands:
     async def read(self) -> dict[str, Any]:
         names = {"node": self._node, "Shop": _BenchConfig}
         runs = timeit.repeat("node.config(Shop).now.work_s", "", time.thread_time, 9, _READS, names)
+        # The median of the nine runs.
         return {"read_ns": round(sorted(runs)[4] / _READS * 1e9, 1)}
 
     async def load(self) -> dict[str, Any]:
@@ -164,4 +167,5 @@ class _Commands:
         async with asyncio.TaskGroup() as calls:
             while True:
                 calls.create_task(call())
+                # Sleep until the next multiple of the interval, so that the rate does not drift.
                 await asyncio.sleep(-time.monotonic() % (1 / _CALLS_PER_S))

@@ -33,6 +33,7 @@ def simulated_dashboard(nodes: int) -> Iterator[SimulatedDashboard]:
     members, loop = SimulatedMembers(nodes), asyncio.new_event_loop()
 
     def run(work: Callable[[], Any]) -> Any:
+        """Run `work` on the server's loop, await its result if that is a coroutine, and return the result."""
         async def there() -> Any:
             return await result if asyncio.iscoroutine(result := work()) else result
 
@@ -78,6 +79,7 @@ def measure_dashboard(nodes: int, seconds: float, on_progress: Callable[[str], N
                 "bytes_per_s": round(sum(sizes) / elapsed_s),
                 "server_cpu": round((served.cpu_s() - cpu_s) / elapsed_s, 3),
                 "first_paint_ms": first_paint_ms,
+                # The first server-sent event only sets `retry:`.
                 "first_update_bytes": sizes[1],
                 "member_bytes_per_s": round(served.members.reply_bytes / nodes / elapsed_s),
             }

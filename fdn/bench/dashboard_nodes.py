@@ -117,6 +117,7 @@ class SimulatedMembers:
             at: NodeUsage({name: rng.choice(self._traffic) for name in self._services[node]}, rng.random(), 6e7)
             for at in starts
         }
+        # A witness here is a member from which the query wants journal entries; it is not a Raft witness.
         is_witness = query.changes_max and (query.witnesses is None or node in query.witnesses)
         return NodeSample(__version__, now, steps, self._journal.entries(cursor) if is_witness else [])
 

@@ -29,7 +29,7 @@ class StreamLoad:
         self._node = node
 
     async def execute(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Run the method that the command names, and add its duration to the reply as `seconds`."""
+        """Run the method that the command's key "order" names, and add its duration to the reply as `seconds`."""
         started = time.perf_counter()
         reply = await getattr(self, command.pop("order"))(**command)
         return {**(reply or {}), "seconds": time.perf_counter() - started}

@@ -110,6 +110,7 @@ def _publish_rounds(plan: DurablePlan, sides: Mapping[str, tuple[BenchProcess, s
         plan.say(f"round {number + 1} of {_ROUNDS}")
         for key in ("r1", "r3", "alone_r1", "alone_r3"):
             load = {"subject": key[-2:], "size": plan.size, "in_flight": 1 if "alone" in key else plan.in_flight}
+            # Reverse the order in every second round, so that no contestant always runs first.
             for side, (worker, command) in list(sides.items())[:: -1 if number % 2 else 1]:
                 reply = worker.request(command, _REPLY_TIMEOUT_S, seconds=plan.duration_s / _ROUNDS, **load)
                 for figure in ("per_s", "p50_ms"):

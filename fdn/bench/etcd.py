@@ -73,6 +73,7 @@ def writer(port: int) -> None:
             "latency": connection.put_sequentially,
             "many": connection.put_concurrently,
         }
+        # The key "order" holds the name of the command; the other keys are its arguments.
         serve_commands({}, lambda command: work[command.pop("order")](**command))
 
 
@@ -106,6 +107,7 @@ class GrpcConnection:
         self.call(_STATUS, b"")
         reply = self.next_reply()[1]
         fields = decode_fields(reply)
+        # In a StatusResponse, field 4 is the leader's id. Field 1 is the header, whose field 2 is this member's id.
         return bool(fields.get(4)) and fields[4] == decode_fields(fields[1])[2]
 
     def put_sequentially(self, size: int, seconds: float) -> dict[str, Any]:
@@ -135,6 +137,7 @@ class GrpcConnection:
 
     def call(self, path: str, message: bytes) -> int:
         """Start a call without waiting, and return its HTTP/2 stream id."""
+        # A client's HTTP/2 stream ids are odd.
         self._stream += 2
         headers = self._headers.get(path)
         if headers is None:
@@ -162,6 +165,7 @@ class GrpcConnection:
             elif kind in (_RESET, _GOAWAY):
                 raise Error(f"etcd ended the call, or the connection: {payload!r}")
             if kind == _HEADERS and flags & _END_STREAM:
+                # Skip gRPC's prefix: a compression flag, and four bytes of length.
                 return stream, self._messages.pop(stream, b"")[5:]
 
     def _read_frame(self) -> tuple[int, int, int, bytes]:

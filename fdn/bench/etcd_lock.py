@@ -22,6 +22,7 @@ def locker(port: int) -> None:
     """In a worker: acquire etcd locks on the controller's commands."""
     with GrpcConnection(port) as connection:
         work: dict[str, Callable[..., dict[str, Any]]] = {"alone": _uncontended, "contended": _contended}
+        # The key "order" holds the name of the command; the other keys are its arguments.
         serve_commands({}, lambda command: work[command.pop("order")](connection, **command))
 
 
@@ -67,6 +68,7 @@ def _contended(connection: GrpcConnection, seconds: float, contenders: int) -> d
 
 
 def _lease(connection: GrpcConnection) -> int:
+    """Grant a lease, and return its id. The TTL is field 1 of the request, and the id is field 2 of the response."""
     connection.call(_GRANT, b"\x08" + varint(_TTL_S))
     lease: int = decode_fields(connection.next_reply()[1])[2]
     return lease

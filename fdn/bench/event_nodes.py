@@ -87,6 +87,7 @@ async def subscriber(endpoint: str, join: str, key_file: str = "") -> None:
     """Join the publisher, and subscribe on the controller's commands."""
     async with node_or_client("", endpoint, join, key_file) as node:
         readers = _Readers(node)
+        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: getattr(readers, command.pop("order"))(**command))
         await readers.unsubscribe()
 

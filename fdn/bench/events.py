@@ -119,6 +119,7 @@ def one_round(side: EventContestant, n: int, form: str, workload: dict[str, Any]
         if side.burst:
             workload = workload | {"count": min(side.burst // n, limit - published["sent"])}
         burst = side.publisher.request("publish", REPLY_TIMEOUT_S, **workload)
+        # Sum the counts over all bursts, and keep `started_at` of the first burst.
         published = burst | published | {key: published[key] + burst[key] for key in ("sent", "used_s")}
         for worker, share in assignments:
             worker.send("tally", expected=share * published["sent"])

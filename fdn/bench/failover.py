@@ -122,6 +122,7 @@ class _Cluster:
         time.sleep(self._rng.uniform(0.2, 0.3))  # a random moment between two heartbeats
         since = time.monotonic()
         if fault == "drop":
+            # The worker's command `shut` makes it drop its traffic, while its connections stay open.
             lost.send("shut", shut=True)
             since = time.monotonic()
         else:

@@ -109,6 +109,7 @@ async def _publisher(urls: dict[str, str]) -> None:
         if not (line := await asyncio.to_thread(sys.stdin.readline)):
             break
         command = json.loads(line)
+        # The key "order" holds the name of the command, which is always "publish".
         del command["order"]
         reply = await timed_publishing(leaders[command["subject"]].publish, **command)
     for client in clients.values():

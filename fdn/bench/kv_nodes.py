@@ -34,6 +34,7 @@ async def writer(endpoint: str, join: str, voters: int) -> None:
     """Join the cluster, wait until all voters vote, and write on the controller's commands."""
     async with Node(settings=settings_of(endpoint, join, voters)) as node:
         await wait_for_voters(node, voters)
+        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: _COMMANDS[command.pop("order")](node, **command))
 
 
@@ -41,6 +42,7 @@ async def wait_for_voters(node: Node, voters: int) -> None:
     """Return when this node sees the given number of live voters, one of them the leader."""
     async with asyncio.timeout(_FORMATION_TIMEOUT_S):
         while True:
+            # `standing` is a member's Raft status, or None.
             roles = [it.standing.role for it in node.members() if it.standing is not None and it.status == "alive"]
             if roles.count("leader") == 1 and roles.count("voter") == voters - 1:
                 return

@@ -23,6 +23,7 @@ async def member(join: str, voters: int) -> None:
     """Join the cluster, wait until all voters vote, and execute the controller's commands."""
     async with Node(settings=settings_of("tcp://127.0.0.1:0", join, voters)) as node:
         await wait_for_voters(node, voters)
+        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: _COMMANDS[command.pop("order")](node, **command))
 
 
@@ -90,6 +91,7 @@ async def _pass_barriers(node: Node, times: int, parties: int) -> dict[str, Any]
 
 async def _until_waiting(barrier: Any, count: int) -> None:
     while True:
+        # `look` reads the barrier's wait queue, and `waits` is its number of waiters.
         wait_queue = await barrier.look()
         if wait_queue is not None and wait_queue.waits >= count:
             return

@@ -54,6 +54,7 @@ class _Cluster:
     def __init__(self, plan: LookupPlan) -> None:
         self._rng = random.Random(1)
         count = max(1, round(plan.instances / plan.services))
+        # A claim here is a SWIM statement that a member is alive; `claim.subject` is the member's node id.
         self._claims = [_claim(f"node-{number:04}") for number in range(count)]
         self._offers = {
             claim.subject: [_offer(service, self._rng) for service in range(plan.services)] for claim in self._claims

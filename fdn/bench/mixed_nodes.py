@@ -102,6 +102,7 @@ class _Source:
         peer = next(member.node for member in self._node.members() if member.name == "receiver")
         metronome = await asyncio.to_thread(Metronome, rate, seconds)
         try:
+            # `_host.run` runs a coroutine on the control plane's loop.
             probing = asyncio.create_task(self._node._host.run(_round_trips(self._node, peer, metronome)))
             load_figures = await self._loads[order](metronome.begins_at + seconds, senders, size)
             return {**await probing, **load_figures}

@@ -116,6 +116,7 @@ async def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str
     """Join the receiver's cluster, and cast or call on the controller's commands."""
     async with node_or_client("sender", endpoint, join, key_file, None, latency) as side:
         work = _COMMANDS if endpoint else {**_COMMANDS, "cast": _cast_in_bursts}
+        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: work[command.pop("order")](side, **command))
 
 
@@ -123,6 +124,7 @@ async def _cast(node: Node, handler: str, size: int, seconds: float, count: int 
     """Cast for one round, and return the counts, the elapsed time, both processes' CPU time and the bytes sent."""
     data = bytes(size)
     cast, number = node.cast, -1
+    # The kind `many` sends to the `def` handler.
     is_bulk, handler = handler == "many", handler.replace("many", "def")
     before, _, receiver_cpu_s = await node.call("bench.tally", {"handler": handler, "expected": 0})
     bytes_before = await _bytes_sent(node)
@@ -157,6 +159,7 @@ async def _cast_in_bursts(client: Client, handler: str, size: int, seconds: floa
     data, limit, sent = bytes(size), count or sys.maxsize, 0
     target = "bench.take" if handler == "def" else "bench.take-async"
     before, _, _ = await client.call("bench.tally", {"handler": handler, "expected": 0})
+    # The CPU time starts negative, so that adding the final reading gives the difference.
     total, cpu_s = before, -await _cpu_s(client)
     started = time.perf_counter()
     for _ in timed_range(-(-limit // BURST), seconds, 1):

@@ -26,6 +26,7 @@ _WARM_UP_FACTOR: Final = (
     1.5  # the warm-up's rate relative to a round's; deadlines bound the backlog, so it grows with the rate
 )
 _RATES: Final = ("capacity_per_s", "offered_per_s", "goodput_per_s")
+# A count that is never reached, so that a wait for it ends only when the count stops growing.
 _NEVER: Final = 1 << 62
 
 

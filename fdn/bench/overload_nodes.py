@@ -80,6 +80,7 @@ def client(endpoint: str, join: str, seed: int) -> None:
                 "casts": functools.partial(_casts, rng=random.Random(seed)),
                 "done": _done,
             }
+            # The key "order" holds the name of the command; the other keys are its arguments.
             await serve_commands_async({}, lambda command: work[command.pop("order")](node, **command))
 
     run_loop(main)

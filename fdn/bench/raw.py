@@ -66,6 +66,7 @@ def receiver(endpoint: str) -> None:
 
     ready = {name: socket.getsockopt_string(zmq.LAST_ENDPOINT) for name, socket in sockets.items()}
     work = {"count": count, "echo": echo, "bulk-count": count_bulk, "bulk-read": read_bulk}
+    # The key "order" holds the name of the controller's command.
     serve_commands(ready, lambda command: work[command["order"]]())
     context.destroy(_LINGER_MS)
 

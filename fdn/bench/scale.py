@@ -154,6 +154,7 @@ class _Run:
         self._start(range(len(self._hosts)), first=False, join=join)
         started_s = time.monotonic() - begun
         plan.say("waiting for membership to converge")
+        # The command `see` waits until every node has `count` live members, and reaches them all.
         seen = self._wait("see", plan.timeout_s, count=plan.nodes)
         return {
             "started_s": started_s,
@@ -207,6 +208,7 @@ class _Run:
             plan.say(f"news {number + 1} of {plan.news}")
             name = f"soak.news-{number}"
             announced = self._hosts[number % len(self._hosts)].request("offer", _REPLY_TIMEOUT_S, name=name)
+            # The command `hear` waits until every node knows of the service.
             learned = self._wait("hear", plan.timeout_s / 4, node=announced["node"], name=name)
             took += [at - announced["at"] for at in learned["at"]]
             reached += len(learned["at"])
@@ -247,6 +249,7 @@ class _Run:
         }
 
     def _received(self) -> Mapping[str, int]:
+        # Despite its name, the command `sent` returns what the nodes have received.
         replies = self._request_all("sent", _REPLY_TIMEOUT_S)
         return {figure: sum(reply[figure] for reply in replies) for figure in ("messages", "bytes")}
 

@@ -30,6 +30,7 @@ async def host(settings: Mapping[str, Any]) -> None:
 
     nodes = _Nodes(settings)
     try:
+        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: getattr(nodes, command.pop("order"))(**command))
     finally:
         await nodes.stop()

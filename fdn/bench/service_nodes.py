@@ -62,7 +62,10 @@ def _settings(name: str, endpoint: str, join: str) -> Settings:
 async def _calls(
     node: Node, order: str, policy: dict[str, Any], rate: float, seconds: float, deadline_s: float, seed: int
 ) -> dict[str, Any]:
-    """Make calls in an open loop. Return their outcomes, latencies, and replies per instance and time slice."""
+    """Make calls in an open loop. Return their outcomes, latencies, and replies per instance and time slice.
+
+    `order` is the name of the controller's command, and is not used.
+    """
     loop = asyncio.get_running_loop()
     call = functools.partial(node.call, _WORK, returns=str, timeout=deadline_s, policy=Policy(**policy))
     replied_by: collections.Counter[str] = collections.Counter()

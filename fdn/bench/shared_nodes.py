@@ -54,6 +54,7 @@ async def sender(endpoint: str, join: str) -> None:
     """Join the receiver, and pass buffers on the controller's commands."""
     async with Node(settings=Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
         work: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {"pass": _pass_buffers, "handles": _handles}
+        # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: work[command.pop("order")](node, **command))
 
 

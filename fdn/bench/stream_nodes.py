@@ -60,6 +60,7 @@ async def client(endpoint: str, join: str) -> None:
         work = {"iterator": _by_iterator, "callback": _by_callback, "function": _by_function, "request": _request}
 
         async def execute(command: dict[str, Any]) -> dict[str, Any]:
+            # The key "order" holds the name of the command, which is one of `KINDS`.
             kind = command.pop("order")
             used_s, started = time.process_time(), time.perf_counter()
             count = await work[kind](node, **command)

@@ -163,6 +163,7 @@ async def switch_under_traffic(
                 await asyncio.sleep(0.2)
                 neighbours = sum(len(node.neighbours()) for node in nodes)
                 found = {"topology": ended["topology"], "took_s": round(took_s, 3), "why_not": ended["why_not"]}
+                # "asked" is the requested topology. "why_not" is the reason if the switch was abandoned.
                 switches.append({"asked": topology, **found, "neighbours": neighbours})
     finally:
         await cancel_all(*senders)

@@ -2,6 +2,9 @@
 
 It implements the operations of `fdn.Blob`. `fdn.blobs.held_blobs` serves held blobs to other nodes,
 `fdn.blobs.download` downloads chunks, and `fdn.blobs.partial_file` writes them to a file.
+
+A blob's id is the BLAKE3 digest of its content. Its *outline* lists the digests of its chunks, which the settings call
+pieces. A *reference* names a blob and its *holders*, the nodes that serve it.
 """
 
 import asyncio
@@ -59,7 +62,7 @@ class NodeBlobStore:
         name: This node's name, for error messages.
         send_request: Sends a `fdn.blob.*` request to a node.
         others: Returns the ids of the members that can be reached now.
-        knows_holder: Returns whether a node id belongs to a member.
+        is_member: Returns whether a node id belongs to a member.
         sleep: Sleeps for the given seconds.
 
     Attributes:

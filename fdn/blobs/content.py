@@ -1,5 +1,7 @@
 """The storage of a held blob's bytes: an existing file, a temporary file, or memory.
 
+A blob is *held* while this node serves it to others. Its *outline* has its id, its size and the digest of each chunk.
+
 A file is read by `pread`, one chunk at a time, and never mapped. A mapped file that another program truncates kills its
 reader (SIGBUS), and mapped pages count as memory of the process. Reads come from the page cache anyway. All functions
 here block; they run on threads.

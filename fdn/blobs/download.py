@@ -1,9 +1,12 @@
 """The download of a blob: chunk by chunk from its holders, with a bounded window of requests.
 
+A *holder* is a node that serves the blob. The *outline* lists the digests of the chunks, and `Reference.outline` is the
+digest of that list. Settings and wire keys call a chunk a piece; `Reference.piece` is the chunk size.
+
 Every chunk is verified on arrival. If a holder does not reply, the download fails over to the next one, and retries the
-first after a backoff. It fails once nothing has arrived for `blobs.patience_s`, so it survives a short loss of a
-link. A holder that has released the blob, or sends corrupt data, gets no further request. When all holders have failed,
-the members are queried for further holders.
+first after a backoff. It fails once nothing has arrived for `blobs.patience_s`, so it survives a short loss of a link.
+A holder that has released the blob, or sends corrupt data, gets no further request. When all holders have failed, the
+members are queried for further holders.
 """
 
 import asyncio

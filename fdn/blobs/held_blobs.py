@@ -190,6 +190,7 @@ class BlobService:
 
     async def stat(self, request: BlobStatRequest) -> dict[str, Any]:
         outline = self._find(request.id).outline
+        # On the wire, "piece" is the chunk size, and "outline" is the digest of the list of chunk digests.
         return {"size": outline.size, "piece": outline.chunk_bytes, "outline": outline.digest}
 
     async def outline(self, request: BlobOutlineRequest) -> bytes:

@@ -42,6 +42,10 @@ def wrong_reference(wanted: bytes, received: bytes) -> Corrupt:
 class PartFile:
     """One partial file, locked while it is open.
 
+    Args:
+        target: The path that the finished file gets.
+        outline: The blob's id, its size, and the digest of each chunk.
+
     Attributes:
         chunks: The number of verified chunks at the start of the file.
 

@@ -43,6 +43,7 @@ _ERROR_PREFIX: Final = b"fdn.error "
 _BINARY: Final = (bytes, bytearray, memoryview)
 # `%`, and the characters that no subject may contain
 _ESCAPED: Final = re.compile(r"[\s%*>\x00-\x1f\x7f-\x9f\udc80-\udcff]")
+# Stands for an empty token between two dots of a topic.
 _EMPTY_TOKEN: Final = "%"
 _BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # for raw and text bodies; the bridge's queues count only messages
 _TOPIC_BYTES_MAX: Final = 1024  # no subject is longer, and the caches stay small
@@ -74,6 +75,7 @@ class BodyFormat:
         if not self.has_maps and (size := sum(map(len, frames))) > _BODY_BYTES_MAX:
             raise BadRequest(f"a body of {size} bytes exceeds {_BODY_BYTES_MAX}", hint="send it in several messages")
         try:
+            # A body without frames is None.
             return self.decode(frames[0]) if len(frames) == 1 else [*map(self.decode, frames)] or None
         except (ValueError, TypeError, RecursionError) as error:
             raise BadRequest(f"the body is not valid {self.name}: {error}", hint="check the socket's body=") from None
@@ -175,6 +177,7 @@ def subject_of(topic: bytes) -> str:
         lambda it: urllib.parse.quote(it[0], errors="surrogateescape"), topic.decode(errors="surrogateescape")
     )
     if text.partition(".")[0] == "fdn":  # subjects that begin with `fdn` are reserved
+        # `%66` is the percent-encoded `f`.
         text = f"%66{text[1:]}"
     return ".".join(token or _EMPTY_TOKEN for token in text.split("."))
 

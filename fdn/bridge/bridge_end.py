@@ -1,4 +1,8 @@
-"""The base class of the bridge's typed sockets and tunnels: their counters, tasks and waits."""
+"""The base class of the bridge's typed sockets and tunnels: their counters, tasks and waits.
+
+The bridge connects *programs*, which use plain ZeroMQ and know nothing of fdn, to the cluster. A typed socket converts
+a program's messages, and a tunnel forwards its bytes unparsed.
+"""
 
 import asyncio
 import logging
@@ -116,6 +120,7 @@ class BridgeEnd:
                 await work()
                 logged = ""
             except Error as error:
+                # Log only when the error code differs from that of the previous failure.
                 if logged != (logged := error.wire_code):
                     _log.warning("%s tries again every second: %s", self, error)
                 await asyncio.sleep(_RETRY_S)

@@ -18,6 +18,7 @@ from fdn.client.client import Client
 
 __all__ = ("run_bridge",)
 
+# The coroutine that runs a bridge socket, by the socket type of the external ZeroMQ program that it talks to.
 _ROLES: Final[Mapping[str, Callable[[Any, Client], Coroutine[Any, Any, None]]]] = {
     "req": serve_callers,
     "dealer": serve_callers,
@@ -53,6 +54,7 @@ async def run_bridge(
         ]
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
+            # With `serve=` and `work=`, `timeout=` limits the wait for the program's reply, not the client's calls.
             if socket.options.timeout and socket.options.use not in ("serve", "work"):
                 client.timeout = socket.options.timeout
             roles.append(socket.spawn(_ROLES[socket.options.kind](socket, client)))

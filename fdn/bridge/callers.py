@@ -1,11 +1,11 @@
 """Serves REQ and DEALER programs: turns their requests into calls, or into those of `fdn.bridge.state_requests`.
 
-Each request gets exactly one reply. Requests with equal ZeroMQ envelopes get their replies in order, as from a REP,
-because order is then the program's only way to match them. A DEALER that puts an id into the envelope gets each reply
-at once.
+A *program* is an external ZeroMQ peer of the bridge. Each request gets exactly one reply. Requests with equal ZeroMQ
+envelopes get their replies in order, as from a REP, because order is then the program's only way to match them. A
+DEALER that puts an id into the envelope gets each reply at once.
 
-The bridge reads requests beyond `concurrency` into a bounded queue. So a busy socket delays neither a lock's release
-nor a heartbeat.
+A request takes one of `concurrency` *slots* from its start until its reply is sent. The bridge reads further requests
+into a bounded read-ahead queue. So a busy socket delays neither a lock's release nor a heartbeat.
 """
 
 import asyncio
@@ -152,6 +152,7 @@ class _Callers:
                     self._waiting[routing_id] = requests
 
     def _start(self, request: _Request) -> None:
+        # The boolean counts as 1 or 0 slots, here and in `_send_replies`.
         self._free_slots -= request.needs_slot
         self._running_bytes += request.large_bytes
         if self._is_sequential:

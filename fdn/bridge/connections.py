@@ -105,6 +105,7 @@ class ProgramConnections(dict[int, float]):
         self._suspected = 0  # the number of ended connections that seem to have failed their handshake
         self._cause = ""
         self._failures = 0
+        # The timers of pending redials. Their backoff grows with `_failures`, which a successful handshake resets.
         self._redials: dict[str, asyncio.TimerHandle] = {}  # by address
         self._monitor = Monitor(reactor, watched, Channel.DATA, self._on_event, zmq.EVENT_CONNECT_RETRIED)
 
@@ -176,6 +177,8 @@ class ProgramConnections(dict[int, float]):
         loop = self._end.loop
         opened_at = self.pop(descriptor)
         self.dialled.pop(descriptor, None)
+        # Handshake events name no connection, so this counts them. If the remaining connections can account for all
+        # finished handshakes, a young connection that has ended may have failed its own.
         is_suspect = self._admitted <= len(self) and loop.time() - opened_at < _HANDSHAKE_S
         self._admitted = min(self._admitted, len(self))
         if is_suspect:

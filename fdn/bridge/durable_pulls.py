@@ -92,7 +92,9 @@ class DurableMember:
             for descriptor, _ in new:
                 socket.connections.set_send_buffer(descriptor, BUFFER_BYTES)
         size = sum(map(len, frames)) + _FRAME_BYTES * len(frames)
+        # A watched event is tracked by the handover until it is safe.
         is_watched = size > _SMALL_BYTES or self._watched > 0 or self._handover.has_ipc
+        # The fast path: send an unwatched event directly, unless earlier events wait. `send` returns 0 on success.
         if not (is_watched or self._handlers or socket.send(frames)):
             socket.queued += 1
             return

@@ -126,6 +126,8 @@ class EventHandover:
             event = self._unsent[0]
             if not event.safe.done():
                 on_released = functools.partial(self._on_released, event) if event.is_watched else None
+                # Both methods return 0 on success, and an errno otherwise. A failed event stays queued for the next
+                # round.
                 if socket.send_zero_copy(event.frames, on_released) if on_released else socket.send(event.frames):
                     break
                 sent += 1
@@ -172,6 +174,7 @@ class EventHandover:
         self._is_filling = any(not it.is_clear and descriptor not in blocked for descriptor, it in after.items())
         for event in released:
             if event.suspects is None:
+                # Every connection may hold the event, except those that were blocked before the round of its send.
                 event.suspects = {it for it in connections if blocked.get(it, event.sent_in) >= event.sent_in}
             event.suspects -= clear
         count = len(self._released)

@@ -137,6 +137,7 @@ class _Sender:
         for attempt in itertools.count(1):
             polled_at = socket.loop.time()
             counts = await self._receivers.fetch()
+            # `counts` is None if the receivers are unknown, and empty if there is no receiver.
             if counts is None or (counts and has_capacity(counts)):
                 self._has_no_receiver = False
                 break

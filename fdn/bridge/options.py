@@ -167,6 +167,7 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
         raise ValueError("concurrency= needs durable=true")
     if use in _REPLIER and options.concurrency > 1 and (options.envelope or kind) not in ("id", "rep"):
         raise ValueError("concurrency= needs envelope=id, which matches replies with their requests")
+    # With `secret`, exactly one of `keys` and `server` must be given; without it, neither.
     if bool(options.secret) != bool(options.keys) + bool(options.server):
         raise ValueError("CURVE needs secret=FILE, and either keys=FILE or server=FILE")
     return options

@@ -79,6 +79,7 @@ class _Member:
                 if event.missed:
                     counted = events.dropped
                 if frames := take_event(socket, event, shape):
+                    # `send` returns an errno while ZeroMQ cannot take the message, and 0 once it is queued.
                     while socket.send(frames):
                         self._set_full(True)
                         await socket.until(lambda: socket.is_writable, outlasts_stop=True)
@@ -92,6 +93,7 @@ class _Member:
         finally:
             socket.received += events.dropped - counted + events.pending
             socket.drop(SLOW, events.dropped - counted)
+            # `frames` is set if one more event was taken and not sent.
             socket.drop("the PULL or the bridge has ended", events.pending + bool(frames))
 
     def _set_full(self, is_full: bool) -> None:
@@ -123,6 +125,7 @@ class _Member:
         needed_at = socket.loop.time()
         while self._is_full or self._must_leave():
             counts = await self._members.fetch() or {}
+            # The group has more members than full members, so another member has capacity.
             if counts.get(self._group, 0) > counts.get(full_group(self._group), 0):
                 return True
             if not self._must_leave():

@@ -77,6 +77,7 @@ class _Repliers:
         # Without ids, only a ROUTER's first request uses the socket's own connection. Each later one gets a new
         # connection.
         self._connections = RequestConnections(socket, self._on_reply)
+        # Whether the bridge dials, and a reply has shown the program to be a ROUTER. See `_send`.
         self._is_router = False
         self._number = b""  # the id of the last request on the socket's own connection
         socket.connections.on_disconnect.append(self._on_disconnect)
@@ -184,6 +185,11 @@ class _Repliers:
         return result
 
     def _send(self, number: bytes, body: MessageParts) -> bool:
+        """Send a request to the program. Return False if ZeroMQ has not taken it.
+
+        The option `envelope` selects the frames before the body: `id` sends the request's id and an empty frame,
+        `empty` only an empty frame, and `none` nothing. `BridgeSocket.send` returns 0 on success.
+        """
         if self._envelope == "id":
             return not self._socket.send([number, b"", *body])
         frames = [b"", *body] if self._envelope == "empty" else body

@@ -105,6 +105,8 @@ class BridgeSocket(BridgeEnd):
         super().__init__(options)
         self.body = BODIES[options.body]
         self.queued = self.last_bytes = 0
+        # `_is_stale`: a send may have consumed the edge, and a `_refresh` is scheduled. `_is_lossy`: `send_lossily` has
+        # skipped a SUB, so the queued messages will count as unknown.
         self.is_writable = self._is_readable = self._is_stale = self._is_lossy = False
         # libzmq discards the unread bytes of a closed ipc connection, so a low high-water mark would lose the last
         # messages.

@@ -92,6 +92,7 @@ class StateRequests:
         client = self._client
         match words:
             case "fdn.kv.get", key:
+                # A missing key falls through to the `NotFound` at the end, here and for `fdn.quorum.get`.
                 if entry := await client.kv.get(key):
                     return [entry.modified, entry.value]
             case "fdn.kv.put", key, value:

@@ -38,6 +38,7 @@ async def feed_subs(socket: BridgeSocket, client: Client) -> None:
 def take_event(socket: BridgeSocket, event: Any, shape: str) -> MessageParts | None:
     """Count an event, and the missed events before it. Return its frames, or None if it cannot be converted."""
     socket.received += 1
+    # `event.missed` is the number of events lost before this one; it is negative if that number is unknown.
     missed = 0 if socket.options.durable else event.missed
     if missed > 0:
         socket.received += missed
@@ -115,10 +116,12 @@ class _Subs:
             self._open.add(pattern, (age, pattern))
             try:
                 async for event in events:
+                    # An older subscription matches this event too, and forwards it.
                     if len(self._ages) > 1 and min(self._open.matching(event.subject))[0] != age:
                         if event.missed:
                             socket.warn("an unknown number of events of %s was missed", pattern)
                     elif frames := take_event(socket, event, socket.options.topic):
+                        # `send` returns 0 on success, and an errno if a SUB is full.
                         if socket.send(frames):
                             await self._send_to_full(frames, events)
                         else:

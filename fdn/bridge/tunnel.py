@@ -30,6 +30,7 @@ from fdn.values.durations import NO_LIMIT_S
 __all__ = ("Tunnel",)
 
 _log = logging.getLogger(__name__)
+# The empty item: first the serving end's confirmation, later an end of file.
 _MARK: Final = b""
 _CHUNK_BYTES: Final = 256 * 1024
 _IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # more than the windows of all hops
@@ -244,6 +245,7 @@ class Tunnel(BridgeEnd):
                     connection.setsockopt(socket.IPPROTO_TCP, option, value)
             yield
         except BaseException:
+            # The last bytes that were counted as sent may not have arrived, so they count as unknown.
             in_flight = min(self._open[connection], _IN_FLIGHT_BYTES_MAX)
             self.sent -= in_flight
             self.unknown += in_flight

@@ -29,6 +29,7 @@ class OpenAttempt:
         self.target = target
         self.options = options
         self._task = task
+        # The task's pending cancellations at the start, so that `end` can tell those of other code from its own.
         self._cancelling = task.cancelling()
         self._why = ""
         self._open = open_

@@ -6,6 +6,10 @@ have run is retried only if its caller passed a `Retry`.
 `cast` and `call` are hot paths, and inline their common cases. Consecutive casts to one node are appended to an *open
 run*: one RUN frame that the connection has not sent yet. `fdn.calls.pending_calls` matches replies to calls, and
 `fdn.calls.stream_calls` has the streaming calls.
+
+A *cast* is a one-way message. A `Route` lists the nodes that offer a target: `route.to` is the target on the wire, and
+`route.only` is its node if it has just one. The *scope* holds the current task's deadline, trace and headers. An
+*allowance* is a permit to send to a service whose mailbox is full. A *lane* is one of the parallel links to a node.
 """
 
 import asyncio

@@ -53,6 +53,7 @@ class ClientHandover:
         if not session.is_client or session.hello.former is None:
             welcome()
             return
+        # The node of the client's lost connection, and the epoch that identifies that connection.
         node, epoch = session.hello.former
         if node == self._node:
             self._queues.on_moved(session.peer, session.channel, epoch)
@@ -69,6 +70,7 @@ class ClientHandover:
         except (msgspec.DecodeError, UnicodeError):
             origin.listener.count_unexpected(origin.source, 1)
             return
+        # A reply has no body. A notice holds the client's id and the epoch of its former connection.
         if moved is None:
             settle(self._replies.get(envelope.id))
         else:

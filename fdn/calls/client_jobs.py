@@ -118,6 +118,8 @@ class ClientJobs(WorkerTasks):
         self._switch = streams.switch
         self._meters = dispatcher.recorder.tables["call.in"] if dispatcher.recorder.is_on else None
         self._now = dispatcher.recorder.now
+        # The jobs that have begun and wait for a client. `WorkerTasks` has the rest of the state: `_jobs` is the
+        # mailbox, and `_running` holds the jobs that have begun.
         self._unsent: collections.OrderedDict[_ForwardedJob, None] = collections.OrderedDict()
         self._is_deferred = False
         self._pacing_task: asyncio.Task[None] | None = None
@@ -155,6 +157,7 @@ class ClientJobs(WorkerTasks):
         scope, call_id = scope_of(envelope, deadline_at), self._streams.next_id()
         forwarded = _ForwardedJob(self, here, envelope, scope, began, deadline_at, None, call, call_id=call_id)
         self._clients.service.counts.calls += 1
+        # `jobless` counts the running calls that have no job of the dispatcher.
         self.jobless += 1
         self._running[forwarded] = forwarded
         is_first = not self._unsent  # otherwise the end of another call sends it
@@ -279,6 +282,7 @@ class ClientJobs(WorkerTasks):
             return False
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = forwarded.origin.peer
+        # `series` is set for a cast with `latest=`, and ends with that name.
         if job is not None and job.series is not None:
             meta[LATEST] = job.series[-1]
         if scope.trace_id:
@@ -301,6 +305,7 @@ class ClientJobs(WorkerTasks):
             forwarded.callee = session
             self._switch.calls[forwarded.call_id] = forwarded
         else:
+            # A cast ends when it is sent, so it gives back the slot that `acquire` took.
             provider.running -= 1
             self._finish(forwarded, None, None)
             if self._pacing_task is None and EVENT_RUNS not in session.hello.features:

@@ -20,6 +20,7 @@ __all__ = ("BEGUN", "ClientLiveness")
 
 BEGUN: Final = "begun"  # the feature in a client's HELLO, and the `to` of the ACK that announces a run
 _PING: Final = "fdn.client.ping"
+# The shortest interval of the periodic check. It pings a client that has been silent for half as long.
 _SILENCE_S: Final = 1.0
 _PINGS_PER_S: Final = 32  # the limit of periodic pings, for all clients of a node together
 _PING_TIMEOUT_S: Final = 0.5  # for a periodic ping
@@ -59,6 +60,7 @@ class ClientLiveness:
             self._ping_task = self._start(self._send_ping())
         ping, due_at = self._ping_task, self._loop.time() + timeout_s
         await asyncio.wait([ping], timeout=timeout_s)
+        # This node was stalled itself, and may not have read the reply yet. Wait once more.
         if self._loop.time() > due_at + _LATE_S:
             await asyncio.wait([ping], timeout=timeout_s)
         if not ping.done():

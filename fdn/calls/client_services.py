@@ -3,6 +3,9 @@
 A client registers a service with a SUBSCRIBE on the `data` channel. The id of that SUBSCRIBE, called `number` here,
 identifies the registration within its session. This module keeps the registrations. `fdn.calls.serving_clients` and
 `fdn.calls.client_jobs` forward the calls. Wire format: spec 0001, section 4.7.
+
+A *provider* is one client that serves one name. A *mark* is a byte count that the client returns as its flow-control
+acknowledgement. A *holdup* is a running handler that blocks queued messages. See `fdn.calls.client_window` for both.
 """
 
 import asyncio

@@ -55,8 +55,10 @@ class ClientWindow:
         self._number = number
         self._loop = loop
         self._bytes_max = bytes_max
+        # The bytes between two marks.
         self._step = min(_STEP_BYTES_MAX, bytes_max // 4)
-        self._sent = self._marked = self._taken = 0  # totals of bytes
+        # Totals of bytes: sent to the client, named in the last mark, and acknowledged by a returned mark.
+        self._sent = self._marked = self._taken = 0
         self._retry: asyncio.TimerHandle | None = None
         self._messages = 0  # messages sent since the last holdup query that has got a reply
         self._messages_at_query: int | None = None  # `_messages` at the first unanswered query

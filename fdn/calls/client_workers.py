@@ -214,6 +214,7 @@ class ClientWorker(RemoteWorker):
                 call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
                 ended = self.start(self._await_cancelled(call, run))
                 if run.holding is not None:
+                    # The run's slots stay taken until this task ends, that is until the worker has replied.
                     run.holding.blocked = ended
             raise
         except Error as error:

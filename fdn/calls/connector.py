@@ -1,6 +1,8 @@
 """Chooses a node that offers a target, opens the link to it, and waits for capacity for the message.
 
-An *allowance* is a permit to send to a service whose mailbox is full: see `fdn.messages.allowances`.
+An *allowance* is a permit to send to a service whose mailbox is full: see `fdn.messages.allowances`. *Credit* is the
+flow-control window that the receiver grants on a connection. A *lane* is one of the parallel links to a node; a
+message's send options choose it.
 """
 
 import asyncio

@@ -52,6 +52,7 @@ class FlowKeys(NamedTuple):
 
     path: tuple[Hashable, ...]
     receivers: tuple[Hashable, ...] = ()
+    # `bool()` is False, so by default no receiver is full.
     is_blocked: Callable[[], bool] = bool
 
 
@@ -99,6 +100,7 @@ class _SessionBacklog:
         self.latest: dict[Hashable, WaitingMessage] = {}
         self.tasks: set[asyncio.Task[None]] = set()
         self.count = self.size = 0
+        # `bool` serves as a callback that does nothing.
         self.on_empty: Callable[[], object] = bool
 
     def has_queued(self, keys: Iterable[Hashable]) -> bool:
@@ -182,6 +184,7 @@ class FlowQueues:
         message.arrived_at = self._loop.time()
         message.ticket.held += 1
         backlog.size += _size_of(message)
+        # `setdefault` registers the first message of a `latest=` series. A later one takes its place.
         if (name := _latest_of(message)) is not None and (older := backlog.latest.setdefault(name, message)) != message:
             self._replace(backlog, older, message)
             return
@@ -286,6 +289,7 @@ class FlowQueues:
                 await self.fence.opened()
             flow = message.flow
             if (
+                # The message is in the first stage, and its receivers make it wait: move it to the second stage.
                 message.keys is flow.path
                 and flow.receivers
                 and (backlog.has_queued(flow.receivers) or flow.is_blocked())

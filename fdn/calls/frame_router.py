@@ -1,4 +1,9 @@
-"""Wires the data plane to this node's caller and dispatcher, and routes each received frame of a call."""
+"""Wires the data plane to this node's caller and dispatcher, and routes each received frame of a call.
+
+The *data plane* owns the connections that carry calls. The caller sends this node's calls, and the dispatcher runs its
+handlers. An *allowance* is a permit to send to a service whose mailbox is full. A `Ticket` holds the sender's
+flow-control credit for a received frame.
+"""
 
 import functools
 

@@ -177,6 +177,7 @@ class Gateway:
         self._meters = caller.recorder.tables["call.out"] if caller.recorder.is_on else None
         # a local handler's reply may start a task, which must not inherit that handler's context
         self._context = contextvars.copy_context()
+        # The options of a message that names none. With parallel lanes they are not None, which rules out switching.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._drops = caller.recorder.drops
         self._n_calls = 0

@@ -57,6 +57,7 @@ class CallBacklogs(dict[tuple[str, str], CallBacklog]):
         Raises:
             DeadlineExceeded: The call is shed, because the calls in flight would use up its budget.
         """
+        # Drop the oldest entry if it has expired. Callers check that the table is not empty.
         if now > next(iter(self.values())).ends_at:
             del self[next(iter(self))]
         if (backlog := self.get((node, target))) is None or now > backlog.ends_at:
@@ -71,6 +72,7 @@ class CallBacklogs(dict[tuple[str, str], CallBacklog]):
         self, error: Error, node: str, target: str, counted: CallBacklog | None, budget_s: float, now: float
     ) -> None:
         """Lower the limit if the node has refused the call. A refusal that a handler has propagated does not count."""
+        # The fact `refused` names the target whose admission control has refused the call.
         if error.facts.get("refused") == target and error.node == node:
             backlog = self.pop((node, target), None)  # reinserted, so that the entry that expires first stays first
             if backlog is None or now > backlog.ends_at:

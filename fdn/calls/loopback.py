@@ -2,6 +2,9 @@
 
 A message arrives in the same form as over the network. So a handler cannot tell the difference, and cannot change
 objects that its caller still holds.
+
+A *ticket* holds flow-control credit while its message waits in a mailbox; `ticket.held` counts its holders. A `Parcel`
+is a body with attached buffers.
 """
 
 from collections.abc import Callable

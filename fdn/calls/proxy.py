@@ -222,6 +222,8 @@ class _ProtocolMethod:
             else:
                 _type_of(self._name, f"its parameter {parameter.name}", hint)
             kept.append(parameter)
+        # `_sent` names the parameters that form the payload, and `_items` the one that is the request stream. `_plain`
+        # means that all parameters are sent and may be positional, so `pack` can skip `bind`.
         self._sent = tuple(p.name for p in kept if p.name not in context_names and p.name != self._items)
         self._by_position = all(p.kind is p.POSITIONAL_ONLY for p in kept if p.name in self._sent)
         self._signature = inspect.Signature(kept)
@@ -249,6 +251,8 @@ class _ProtocolMethod:
         if len(sent) == 1:
             return next(iter(values.values()), None), items
         if not values:
+            # No parameters give no payload. If all of several parameters are omitted, the payload is an empty list or
+            # map.
             return None if not sent else [] if self._by_position else {}, items
         return (list(values.values()) if self._by_position else values), items
 

@@ -146,6 +146,7 @@ class Stream(Generic[T]):
         try:
             body = await call.next_body(self._timeout_s)
         except TimeoutError as late:
+            # An fdn error that is also a `TimeoutError` has ended the stream; it is not this read's timeout.
             if isinstance(late, Error):
                 raise
             self._is_cut_short = True

@@ -1,8 +1,9 @@
 """Load balancing among the clients that serve one name, and the task-based forwarding of a job to one of them.
 
-A job goes to the least loaded client. A call that has been sent is never revoked. So a client that has been silent must
-first reply to a ping, if another client could take the call. `fdn.calls.client_jobs` has the fast path without tasks.
-Wire format: spec 0001, section 4.7.
+A *job* is one received call or cast, and a *provider* is one of these clients. A job goes to the least loaded client. A
+call that has been sent is never revoked. So a client that has been silent must first reply to a ping, if another client
+could take the call. `fdn.calls.client_jobs` has the fast path without tasks, whose calls are *switched*. Wire format:
+spec 0001, section 4.7.
 """
 
 import asyncio
@@ -234,6 +235,7 @@ class _Untaken(Exception):
 
 def _meta_of(job: Job) -> dict[int, Any]:
     meta: dict[int, Any] = {int(MetaKey.ORIGIN): job.origin.peer}
+    # `series` is set for a cast with `latest=`, and ends with that name.
     if job.series is not None:
         meta[int(MetaKey.LATEST)] = job.series[-1]
     if (scope := current_scope()) is not None and scope.trace_id:

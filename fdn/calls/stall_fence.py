@@ -47,6 +47,7 @@ class StallFence:
         self._timer: asyncio.TimerHandle | None = None
         self._opened: asyncio.Future[None] | None = None
         self.open_until = math.inf
+        # `int()` is 0, until `FlowQueues` sets the real counter.
         self.count_held: Callable[[], int] = int
         self.on_abandoned: Callable[[Session], None] = lambda session: None
 
@@ -62,6 +63,7 @@ class StallFence:
     def session_opened(self, session: Session) -> None:
         """Watch for stalls while a client has a session."""
         self.sessions[session] = None
+        # `open_until` is infinity while no client has a session, and minus infinity after `close`.
         if self._timer is None and self.open_until > 0:
             self._open()
 
@@ -88,6 +90,7 @@ class StallFence:
     def _end_hold(self, holds_left: int, held_before: int) -> None:
         """End one hold: extend it while input may be unread, or else report the abandoned sessions and open."""
         assert self._timer is not None
+        # Send a probe to each client. After a failed send, `listener.gone` says whether the connection has ended.
         gone = [it for it in self.sessions if not it.listener.send(it.source, PROBE) and it.listener.gone]
         late_s = self._loop.time() - self._timer.when()
         if late_s >= _STALL_S:

@@ -4,6 +4,9 @@
 
 A call is open until END, REPLY or ERROR arrives, the callee is lost, or the caller abandons it. The last two cases send
 CANCEL, so that no remote generator waits for credit for ever.
+
+A *switched* call is one that this node forwards without a task; see `fdn.calls.switch`. *Promoting* it turns it into an
+`OpenCall` with the same id.
 """
 
 import asyncio
@@ -154,7 +157,7 @@ class OpenCall:
         return body
 
     def resolve_first_reply(self, error: Exception | None) -> None:
-        """Resolve `first`, at most once: the first frame of the reply has arrived, or the call has failed."""
+        """Resolve `first_reply`, at most once: the first frame of the reply has arrived, or the call has failed."""
         first, self.first_reply = self.first_reply, None
         if first is None or first.done():
             return

@@ -105,6 +105,7 @@ def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], fo
     authorized = keys.authorized()
     rules = {act: authorized.deciding_rule(who, act, what) for act in acts or ACTS}
     rows = [{"act": act, "allowed": rule.effect == "allow", "rule": str(rule)} for act, rule in rules.items() if rule]
+    # Without rows, WHO has no key. An invalid line of the file may explain that, or may act as a deny rule.
     if not rows or any(
         rule.effect == "deny" and rule_error(rule)
         for rule in authorized.rules.applying_to(authorized.entries_of(who)[0].role, who)

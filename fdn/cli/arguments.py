@@ -57,6 +57,7 @@ def value_bytes(value: str) -> bytes:
 def is_field(word: str) -> bool:
     """Whether an argument has the form NAME=VALUE or NAME:=JSON. Base64 with its padding is no field."""
     is_base64 = _BASE64.fullmatch(word) and base64.b64encode(base64.b64decode(word)).decode() == word
+    # A word such as `foo1bar=` is both Base64 and an empty field. Double padding or many capitals decide for Base64.
     if is_base64 and (word.endswith("==") or sum(map(str.isupper, word)) > 2):
         return False
     return _FIELD.fullmatch(word) is not None
