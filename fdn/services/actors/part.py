@@ -1,6 +1,9 @@
 """The part `actors`: serves the node's actor classes, stores actors in its partitions, and handles admin requests.
 
-It registers one service for each actor class, and implements `ActorPeers` for the hosts.
+It registers one service for each actor class, and implements `ActorPeers` for the hosts. A *host* (`ActorHost`) runs
+one class's actors on this node. An *activation* is an actor in memory, and its node is the actor's *holder*. Saved
+state lies in the cluster's partitions. There the *tenant* `actors`, an `ActorStore` on each partition's leader, handles
+the requests for it.
 """
 
 import asyncio
@@ -133,6 +136,7 @@ class ActorsPart(Part):
                     raise
                 if reply.holder != self.node:
                     self.kernel.dispatcher.mark_forwarded(context.caller)
+                # a node that has forwarded the call gets the whole outcome; a caller gets only the result
                 return reply if call.hop or isinstance(reply, ActorRedirect) else msgspec.Raw(reply.result)
 
             run.__doc__ = getattr(declared.target, method).__doc__
@@ -160,6 +164,7 @@ class ActorsPart(Part):
 
         async def wake(actor: str) -> None:
             name, _, key = actor.partition("/")
+            # "ring" runs the actor's due alarms
             await self._direct(ControlActor(name, key, "ring"))
 
         return ActorStore(table, self.kernel.wall, serves, wake, self.live_tasks, self._check)
@@ -174,6 +179,7 @@ class ActorsPart(Part):
         for wait, (node, via) in self._waits.items():
             member = None if node in self._stuck else view.members.get(node)
             if not wait.expired() and (member is None or member.status != "alive" or via not in (None, member.via)):
+                # expire the timeout at once, so that `_while_alive` raises `Unreachable`
                 wait.reschedule(0)
 
     def idle_s(self) -> float:
@@ -246,8 +252,10 @@ class ActorsPart(Part):
         if revision != index.revision:
             members, match, nodes = self.kernel.view().members, declared.match, {}
             for it in index.instances(declared.name):
+                # `beyond` is set for an instance in another cluster
                 if _CAPABILITY in it.capabilities and it.beyond is None and it.node in members:
                     tagged = msgspec.structs.replace(it, labels=members[it.node].tags)
+                    # a score of -1 means that the node must not get actors of this class
                     score = 0 if match is None else match.score(tagged) if match.test(tagged) else -1
                     version = int(it.version) if it.version.isdecimal() else 0
                     is_suspect = it.status != "alive" or it.node in self._stuck
@@ -451,6 +459,7 @@ class ActorsPart(Part):
         if request.name not in self.hosts and request.name not in self._classes():
             hint = "its nodes may be restarting; try again, or see `fdn members`"
             raise Unreachable(f"no running node has the actor class {request.name!r}", hint=hint)
+        # `order` is the request id
         request.order = f"{self.rng.getrandbits(80):x}"
         return await self._direct(request)
 

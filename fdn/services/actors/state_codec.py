@@ -83,6 +83,7 @@ class StateCodec:
         self._kind, self._version, self._migrations = kind, version, migrations
         _decoder(kind)
         types = [*type_descriptions.types_in(type_descriptions.describe(kind))]
+        # loose: the type admits values that decode as something else, such as a tuple under `Any`, or a time zone
         self._is_loose = any(isinstance(it, _LOOSE) for it in types)
         # `==` ignores a container's class and options, so it would not reveal that a note is needed.
         self._needs_notes = any(_origin(getattr(it, "cls", None)) in _CONTAINERS for it in types)
@@ -164,6 +165,7 @@ class StateCodec:
 
     def _may_differ(self, value: Any, copy: Any, encoded: bytes) -> bool:
         """Return whether to compare a state with its decoded copy in depth, which takes far longer than `==`."""
+        # counted here, because only a sample of the saves is compared in depth
         self._saves += 1
         if self._needs_notes or self._saves < _DEEP_CHECK_EVERY or not self._saves % _DEEP_CHECK_EVERY:
             return True

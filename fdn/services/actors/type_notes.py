@@ -211,6 +211,7 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
 
 
 def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[str]) -> Any:
+    # Each note is popped when it is applied. A note that remains has lost its place to a migration.
     def part(item: Any, place: Any, notes: dict[Any, TypeNote]) -> Any:
         if (found := notes.pop(place, None)) is None:
             return item
@@ -226,6 +227,7 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
     elif isinstance(copy, set | frozenset):
         copy = type(copy)(part(item, pack(item), keys) for item in copy)
     elif isinstance(copy, _SEQUENCES):
+        # `_make` builds a named tuple from an iterable
         copy = getattr(copy, "_make", type(copy))([part(item, index, parts) for index, item in enumerate(copy)])
     else:
         assign = msgspec.structs.force_setattr if isinstance(copy, msgspec.Struct) else object.__setattr__

@@ -1,10 +1,12 @@
 """The alert ledger: the cluster's alerts, silences and history, and the alerts' state machine. Pure.
 
-An alert is `pending` until its condition has held long enough, and then `firing`. It resolves only on evidence: while
-the members that reported the condition do not reply, it is `unknown`. An alert that another alert explains is grouped
-under that cause, and sends no notification of its own.
+An alert is `pending` until its condition has held long enough, and then `firing`. It becomes `resolved` only on
+evidence: while the members that reported the condition do not reply, it is `unknown`. An operator can make it `closed`,
+which hides it while its condition holds. An alert that stays `unknown` for `unknown_s` expires. An alert that another
+alert explains is grouped under that cause, and sends no notification of its own.
 
-The history doubles as the queue of notifications: an event is `due` until every output has accepted it.
+The history doubles as the queue of notifications: an event is `due` until every output has accepted it. The *notifier*
+is the node that evaluates the alerts and sends the notifications.
 """
 
 import fnmatch
@@ -319,6 +321,7 @@ class AlertLedger(msgspec.Struct):
             return
         if alert.state == "firing" and alert.absent_since and 0 <= now - alert.absent_since < settings.resolve_s:
             return  # it was seen to end, and a rolling restart must not restart the wait at each node
+        # Restart the wait if the condition has just ended, the clock was set back, or the evidence has come or gone.
         if not 0 < alert.absent_since <= now or is_unknown != (alert.state == "unknown"):
             alert = replace(alert, state="unknown" if is_unknown else "firing", absent_since=now)
             if not is_unknown:

@@ -78,8 +78,11 @@ class EarlyWarnings:
             limit_s: The timeout of the failure detector's probe.
         """
         rising = self._links.rising({name: it / limit_s for name, it in round_trips_s.items()}, now)
+        # A new forecast needs enough lead time and a long enough rise. Once announced, it stays while the link's trend
+        # rises.
         timely = {peer for peer, left_s, _ in rising if peer in self._announced or left_s >= _LINK_LEAD_MIN_S}
         self._announced = timely & (self._announced | {it[0] for it in rising if it[2].span_s >= _LINK_SPAN_MIN_S})
+        # keep the announced links, and those that have reached the limit (0 seconds left)
         rising = [it for it in rising if it[0] in self._announced or not it[1]]
         for peer, left_s, trend in rising:
             took_s, rise_s = round_trips_s[peer], trend.slope * trend.span_s * limit_s

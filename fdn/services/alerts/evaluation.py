@@ -1,6 +1,7 @@
 """Alert evaluation: turns the problems, metric rules and event patterns into findings for the ledger.
 
-A *finding* is a condition that holds right now. The notifier calls `collect`, which does the I/O, and then `apply`.
+A *finding* is a condition that holds right now. The *ledger* holds the alerts and their states. *Vitals* are the health
+figures that each member reports. The notifier calls `collect`, which does the I/O, and then `apply`.
 """
 
 import asyncio
@@ -33,6 +34,7 @@ _log = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 2.0
 _QUERIES_MAX: Final = 8  # concurrent metric queries
 _MEASURED: Final = ("error_budget", "service_slow")  # only the members that reported these can show that they ended
+# a rule's findings, and a function that returns whether the evidence for one of its alerts is missing
 _RuleResult = tuple[list[AlertFinding], Callable[[Alert], bool]]
 
 
@@ -92,6 +94,7 @@ class AlertEvaluator:
                 return True
             if alert.name == "node_gone":
                 return alert.node not in members
+            # a lost majority hides the lesser problem, here and for replicas (`*_copies`) below
             if alert.id == "consensus:margin":
                 return "consensus:majority" in ids
             if alert.name.endswith("_copies") and alert.id.replace("_copies:", "_majority:", 1) in ids:

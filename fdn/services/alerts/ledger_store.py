@@ -41,12 +41,14 @@ class LedgerStore:
     def __init__(
         self, me: str, send_request: Callable[[str, Any, float], Awaitable[Any]], may_archive: Callable[[], bool] = bool
     ) -> None:
+        # the default, `bool`, returns False
         self._may_archive = may_archive
         self._archive: dict[str, AlertEvent | None] = {}  # archived events by id; None for an unreadable entry
         self._metadata = MetadataStore(
             lambda request, payload: send_request(request, payload, _TIMEOUT_S), timeout_s=_TIMEOUT_S
         )
         self._lease = FencedLease(self._metadata, _LEASE, me)
+        # the ledger as last read or written: the base of the three-way merge
         self._base = AlertLedger()
         self._lock = asyncio.Lock()
         self.ledger = AlertLedger()

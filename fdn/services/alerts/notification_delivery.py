@@ -53,6 +53,7 @@ class AlertDelivery:
         """
         due = [each for each in self._store.ledger.history.values() if each.due and each.sender == run_id]
         for event in due:
+            # `told` lists the outputs that have accepted the notification
             if "log" not in event.told:
                 _write_log(event)
             self._mark_delivered(event, "log")

@@ -5,6 +5,9 @@ afterwards. A successor therefore resends only a notification that was in flight
 
 Alerts must also go out when consensus has no majority. The first node in `succession` then notifies from its own
 replica of the ledger, with the same mark. It merges that replica when the majority is back.
+
+The roles: `HOLDER` has the lease, `ALONE` notifies without it, and `STANDBY` waits to take over. A `WATCHER` may not
+notify, and evaluates only for `watch_s` after a request.
 """
 
 import asyncio
@@ -69,6 +72,7 @@ class Notifier:
         self._matching: list[Future[None]] = []
         self._woken = asyncio.Event()
         self._sending = asyncio.Lock()
+        # gossiped records (see `_set_role`): this node's, the other nodes', and theirs at the last read of the store
         self._record = b""
         self._others: dict[str, bytes] = {}
         self._others_read: dict[str, bytes] = {}

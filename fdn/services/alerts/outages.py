@@ -1,4 +1,9 @@
-"""Problems derived from membership: a node or service is gone or unhealthy, or consensus is at risk. Pure."""
+"""Problems derived from membership: a node or service is gone or unhealthy, or consensus is at risk. Pure.
+
+A member is *stalled* while its event loop is blocked, and *wedged* once that has lasted for `data.stall_max_s`. In a
+`Problem`, `look` is a command that shows more, and `causes` has the ids of problems that would explain it. `hold_s` is
+how long it must last before an alert fires; None means `alerts.worse_s`.
+"""
 
 import collections
 import shlex
@@ -155,6 +160,7 @@ def unwell_nodes(
         reported: The members' problems. A member that explains a missing replica among them gets the level `warning`,
             so that the cause is listed first.
     """
+    # the kinds `*_copies` report missing replicas
     blamed = {cause for it in reported if it.kind.endswith("_copies") for cause in it.causes}
     cut_off = sorted((name for name, it in members.items() if _is_cut_off(it)), key=lambda it: (len(it), it))
     if len(cut_off) > 1:
@@ -309,6 +315,7 @@ def impaired_services(members: Mapping[str, Member], instances: _Instances) -> I
 def consensus_problems(view: View, why_no_leader: str, hold_s: float) -> Iterator[Problem]:
     """Yield the consensus problems that members gossip, and one for a majority that is lost or has no margin."""
     living = {node: each for node, each in view.members.items() if each.status in ("alive", "suspect")}
+    # `standing` is the Raft status that a member gossips
     statuses = {each.name: each.standing for each in living.values() if each.standing is not None}
     for name, status in statuses.items():
         for kind, problem in status.problems.items():

@@ -95,6 +95,7 @@ def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
     runs = [run for entry in member.group.machine.get(Get(_KEY)) for run in _decode(entry.value)]
     if not runs or kernel.host.loop.time() - kernel.started_at < _RESTART_S:
         return
+    # members whose membership has just changed may be restarting, so their relays still count
     moved = {it.subject for it in kernel.journal.recent(("member",), kernel.wall() - _RESTART_S)}
     relayed = {it for run in runs if run.name in moved or _is_running(kernel, run) for it in run.outboxes}
     for outbox in sorted({it for run in runs for it in run.outboxes} - relayed):

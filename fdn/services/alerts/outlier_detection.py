@@ -4,6 +4,9 @@ The *siblings* of an instance are the other instances that serve the same method
 instance's latest calls. Each instance ends a batch by its own count of calls, so the batches of siblings cover
 different times. Comparing batches therefore only selects suspects. A suspect is then compared with what its siblings
 did during the suspect's own batch.
+
+Times are ages, in seconds ago. `CallBatch.spells` lists the latency *segments*, the newest last, each as (age of its
+start, age of its end, median latency). `ServiceErrors.present` is (seconds, calls, errors) of the last few seconds.
 """
 
 import math
@@ -49,6 +52,7 @@ def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapp
         usual_ratio = _sibling_median(it.errors / it.calls for it in batches.values())
         # After a fault that hit all instances, the siblings' batches are out of date.
         latest_s = _sibling_median(map(_latest_s, batches.values()))
+        # a median of booleans is a vote: true if at least half of the siblings have recovered
         is_over = not _sibling_median(not _has_recovered(it, vitals[name]) for name, it in batches.items())
         for node, batch in batches.items():
             found = None

@@ -1,7 +1,8 @@
 """The node part for problems and alerts.
 
-Most members only report their vitals. The problem collector and the notifier are loaded when they are first needed. The
-part runs on the control plane, so it keeps working while user code blocks the user's loop.
+Most members only report their *vitals*: their errors, latencies and resources. The problem collector, which builds the
+list of problems from them, and the notifier, which evaluates and sends alerts, are loaded when they are first needed.
+The part runs on the control plane, so it keeps working while user code blocks the user's loop.
 """
 
 import asyncio
@@ -101,6 +102,7 @@ class AlertsPart(Part):
         kernel = self.kernel
         if isinstance(query, AlertChange):
             query.by = self.requester_name(query.by, is_forwarded=query.local)[:BY_MAX]
+        # `local` marks a request that was forwarded already. Otherwise try the notifier, and then its first standby.
         nodes = [] if query.local else succession(self.records(kernel.control.last_view))[:2]
         query.local = True
         for node in nodes:

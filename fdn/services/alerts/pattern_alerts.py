@@ -30,10 +30,12 @@ class PatternAlerts:
     def __init__(self, entry: NamedSentence, pattern: Pattern, settings: AlertSettings) -> None:
         self.entry = entry
         self._pattern = pattern
+        # A lasting pattern has a state, and fires while that holds. Any other fires for `match_s` after each match.
         self._is_lasting = parse_pattern(entry.when).is_lasting
         self._settings = settings
         self._watch: PatternWatch | None = None
         self._began_at = 0.0
+        # the loop time of each key's last match, the oldest first
         self._recent: collections.OrderedDict[str, float] = collections.OrderedDict()
         self.problem = ""  # why the pattern cannot match, as of the last `evaluate`
 

@@ -2,9 +2,10 @@
 
 The members keep all the evidence, so every node builds the same list, even while the notifier is down. Collection is on
 demand: a request for the list starts a round of requests to the members if the last round is old. Nothing runs without
-a reader.
+a reader. There are two kinds of round: "vitals" queries all members, and "alerts" queries the notifier.
 
-A *witness* is one of a few members that also report what they have recorded about other members.
+*Vitals* are a member's report of its errors, latencies, resources and own problems. A *witness* is one of a few members
+that also report what they have recorded about other members.
 """
 
 import asyncio
@@ -74,13 +75,18 @@ class ProblemCollector:
         self._services: dict[str, tuple[str, ...]] = {}  # last hosts by service; used when no node evaluates alerts
         self._rounds: dict[str, asyncio.Task[None]] = {}
         self._ended_at = {"vitals": -math.inf, "alerts": -math.inf}
+        # the problems that the last vitals show
         self._reported: list[Problem] = []
+        # the members that have missed two rounds in a row, by name, each with the evidence
         self._silent: dict[str, str] = {}
         self._instances: tuple[View | None, dict[str, list[Any]]] = None, {}
+        # the wall time at which each current problem began, by id
         self._since: dict[str, float] = {}
         self._evaluated_at = -math.inf
         self._collected_at = 0.0
+        # whether the last round of vitals was the first since the start, or since the evidence was discarded
         self._is_first = True
+        # each member's last timely reply, with its loop time
         self._last_replies: dict[str, tuple[float, Vitals]] = {}
         self._dead_workers: set[str] = set()  # by node id; witnesses report the deaths from before this node's start
         self._dead_visitors: set[str] = set()
@@ -209,6 +215,7 @@ class ProblemCollector:
             ]
         )
         found = merge_reports([*outages.crash_causes(found, self._crashes(), now), *found])
+        # While no node is lost, a replica that is missing after a recent graceful leave is no problem.
         if not any(it.kind == "node_gone" and it.subject not in replaced for it in found):
             stops = {f"node_gone:{it.subject}" for it in changes if it.event == "left"}
             found = [it for it in found if it.kind not in _UNDER_REPLICATION or stops.isdisjoint(it.causes)]

@@ -45,6 +45,7 @@ def merge_reports(reports: Iterable[Problem]) -> list[Problem]:
     found: dict[str, Problem] = {}
     for report in reports:
         if (known := found.setdefault(report.id, report)) is not report:
+            # the worst report has the highest level, and then the highest first figure in `numbers`
             worst = min(known, report, key=lambda it: (_LEVELS.index(it.level), -next(iter(it.numbers.values()), 0)))
             since = min(filter(None, (known.since, report.since)), default=0.0)
             sources = tuple(sorted({*known.sources, *report.sources})[:_SOURCES_MAX])
@@ -93,6 +94,8 @@ def build_list(problems: Iterable[Problem], reply: AlertListReply, now: float = 
 
     def order(problem: Problem) -> tuple[object, ...]:
         root = found[roots[problem.id]]
+        # 0 is critical, 1 warning and 2 notice. An acknowledged problem ranks as a warning at most. The fractions below
+        # sort between warnings and notices.
         level: float = max(_LEVELS.index(root.level), bool(root.acked_by))
         if root.level == "notice" and root.kind in _CALLER_FACING:
             level = 1.25

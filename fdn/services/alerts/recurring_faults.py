@@ -50,11 +50,13 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
             (crashes if entry.cause == AFTER_CRASH else silences)[entry.subject].append(entry.at)
         elif entry.event == "restart_ordered":
             restarts[entry.subject].setdefault(entry.key, entry)
+    # A "deployment" entry marks a start. Two starts without a "member" entry between them count as a crash.
     own = [it for it in entries if it.subject == me and it.kind in ("deployment", "member") and it.actor == me]
     crashes[me] = [after.at for before, after in itertools.pairwise(own) if before.kind == after.kind == "deployment"]
     for name, given in restarts.items():
         times = [it.at for it in given.values()]
         returns = [*crashes[name], *(it.at for it in entries if it.event == "left" and it.subject == name)]
+        # The first return after each restart command of the healer is no crash.
         ordered = {
             min((at for at in returns if 0 <= at - order_at < _ORDERED_RESTART_S), default=0.0) for order_at in times
         }
@@ -155,6 +157,7 @@ class DroppedEvents:
 
     def check(self, totals: Mapping[str, int], now: float) -> Iterator[Problem]:
         """Record each pattern's total of dropped events, and yield a problem for each pattern with recent drops."""
+        # None after a gap in sampling: the totals may then include drops that are long past
         known = self._samples if now - self._sampled_at <= GAP_MAX_S else None
         self._samples = {pattern: (known or {}).get(pattern) or Samples(_DROPS_S) for pattern in totals}
         before, self._sampled_at = self._sampled_at, now

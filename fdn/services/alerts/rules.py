@@ -52,6 +52,7 @@ class MetricRule:
         if reader.take("/"):
             terms.append(read_term(reader))
         functions = {term.function for term in terms}
+        # `_test` is the comparison; None for an `absent` rule. `_per` is the time unit of a slope, such as "minute".
         self._test, self._per = None, ""
         if "absent" not in functions:
             self._test = reader.test(" / ".join(map(str, terms)), is_number=True)
@@ -79,6 +80,7 @@ class MetricRule:
                     where[test.field] = test.written if test.sign[0] == "=" else reader.fail(f"=, not {test.sign},")
             clauses[keyword], start = (start, reader.position), reader.position
         reader.end()
+        # a slope is fitted to at most about 60 points, whose step is a multiple of the history's resolution
         step_s = _STEP_S * math.ceil((window_s or 0) / 60 / _STEP_S) if "slope" in functions else None
         if step_s and (window_s or 0) < 3 * _STEP_S:
             reader.fail(f"a window of at least {3 * _STEP_S:g}s for slope")
@@ -150,6 +152,7 @@ class MetricRule:
             lack = "has not grown" if window_s and any(it.kind != "gauge" for it in series) else "has no value"
             return not any(present), f"{self._terms[0]._replace(function='')} {lack}{period}", math.nan
         sides = [[each for each in series if term.selects(each)] for term in self._terms]
+        # A term without series is 0 if it counts events, and otherwise NaN, which means missing evidence.
         value, *divisor = (
             term.value(side, window_s) if side else 0.0 if term.function in ("rate", "increase") else math.nan
             for term, side in zip(self._terms, sides, strict=True)

@@ -3,6 +3,15 @@
 Errors are evaluated as multiwindow burn rates of an error budget. The rates 14.4 and 6 and their windows are the usual
 ones for a budget of 30 days: they spend 2 % and 5 % of it. A long window still shows a fault that has ended, so a
 problem also needs errors in a *present* window: the shortest one that has enough of them.
+
+*Vitals* are a member's report of its calls and resources. Its `ServiceErrors` have these tuples:
+
+- `windows[i]`: (calls, errors) in the last `BURN_WINDOWS_S[i]` seconds. Indexes 0, 1 and 2 are 30 s, 5 min and 30 min.
+- `present`: (seconds, calls, errors) of the last few seconds.
+- `retries`: (seconds, attempts, retries).
+- `stopped`: (seconds since steady traffic stopped, its calls per second).
+- `quiet`: a lower and an upper bound of the seconds since the last error, and the errors to expect in each span of
+  `QUIET_SPANS_S`.
 """
 
 import collections
@@ -384,6 +393,7 @@ def _exhausted_resources(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
             is_container = name == "memory" and bool(it.device)
             user = f"the container of {node}" if is_container else node
             metric = "container_memory_working_bytes" if is_container else _METRICS.get(name, name)
+            # for display, round up to 10 s, or from about two minutes on to whole minutes
             left_s = math.ceil(it.left_s / 10) * 10 if it.left_s < 110 else math.ceil(it.left_s / 60) * 60
             forecast = f"{user} will run out of {name} in about {format_duration(left_s)}"
             evidence = "; usage rises steadily, and is above its earlier peaks" if it.left_s else ""

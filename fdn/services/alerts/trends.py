@@ -107,6 +107,7 @@ class ErrorWindows:
         while errors and began > times[0]:
             earlier = times[max(0, bisect.bisect_right(times, began - _PRESENT_S) - 1)]
             called, failed = (each.at(began) - each.at(earlier) for each in (self._calls, self._errors))
+            # cross-multiplied: this slice's error ratio is at most a third of the current one
             if 3 * failed * calls <= called * errors:
                 break
             total, totals = self._errors.at(earlier), self._errors.values
@@ -126,6 +127,7 @@ class ErrorWindows:
             error changes that rate.
         """
         errors = self._errors
+        # the totals only grow, so the first sample with the final total has the last error
         if not (index := bisect.bisect_left(errors.values, errors.values[-1])):
             return None
         last_at, covered_s = errors.times[index], errors.times[index] - errors.times[0]
@@ -239,6 +241,8 @@ class ResourceTrend:
         self._level_min = level_min
         self._levels = Samples(_FORECASTS_S[-1][0])
         self._before: tuple[float, float] | None = None  # the last two samples
+        # All levels are shares of the limit. `_high` is the highest level since usage last fell. `_peak` is the highest
+        # earlier level from which usage fell without having been full.
         self._at = self._level = self._noise = self._high = self._high_at = self._peak = self._peak_at = 0.0
         self._is_full = self._was_full = False  # full now; full at any time since usage last fell
         self.slope = self.span_s = 0.0
@@ -263,6 +267,7 @@ class ResourceTrend:
             self._high, self.slope, self._was_full = level, 0.0, False
         elif level > self._high:
             self._high, self._high_at = level, now
+        # hysteresis: a full resource stays full until it has fallen by `_FALL`
         self._is_full = share >= FULL - _FALL * self._is_full
         if self._is_full:
             self._was_full = True

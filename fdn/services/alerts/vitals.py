@@ -54,6 +54,7 @@ HISTORY_METRICS: Final = (
 )
 
 _Amount = Annotated[float, msgspec.Meta(ge=-1, le=1e20)]
+# the usage, the limit and the device of each resource, by name
 _Resources = Mapping[str, tuple[float, float, str]]
 _BATCH_CALLS: Final = 20
 _ONSET_SLOW_CALLS: Final = 4  # consecutive slow calls that make an onset
@@ -186,6 +187,7 @@ class _Onset:
         self._began = self._bad_at = began
         self._calls = Distribution()  # latencies since the onset
         self._errors = self._seen_errors = 0  # cumulative errors before the onset, and at the last sample
+        # the median latency before the onset, and the latency above which a call counts as slow
         self._usual_s = self._slow_s = math.inf
 
     def add(self, now: float, service: str, new: Distribution, errors: int, usual: Distribution) -> CallBatch | None:
@@ -208,6 +210,7 @@ class _Onset:
             self._bad_at = now
         self._seen_errors = errors
         is_failing = failed > 0 and 4 * failed >= calls.count
+        # no fault is going on, so start over, and take the threshold from the healthy calls
         if not (is_slow or is_failing) or (was_slow and not is_slow) or now - self._bad_at > _ONSET_S:
             self._began, self._calls, self._errors = now, Distribution(), errors
             if usual.count >= _BATCH_CALLS // 2:
@@ -327,6 +330,7 @@ class VitalsTracker:
         self._batch_min_s = batch_min_s
         self._traffic: dict[tuple[str, str], _TrafficStats] = {}
         self._methods: dict[str, _MethodStats] = {}
+        # by target: the total of failed calls, and the time at which it last rose
         self._failures: dict[str, tuple[int, float]] = {}
         # service by target; an entry never changes, so that a service's totals only grow
         self._services: dict[str, str] = {}
@@ -514,6 +518,7 @@ class VitalsTracker:
             if key is None or series.kind != "counter" or (key[1] == "event" and key not in totals):
                 continue
             for point in series.points if error is None or _counts_as_error(series, key) else ():
+                # each step is [calls, errors]; a series with the label `error` adds to the second
                 steps[key].setdefault(min(now, point.at), [0.0, 0.0])[error is not None] += point.value
         for key, past in steps.items():
             traffic, present = self._traffic.setdefault(key, _TrafficStats(self.sampled_at)), totals.get(key, _Totals())
@@ -544,6 +549,7 @@ def callee_problem_ids(
 ) -> list[str]:
     """Return the ids that problems of a service's direct and indirect callees would have, as possible causes."""
     reached = [service]
+    # breadth-first search: the list grows while it is iterated
     for name in reached:
         reached += sorted({it for each in vitals.values() for it in each.callees.get(name, ())}.difference(reached))
     return [f"{kind}:{name}" for name in reached[1:] for kind in kinds]

@@ -1,4 +1,9 @@
-"""The handler of `fdn.alerts.vitals`, which samples this member's vitals on the control plane's loop."""
+"""The handler of `fdn.alerts.vitals`, which samples this member's vitals on the control plane's loop.
+
+*Vitals* are the member's errors, latencies, resources and own problems, from which the requester builds the cluster's
+list of problems. A *witness* also reports what it has recorded about other members. The data plane is the user's loop,
+which user code may block.
+"""
 
 import asyncio
 import collections

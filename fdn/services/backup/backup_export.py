@@ -65,6 +65,7 @@ class BackupExport:
         """
         while len(self._buffer) < BLOCK_BYTES and (record := await anext(self._records, None)) is not None:
             self._buffer += (data := framed(record))
+            # a `VOID` record withdraws its item, so the manifest must not list it
             if record.kind == VOID:
                 self._items.pop(record.name, None)
             elif record.name:
@@ -86,6 +87,7 @@ class BackupExport:
         counts = collections.Counter[str]()
         for item in self.manifest.items:
             counts[item.name.partition("/")[0]] += item.count
+        # unary plus drops the kinds without entries
         return dict(+counts)
 
     async def close(self) -> None:
@@ -129,11 +131,13 @@ class BackupExport:
         kernel, hooks = self.run.kernel, self.run.hooks()
         began_at = kernel.loop.time()
         try:
+            # `hold` pauses a part's commits. It and `mark` return None, so any true result is an exception.
             results = [*await asyncio.gather(*(it.hold() for it in hooks), return_exceptions=True)]
             if not any(results):
                 self.manifest.at = kernel.wall()
                 results += await asyncio.gather(*(it.mark() for it in hooks), return_exceptions=True)
         finally:
+            # `release` ends the pause, and returns whether the pause has lasted throughout
             lasted = await asyncio.gather(*(it.release() for it in hooks), return_exceptions=True)
         self.manifest.paused_s = round(kernel.loop.time() - began_at, 3)
         self.manifest.revision = max(it.revision for it in hooks if isinstance(it, ConsensusBackup))

@@ -50,6 +50,7 @@ def selected(items: Collection[BackupItem], only: Collection[str]) -> list[Backu
             raise NotFound(f"the backup holds nothing named {pattern!r}", hint=hint)
         names |= found
     parts = {it.part for it in items if it.name in names}
+    # a part's `SHARED` item is restored with any other item of that part
     return [it for it in items if it.name in names or (it.name == SHARED and it.part in parts)]
 
 
@@ -83,6 +84,7 @@ class BackupRestore:
                 f"the clock of {self._kernel.identity.name} is {manifest.at - now:.0f} s before the backup's time",
                 hint="set the clock; fencing tokens and sequences continue from it",
             )
+        # Fencing tokens and sequences continue from this floor. The time in microseconds is above any that was issued.
         self.run.floor = max(int(max(now, manifest.at) * 1e6), manifest.revision + 1, RESTORED_MIN)
         former, self._revision = await self._record.read(_TIMEOUT_S)
         self.run.is_same_cluster = manifest.cluster_id == self._kernel.identity.cluster_id

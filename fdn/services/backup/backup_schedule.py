@@ -152,7 +152,9 @@ class BackupSchedule:
         elif last.error or (last.was_empty and not self._cron):
             at = min(last.tried_at + _RETRY_S, self._after(last.tried_at))
         else:  # without `cron`, the first backup is due at once
+            # With `cron`, also skip the times that have passed during the last attempt.
             at = self._after(max(last.due, last.tried_at * bool(self._cron))) if self._cron or last.tried_by else 0.0
+        # first is the last node after its success, any other node after its failure, and every node before any attempt
         is_first = (last.tried_by == self._name) != bool(last.error or last.is_running) or not last.tried_by
         return at if is_first else at + _YIELD_S
 
@@ -210,6 +212,7 @@ class BackupSchedule:
         moment = datetime.datetime.fromtimestamp(kernel.wall(), datetime.UTC)
         path = folder / f"{prefix}{moment:%Y%m%dT%H%M%S}Z.fdn"
         passphrase = await offload(read_passphrase, settings.passphrase_file) if settings.passphrase_file else b""
+        # keeps all backups: this call only creates the folder, and deletes partial files
         await offload(_prune, folder, prefix, sys.maxsize)
         async with contextlib.AsyncExitStack() as stack:
             export = await self._begin()

@@ -226,6 +226,7 @@ class BackupWriter:
     def _block(self, data: bytes, *, is_last: bool) -> None:
         stored = zlib.compress(data, 1)
         if self._cipher is not None:
+            # The nonce is the block's number. The associated data ties the block to its predecessors and its flag.
             stored = self._cipher.encrypt(self._blocks.to_bytes(12), stored, self._checksum + bytes([is_last]))
         self._blocks += 1
         self._put(_LENGTH.pack(len(stored) | _LAST * is_last) + stored)

@@ -60,7 +60,9 @@ class BackupPart(Part):
         self._restore_record = MetadataRecord(store, RESTORE_KEY, UnfinishedRestore)
         self._schedule = BackupSchedule(kernel, self._settings, self._last_record, self._new_export)
         self._runs: dict[str, BackupExport | BackupRestore | BackupRun] = {}  # the least recently used first
+        # each run's expiry timer
         self._timers: dict[str, asyncio.TimerHandle] = {}
+        # the ids of the runs that a request is using now
         self._busy: set[str] = set()
         self._tasks = TaskSet("fdn-backup")
         self._watching: asyncio.Task[None] | None = None
@@ -74,6 +76,7 @@ class BackupPart(Part):
             self._watch_restore()
 
     def on_view(self, view: View) -> None:
+        # a member gossips a record for this part only while a restore is unfinished
         if self.records(view):
             self._watch_restore()
 
@@ -214,6 +217,7 @@ class BackupPart(Part):
         self._tasks.spawn(self._restore_record.follow(on_change))
         while await changed.wait():
             changed.clear()
+            # any non-empty record announces the restore; an empty one withdraws the announcement
             self.publish_record(b"r" * (self._unfinished is not None))
             await self._store_flag(is_set=self._unfinished is not None)
 
@@ -260,6 +264,7 @@ class BackupPart(Part):
         """
         others, now = [id for id, it in self._runs.items() if not isinstance(it, BackupRun)], self.kernel.loop.time()
         if len(others) >= self._settings.runs_max:
+            # `others[0]` is the least recently used run, and its timer was set at its last use
             used_at = self._timers[others[0]].when() - self._settings.stall_max_s
             if others[0] in self._busy or used_at > now - _SILENT_S:
                 raise Overloaded(f"this node leads backup.runs_max={len(others)} backups", hint="try again later")

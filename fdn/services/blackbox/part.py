@@ -65,6 +65,7 @@ class BlackBoxPart(Part):
         self._settings = self.kernel.settings.section("debug")
         self._boxes: dict[tuple[str, int], bytes] = {}  # by node id and generation, the newest last
         self._memory: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MEMORY_POINTS)
+        # a fingerprint of the last box that was sent
         self._sent: object = None
         self._view: object = None  # the view from which the recipients were chosen
         self._recipients: list[str] = []
@@ -129,6 +130,7 @@ class BlackBoxPart(Part):
         for stack in stacks:
             del stack.frames[:-_FRAMES_MAX]
         notable, offset_s = list(kernel.recorder.spans.notable), now - kernel.loop.time()
+        # memory counts in steps of 4 MiB, and the last element changes every `_MEMORY_STEP` ticks
         state = recipients, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
         if state == self._sent:
             return
@@ -138,6 +140,7 @@ class BlackBoxPart(Part):
             meter, began, seconds, *_, failure = entry
             rest = round(seconds * 1000, 3), trace_id_of(entry).hex(), failure.type if failure else ""
             box.spans.append(_NotableSpan(began + offset_s, meter.activity, meter.target, *rest))
+        # shorten the longer list until the box fits
         while len(body := msgspec.msgpack.encode(box)) > self._settings.blackbox_bytes_max:
             (box.stacks if len(box.stacks) > len(box.spans) else box.spans).pop()
         for node in recipients:

@@ -1,4 +1,4 @@
-"""`fdn capacity`: each service's knee, and the instances that next week needs."""
+"""`fdn capacity`: each service's knee (the rate at which one instance saturates), and the instances for next week."""
 
 from typing import Final
 

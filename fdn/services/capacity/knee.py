@@ -101,6 +101,7 @@ def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Kn
         samples, calls = samples[:-1], calls - samples[-1].calls
     busy = [it for it in samples if it.calls >= _SAMPLE_CALLS_MIN and it.seconds >= _SAMPLE_S_MIN]
     mean_s = sum(it.handler_s for it in samples) / calls
+    # the factor (1 + CV²) / 2 of the queueing formulas, taken at the lowest rate, where waiting distorts it least
     variability = (1 + min(1.0, min(busy, key=lambda it: it.rate).variation if busy else 1.0)) / 2
     quiet = [it.loop_s / it.seconds for it in samples if not it.calls and it.seconds >= _SAMPLE_S_MIN]
     base_load = min(quiet) if quiet else resources.control_load
@@ -110,6 +111,7 @@ def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Kn
     if loop_s > (own_max_s := mean_s + _CALL_COST_S):  # a call cannot use the processor for longer than it lasts
         rate = calls / sum(it.seconds for it in samples)
         idle, loop_s, is_own = min(_IDLE_MAX, idle + (loop_s - own_max_s) * rate), own_max_s, False
+    # `is_own`: whether the processor time per call can be attributed to this service alone
     is_own = is_own or resources.holds_loop or loop_s <= 2 * _CALL_COST_S or resources.worker_cpu_s > loop_s
     limits: dict[Bottleneck, float] = {
         "workers": _ratio(resources.workers, mean_s),
@@ -166,6 +168,7 @@ def _fit_loop_cost(samples: Sequence[LoadSample], base_load: float, runs_tasks: 
 def _utilization(present: float, workers: int, variability: float) -> float:
     """Return the workers' utilization at which `present` calls are running or waiting, on average."""
     low, high = 0.0, 1.0
+    # bisection over Sakasegawa's formula for the mean number of calls in the system
     for _ in range(30):
         middle = (low + high) / 2
         expected = workers * middle + variability * middle ** math.sqrt(2 * (workers + 1)) / (1 - middle)
@@ -188,6 +191,7 @@ def _contention(samples: Sequence[LoadSample], variability: float) -> float:
         own_s = sum(count * seconds for count, seconds in rest) / calls
         return sum(count * (seconds - own_s) ** 2 for count, seconds in rest), own_s
 
+    # grid search in steps of 2 %, up to about ten times the highest rate
     capacity = min((peak * 1.02**step for step in range(1, 120)), key=fit)
     (error, own_s), waited_s = fit(capacity), wait_s(peak, capacity)
     # a call must last about as long as its own turn at the server, or longer

@@ -1,4 +1,8 @@
-"""Estimation of the knees of a node's own services from its metrics history."""
+"""Estimation of the knees of a node's own services from its metrics history.
+
+A *knee* is the rate at which an instance saturates. This module prepares the samples, and `find_knee` fits them. An
+*inline* service has only plain functions, which run directly on the event loop.
+"""
 
 import collections
 import contextlib
@@ -36,6 +40,7 @@ _LOOP_TIMEOUT_S: Final = 1.0  # how long to wait for the user's loop
 
 async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee]:
     """Return the knee of each service of this node. Runs on the control plane's loop."""
+    # `callees` has one key for each local service
     offered = (kernel.dispatcher.service(name) for name in kernel.dispatcher.callees())
     services = {it.name: it for it in offered if it is not None}
     found = {name: InstanceKnee(name, kernel.identity.name) for name in services}
@@ -81,6 +86,7 @@ def _knees(
             workers = 1
         else:
             is_threaded = not any(it.is_coroutine or it.is_stream for it in service.methods.values())
+            # the size of the process pool, or else of the thread pool; coroutines are limited only by `concurrency`
             workers = min(service.concurrency, pool.get("size") or (is_threaded and service.threads) or 2**31)
         has_queue = name not in inline and workers < service.concurrency
         resources = InstanceResources(
@@ -140,6 +146,7 @@ def _variation(times: Distribution) -> float:
     """Return the squared coefficient of variation of a distribution."""
     if not (mean := times.mean):
         return 0.0
+    # `bound(index - 0.5)` is the middle of a histogram bucket
     return sum(count * (bound(index - 0.5) / mean - 1) ** 2 for index, count in times.positive.items()) / times.count
 
 

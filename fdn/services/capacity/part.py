@@ -1,7 +1,7 @@
 """The node part for capacity planning.
 
-Each member estimates its own knees. The node that receives a request collects them in a *survey*, and adds the
-cluster's demand.
+Each member estimates its own *knees*, the rates at which its instances saturate. The node that receives a request
+collects them in a *survey*, and adds the cluster's demand.
 """
 
 import asyncio
@@ -67,6 +67,7 @@ class CapacityPart(Part):
         self._settings: CapacitySettings = kernel.settings.section("capacity")
         self._surveying = asyncio.Lock()
         self._survey = _Survey(-math.inf, {}, {}, {})
+        # `_weeks` and `_exported` each pair the loop time of the last refresh with its result
         self._weeks: tuple[float, dict[str, WeeklyDemand]] = (-math.inf, {})
         self._exported = (-math.inf, CapacityReport([], 0.0, {}))
         self._exporting: asyncio.Task[None] | None = None

@@ -1,4 +1,7 @@
-"""Turns the knees and the demand of a service into a number of instances. Pure."""
+"""Turns the knees and the demand of a service into a number of instances. Pure.
+
+A *knee* is the rate at which one instance saturates.
+"""
 
 import math
 from collections.abc import Sequence
@@ -47,6 +50,7 @@ def plan_service(
         recent: The service's calls and casts in the last hour, in steps of 10 s.
         is_complete: Whether all members have reported their share of the demand.
     """
+    # sliding windows of one minute
     minutes = [
         recent[max(0, end - _MINUTE_STEPS) : end] for end in range(min(_MINUTE_STEPS, len(recent)), len(recent) + 1)
     ]

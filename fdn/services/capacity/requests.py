@@ -1,4 +1,7 @@
-"""The `fdn.capacity.*` requests, and the capacity estimates that they return."""
+"""The `fdn.capacity.*` requests, and the capacity estimates that they return.
+
+A *knee* is the rate at which one instance of a service saturates.
+"""
 
 from typing import Annotated, Literal, TypeAlias
 

@@ -3,6 +3,10 @@
 To the partition's leader, the node looks like any other node that runs the task. A worker may be written in any
 language. It declares its options in its SUBSCRIBE, from which the node builds a `TaskDefinition` around a placeholder
 function.
+
+A *pull* is a runner's open request for tasks, and a *grant* gives it one run. A *slot* is the capacity for one
+concurrent run. `packed` is a task's encoded arguments. Attributes that are not set here belong to the base class
+`TaskRunner`.
 """
 
 import asyncio
@@ -173,6 +177,7 @@ class ClientTaskRunner(TaskRunner):
         try:
             return await self._place.run(about, self._send, (run, packed, sent), {}, limits)
         except DeadlineExceeded:
+            # a run that the worker never began is given back, and does not count as timed out
             if sent and not await asyncio.shield(sent[-1].begun):
                 raise RunInterrupted(RunReport(run.grant.token, "stopped")) from None
             raise
@@ -212,6 +217,7 @@ class ClientTaskRunner(TaskRunner):
             raise RunInterrupted(RunReport(grant.token, "crashed", str(gone).encode(), had_others=True)) from None
         except Error as error:
             if error.facts.pop("has_arguments", False) is True:
+                # the worker has streamed new arguments for the retry, which `_next_arguments` reads
                 error.facts["retry_arguments"] = given.chunks
             raise
         return msgspec.Raw(result)

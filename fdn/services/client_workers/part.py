@@ -62,6 +62,7 @@ class ClientWorkersPart(Part):
             await consume(self.kernel, worker, worker.name.removeprefix(DURABLE_PREFIX), options)
             return
         kernel, name = self.kernel, valid_task_name(worker.name.removeprefix(TASK_PREFIX))
+        # the permission that the worker needs: an action and its subject
         worker.rule = "serve", worker.name
         offer = read_offer(name, options, kernel.wall())
         if kernel.settings.section("tasks").runs and any(name in app.tasks for app in kernel.node._apps):
@@ -115,6 +116,7 @@ class ClientWorkersPart(Part):
     def problems(self) -> Iterator[Problem]:
         node, now = self.kernel.identity.name, asyncio.get_running_loop().time()
         for name, runner in self._runners.items():
+            # `abandoned` has the time of each cancelled run that the worker has not ended yet
             ages = [(now - at, it.peer) for it in runner.offers for at in it.abandoned.values()]
             if blocked := [it for it in ages if it[0] >= _BLOCKED_S]:
                 age_s, worker = max(blocked)

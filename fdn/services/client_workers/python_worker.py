@@ -1,8 +1,11 @@
 """The client's side of `fdn.Client.work`: it runs a task's function for each CALL from the connected node.
 
 The node's side is `ClientTaskRunner`, which holds the grants, and applies the slots, the timeout and the count of
-retries. The worker decodes the arguments, and decides which exceptions may be retried. It signals that decision in its
-error's facts: `no_retry`, `retry_after_s` and `has_arguments`.
+retries. A *grant* is the permission for one run, and a *slot* is the capacity for one concurrent run. The worker
+decodes the arguments, and decides which exceptions may be retried. It signals that decision in its error's facts:
+`no_retry`, `retry_after_s` and `has_arguments`.
+
+The same coroutines serve both clients. On the blocking client (`_BLOCKS`) they never suspend, and `at_once` runs them.
 """
 
 import asyncio
@@ -79,6 +82,7 @@ class TaskWorker(ServedName):
             # the node enforces the timeout, and cannot evaluate `retry_on`, whose classes live in this process
             self.offer_body["retry_timeouts"] = False
         self._client = client
+        # when the last successful ping was sent
         self._confirmed_at = -math.inf
         self._definition = definition
         self._function = function_of(definition)
@@ -103,6 +107,7 @@ class TaskWorker(ServedName):
     def _withdraw(self) -> Steps[None]:
         """Withdraw from the task name before BYE, so that the node counts no crash for the open runs."""
         self._client._core.withdraw(self)
+        # makes this a generator, as a close hook must be
         yield from ()
 
     async def _run(self, job: ClientJob) -> msgspec.Raw | None:
@@ -118,6 +123,7 @@ class TaskWorker(ServedName):
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])
         values |= {key: self._supply(job, about, kind) for key, kind in definition.signature.supplied.items()}
         args, kwargs = definition.signature.call_with(values)
+        # the node wants a report when the run begins
         if body.get("announce"):
             client._run_now(client._core.report_begun, job)
             if not client._BLOCKS:

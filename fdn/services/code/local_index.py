@@ -1,5 +1,8 @@
 """One node's share of the code index: the source that it offers, and a cache of parsed outlines.
 
+An *outline* is a module's definitions, imports and call sites. Modules are keyed by name and digest. A call site has a
+`verb`, such as `call` or `publish`, if it goes over the cluster.
+
 Every function here may block, so call it on a thread.
 """
 
@@ -63,6 +66,7 @@ def _last(name: str) -> str:
 
 @functools.lru_cache(4)
 def _matcher(words: tuple[str, ...]) -> Callable[[str], object]:
+    # without words, `(?!)` matches nothing
     return re.compile("|".join(map(fnmatch.translate, words)) or "(?!)").match
 
 
@@ -102,6 +106,7 @@ class LocalCodeIndex:
 
         A module is parsed only if a cheap substring test shows that it could match.
         """
+        # the longest literal part of each glob
         substrings = [max(re.split(r"[*?]|\[.*\]", word), key=len) for word in query.words]
         substrings += [f".{verb}(" for verb in SENDING_METHODS if query.verbs] + ["import *"]
         found, parsed, remaining = [], [], self._settings.matches_max
@@ -121,6 +126,7 @@ class LocalCodeIndex:
         warnings = [f"{it.name} cannot be parsed: {it.error}" for it in parsed if it.error]
         if remaining < 0:
             warnings.append(f"{self._node} has more than code.matches_max={self._settings.matches_max} matches")
+        # Sum the lines, definitions and calls. The first definition of an outline is the module itself.
         counts = ((it.definitions[0].end_line, len(it.definitions), len(it.calls)) for it in parsed)
         return found, IndexShare(self._node, len(parsed), *map(sum, zip((0, 0, 0), *counts, strict=True))), warnings
 

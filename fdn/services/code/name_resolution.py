@@ -1,4 +1,9 @@
-"""Name resolution across modules: follows imports to definitions, and matches call sites with them. Pure."""
+"""Name resolution across modules: follows imports to definitions, and matches call sites with them. Pure.
+
+An *outline* is a module's definitions, imports and call sites; its `stars` are the modules from which it imports `*`. A
+*contract* describes one handler. A call site's `verb`, such as `call` or `publish`, is empty for a Python call.
+`is_open` marks a method call on an object of unknown class.
+"""
 
 import collections
 import fnmatch
@@ -70,7 +75,10 @@ class CodeLookup:
             for end in range(1, len(parts) + 1) if current not in self._defined else ():
                 prefix, rest = ".".join(parts[:end]), parts[end:]
                 targets = [self._imports[prefix]] if prefix in self._imports else []
+                # a `*` import can supply only the last one or two components: a name, and a member of it
                 targets += self._stars.get(prefix, []) if rest and end >= len(parts) - 2 else []
+                # An import may lead below its own name, as `from .x import x` does. The limit on `rest` ends that
+                # cycle.
                 new = {
                     ".".join((lead, *rest)) for lead in targets if not lead.startswith(f"{prefix}.") or len(rest) < 3
                 }

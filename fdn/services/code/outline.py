@@ -172,6 +172,7 @@ class _OutlineBuilder:
                 continue
             if isinstance(node, _Function | ast.ClassDef):
                 inner = self._define(node, scope)
+                # a decorator without parentheses is a call with one argument
                 calls += [(ast.copy_location(ast.Call(it, [it], []), it), scope) for it in _bare_decorators(node)]
                 body = set(node.body)
                 waiting += [(it, inner if it in body else scope) for it in reversed([*ast.iter_child_nodes(node)])]
@@ -286,6 +287,7 @@ class _OutlineBuilder:
         ):
             positional = -1  # possibly `Base.method(self)`
         sites = [CallSite(callee or f".{method}", caller, line, "", is_open, positional, keywords, use=use)]
+        # the first five name their target in the first argument; `proxy` and `actor` were handled above
         if method in SENDING_METHODS[:5] and call.args and is_open:
             first = call.args[0]
             if target := self._target(first, scope) or (self._dotted(first, scope) if method == "submit" else ""):
@@ -307,6 +309,7 @@ def _payload_shape(node: ast.expr) -> WireShape:
 
 def _literal_shape(node: ast.expr) -> WireShape:
     if isinstance(node, ast.Constant):
+        # MessagePack can carry neither a huge integer nor a lone surrogate
         is_plain = not isinstance(node.value, int) or abs(node.value) < 2**63
         return shape_of_value(node.value) if is_plain and ascii(node.value).find("\\ud") < 0 else ANY
     if isinstance(node, ast.List | ast.Tuple) and not any(isinstance(it, ast.Starred) for it in node.elts):

@@ -1,4 +1,7 @@
-"""Describes this node's handlers, and the callers that its metrics and traces have recorded."""
+"""Describes this node's handlers, and the callers that its metrics and traces have recorded.
+
+A *contract* is a handler's name, parameters and reply type. `fdn code callers` and `fdn code breaks` read the result.
+"""
 
 import sys
 from collections.abc import Collection, Iterator
@@ -63,6 +66,7 @@ class OwnApps:
             elif meter.activity in ("call.out", "cast.out") and target not in attributed:
                 yield SeenCall(caller, target, "call")
         members = kernel.control.last_view.members
+        # a span is a tuple with the meter at index 0, the trace context at 3, and the peer at 4
         spans = {(it[0], it[4], bool(it[3] and it[3].parent_id)) for it in list(kernel.recorder.spans.entries)}
         for meter, peer, has_parent in spans:
             if meter.activity.endswith(".in") and peer and peer not in members:

@@ -2,6 +2,9 @@
 
 Any node coordinates a query for the whole cluster, through a `CodeScatterGather`. Each member also serves the
 `fdn.code.member.*` requests from its own `LocalCodeIndex`.
+
+An *outline* is a module's definitions, imports and call sites. A member's *share* is the modules that it parses for a
+search. A *contract* describes one handler. `verbs` makes a search include all calls over the cluster.
 """
 
 import collections
@@ -40,6 +43,7 @@ class CodePart(Part):
         self._apps = await offload(OwnApps, self.kernel)
 
     async def close(self) -> None:
+        # `start` may not have run
         if hasattr(self, "_sources"):
             self._sources.is_closed = True
 
@@ -119,6 +123,7 @@ class CodePart(Part):
             contracts += [Contract(kind, name, "") for kind in ("actor", "service", "subscription", "task")]
         words = lookup.search_words(names)
         lookup = await _lookup(gather, words, verbs=bool(contracts))
+        # the search has revealed import aliases, so search for those too
         if not lookup.search_words(names) <= words:
             lookup = await _lookup(gather, lookup.search_words(names), verbs=bool(contracts))
         rows = await offload(_callers, lookup, definitions, contracts, members)

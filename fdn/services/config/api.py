@@ -1,4 +1,9 @@
-"""The objects that `node.config(Shop)` and `client.config(Shop)` return."""
+"""The objects that `node.config(Shop)` and `client.config(Shop)` return.
+
+A *section* is one `Config` class, and a *snapshot* is an immutable instance of it. A *release* is a numbered change of
+the cluster's values. A *trial* runs a release on some nodes first. The *healer* is the self-healing part, which may
+take a harmful release back. The *mirror* is the shared memory through which worker processes follow their node.
+"""
 
 import asyncio
 import contextlib
@@ -275,6 +280,7 @@ class _WorkerConfig(LiveConfig[_C]):
         return snapshot
 
     async def watch(self) -> AsyncIterator[_C]:
+        # always raises: a worker process cannot watch
         await self._send_request(GetConfig())
         yield self.now
 

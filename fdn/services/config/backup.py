@@ -1,4 +1,7 @@
-"""The item `config` of a backup: the live configuration, with its releases and secrets."""
+"""The item `config` of a backup: the live configuration, with its releases and secrets.
+
+The *head* is the metadata record of the desired state. Its `last` is the highest release number; 0 without a release.
+"""
 
 from collections.abc import Collection
 from typing import Final

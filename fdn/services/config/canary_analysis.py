@@ -118,6 +118,7 @@ def _is_slower(one: Distribution, other: Distribution, settings: ConfigSettings,
 
 def count_above(samples: Distribution, seconds: float) -> int:
     """Return the number of samples that exceed `seconds`."""
+    # `bound(index - 0.5)` is the middle of a histogram bucket
     return sum(count for index, count in samples.positive.items() if bound(index - 0.5) > seconds)
 
 

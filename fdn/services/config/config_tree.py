@@ -4,6 +4,11 @@
 changes as a whole. If the desired values are invalid for its class, it keeps its last valid release, and reports a
 problem.
 
+A *section* is one `Config` class. A *release* is a numbered change of the cluster's values, and a *trial* is a release
+that only some nodes run. The *head* has the stable release and the trial. An *override* is a temporary value above all
+releases. `Layers` lists each path's values, the weakest first, so `[-1]` is the effective one. A *key* is a path, or
+`path@NODE` for one node. A *sealed* value is marked as a secret.
+
 The user's threads declare sections, and the control plane applies states. A lock serialises both; reading a snapshot
 takes no lock.
 """
@@ -195,6 +200,7 @@ class ConfigTree:
                 known[key] = {"value": self.own_settings.stored(path, written[key])} if key in written else {}
         changes = {key: it.get("value", msgspec.UNSET) for key, it in known.items()}
         head = replace(state.head, stable=next_release(state.head, changes, Authorship()))
+        # check the stable values, and also the values as if this node were in the trial
         for trial in [None, replace(head.trial, nodes={self.saved.node: ""})] if head.trial else [None]:
             before, after = (
                 effective_values(released_layers(ConfigState(replace(each, trial=trial)), self.saved.node))
@@ -225,6 +231,7 @@ class ConfigTree:
 
         if (error := validation_error(after)) is None:
             return
+        # The released values were invalid already. Test the change against the values that the section runs instead.
         if validation_error(before) is not None:
             kept = {path: it for path, it in running.items() if path not in changed}
             if validation_error(kept | {path: it for path, it in after.items() if path in changed}) is None:

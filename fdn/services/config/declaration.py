@@ -125,6 +125,7 @@ class Config:
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
     def __init_subclass__(cls, name: str = "") -> None:
+        # a subclass that `track_reads` has generated, and no new section
         if _TRIPWIRES in vars(cls):
             return
         cls.__section__ = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).lower().strip("_")

@@ -39,6 +39,7 @@ class SecretCipher:
     """
 
     def __init__(self, key_file: KeyFile | None) -> None:
+        # `bool()` is False, so nothing is encrypted for the store until the part sets this
         self.may_encrypt: Callable[[], bool] = bool
         self._own = key_file.storage_keys if key_file else ()
         self._learned: tuple[StorageKey, ...] = ()
@@ -130,6 +131,7 @@ class EncryptedStore:
     async def send(self, request: str, payload: dict[str, Any]) -> Any:
         """Send `fdn.kv.get`, `fdn.kv.txn` or `fdn.kv.watch`."""
         cipher = self._cipher
+        # `then` holds the steps of a transaction
         if "then" in payload:
             has_secret = any(_PLAIN.search(it.get("value", b"")) for it in payload["then"])
             if has_secret and cipher.may_encrypt() and not cipher.shared:

@@ -2,6 +2,9 @@
 
 The healer (self-healing) drives the trial, and judges it. The trial has a lease, so it is reverted if the healer dies.
 It becomes a release only when the healer calls `keep`. Any change by an operator displaces it.
+
+A *release* is a numbered change of the live configuration. The *head* is the stored record with the stable release, the
+trial, and the highest release number `last`. A *boot* identifies one incarnation of a node.
 """
 
 from collections.abc import Collection
@@ -84,6 +87,7 @@ class HealerTrial:
             if not number and head.trial is not None and head.trial.experiment is not None:
                 head, ended = end_trial(head, False, "displaced by the healer")
             _check_unchanged(head, base, number)
+            # an update keeps the trial's release number, so `last` is set back by one
             without = replace(head, trial=None, last=number - 1 if number else head.last)
             by = head.trial.release.by if head.trial else Authorship(HEALER, why, port.wall())
             boots = await self._releaser.validate_stored(without, changes) if changes else {}
@@ -91,6 +95,7 @@ class HealerTrial:
             if head.trial is not None and not changes:
                 release = head.trial.release
             chosen = {name: boot for name, boot in boots.items() if name in nodes or not nodes}
+            # the lease is stored as the trial's `watch_s`, which counts from the start of the trial
             trial = ConfigTrial(release, chosen, (), port.now() - began + lease_s, HEALER_EXPERIMENT)
             is_new = head.trial is None or head.trial.release != release
             return replace(head, last=release.number, trial=trial), [*ended, *[release] * is_new]

@@ -42,6 +42,7 @@ def next_value(field: Mapping[str, Any], load: int, experiments: Sequence[Experi
         raise BadRequest(
             f"{field['path']} is not a bounded number of an fdn.Config", hint="declare fdn.option(ge=..., le=...)"
         )
+    # a wide range is crossed in geometric steps, and a narrow one in linear steps
     if low > 0 and high >= _STEPS * low:
         factor = min(2.0, (high / low) ** (1 / _STEPS))
         up, down = value * factor, value / factor
@@ -56,6 +57,7 @@ def next_value(field: Mapping[str, Any], load: int, experiments: Sequence[Experi
         return remembered
     losers = [it.before if it.kept else it.tried for it in here if (it.tried if it.kept else it.before) == value]
     for candidate in (min(up, high), max(down, low)):
+        # a direction is exhausted if a value within 1.5 steps of it has lost against the current value
         has_lost = candidate != value and any(0 < (it - value) / (candidate - value) < 1.5 for it in losers)
         if not has_lost and candidate not in (value, field.get("gt"), field.get("lt")):
             return candidate  # type: ignore[no-any-return]

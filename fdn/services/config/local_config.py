@@ -53,7 +53,9 @@ class LocalConfig:
         self._warned: set[str] = set()
         self._handles: dict[str, LiveConfig[Any]] = {}
         self._writing = threading.Lock()
+        # the content and the encryption key of the last write, so that an unchanged file is not written again
         self._written: tuple[bytes, StorageKey | None] = self.tree.encode(), None
+        # imported sections whose declaration has failed, and is not tried again
         self._unusable: set[str] = set()
         self._guard = ForkGuard("this node")
         self._guard.on_fork = self._on_fork
@@ -123,6 +125,7 @@ class LocalConfig:
             self.tree.own_settings.set_level([])
             while self._handles:
                 name, handle = self._handles.popitem()
+                # `tuple()` reports no reads, because the shared memory is about to close
                 self.tree.sections[name].take_worker_reads = tuple
                 handle._close()
 

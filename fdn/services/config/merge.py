@@ -61,12 +61,14 @@ def merge_edits(head: ConfigHead, edits: Sequence[EventualEdit]) -> ConfigHead:
         ours, kept = value_at(values, key), theirs
         if ours not in (base, theirs):
             our = values[key].by if key in values else stable.by
+            # `below` is the value of the local layers, which is the base if the key had no released value
             kept = merge(edit.below if base is UNSET else base, ours, theirs, edit.policy, our, edit.by)
             conflicts.append(MergeConflict(key, edit.policy, ours, theirs, kept))
         if kept is UNSET:
             values.pop(key, None)
         elif kept != ours:
             values[key] = AssignedValue(kept, number, edit.by)
+        # `boot` is the editing node's incarnation. The `pop` moves it to the end, so the oldest are forgotten first.
         merged[edit.boot] = max(edit.sequence, merged.pop(edit.boot, 0))
     last = edits[-1].by
     by = replace(last, why=f"merge {len(edits)} cut-off edit(s): {last.why}", at=max(last.at, stable.by.at))

@@ -2,6 +2,10 @@
 
 It connects the logic (`ConfigReplica`, `Releaser`, `ConfigReports`, `RolloutController`) to the node's clock, members,
 store and disk. It runs on the control plane, so a blocked program cannot stop a rollback.
+
+A *release* is a numbered change that consensus stores. *Overrides* (temporary values) and *edits* (changes made without
+a majority) spread only from member to member. Each node gossips a short *record* of its state. The *controller* is the
+one node that judges trials and merges edits.
 """
 
 import asyncio
@@ -90,6 +94,7 @@ class ConfigPart(Part):
         }
         self._members: dict[str, Member] = {}
         self._records: dict[str, bytes] = {}
+        # the pending calls of `wait_until`, each with its condition
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         self._record = b""
         self._publishing: asyncio.TimerHandle | None = None
@@ -149,6 +154,7 @@ class ConfigPart(Part):
         cancel(self._publishing)
 
     def on_view(self, view: View) -> None:
+        # `foreign` members belong to a cluster with another id
         records, foreign = self.records(view), self.kernel.consensus.foreign
         living = (it for it in view.members.values() if it.status in ("alive", "suspect") and it.node not in foreign)
         self._members = {it.name: it for it in living}
@@ -169,6 +175,7 @@ class ConfigPart(Part):
         if isinstance(request, ConfigWrite):
             result = self._reports.masked_row(result)
         if isinstance(request, requests.GetConfig) and not result["release"] and self.kernel.events.gate.is_uninformed:
+            # the node has not met its cluster, so the values are only its defaults
             result["cut_off"] = True
         return result if isinstance(request, requests.RevealConfig) else masked(msgspec.to_builtins(result))
 
@@ -203,6 +210,7 @@ class ConfigPart(Part):
             Unreachable: There are other members, and none has replied.
         """
         others = [it for it in self._members.values() if not it.me]
+        # `standing` is the Raft status that a member gossips
         others.sort(key=lambda it: not (it.standing and it.standing.role))
         if not others or self.kernel.access is None:
             return []
@@ -323,6 +331,7 @@ class ConfigPart(Part):
         return found is not None and not (denial_of and any(denial_of(*act) for act in acts))
 
     def is_controller(self) -> bool:
+        # among the trusted members that run this part: the Raft leader, or else the first by name
         candidates = [it for name, it in self._members.items() if (it.me or self._records[name]) and self.trusts(name)]
         leaders = [it for it in candidates if it.standing is not None and it.standing.role == "leader"]
         return any(it.me for it in leaders or sorted(candidates, key=lambda it: it.name)[:1])

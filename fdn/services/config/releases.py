@@ -1,5 +1,10 @@
 """The write path of the live configuration: releases, trials, rollbacks and overrides.
 
+A *release* is a numbered change of the cluster's values, and a *trial* is a release that only some nodes run. The
+*head* is the stored record with the stable release and the trial. An *override* is a temporary value outside any
+release. A *key* is a path, or `path@NODE` for one node. The *healer* is the self-healing part, which may take a release
+back.
+
 A release uses optimistic concurrency. The writer reads the head, lets every member validate the change against its own
 classes, and writes the head with a compare-and-set. It retries if another writer came first, so releases are
 linearizable. It then waits until the members run the release and have saved it.
@@ -97,6 +102,7 @@ class Releaser:
     async def set(self, request: ConfigWrite, experiment: Experiment | None = None) -> dict[str, Any]:
         """Make one release, or one trial. Without a majority, change eventual paths on the reachable nodes."""
         changes, validation = _changes(request), _ChangeValidation()
+        # a staged change begins as a trial; `first` is the share of the nodes that try it
         is_staged = request.first is not None or request.watch_s is not None
         if is_staged and (_at_next_start(changes) or any("@" in key for key in changes)):
             raise BadRequest(
@@ -148,6 +154,7 @@ class Releaser:
     async def rollback(self, request: ConfigWrite) -> dict[str, Any]:
         """Release the values of an earlier release. Without a number, end the trial or undo the last release."""
         validation = _ChangeValidation()
+        # the stable and the newest release number at each attempt, to notice another writer between attempts
         first_seen: list[tuple[int, int]] = []
         evidence = f"{ROLLED_BACK_BY}{request.author}: {request.why}".removesuffix(": ")
 
@@ -160,6 +167,7 @@ class Releaser:
             newest = (head.trial.release if head.trial else head.stable).number
             first_seen.append((head.stable.number, newest))
             is_overtaken = request.release is None and first_seen[0] != first_seen[-1]
+            # The healer has just released on top of the release to undo. Undo that release, and not the healer's.
             if is_overtaken and head.stable.by.author == HEALER and head.stable.parent == first_seen[0][1]:
                 head = replace(head, stable=await self.read_release(head.stable.parent, request.timeout_s))
             elif is_overtaken or request.base not in (None, head.last, newest):
@@ -282,6 +290,7 @@ class Releaser:
             # If the store lacks this head, as after a restore, it may also lack the stable release. Write that too.
             written = [head.stable, *releases] if head.stable.number and head != found else releases
             entries: dict[str, Any] = {_release_key(it.number): it for it in written}
+            # delete the releases that fall out of the newest `releases_max`
             for number in (after.last, *(it.number + replica.settings.releases_max for it in written)):
                 if replica.settings.releases_max < number <= after.last:
                     entries[_release_key(number - replica.settings.releases_max)] = None
@@ -352,11 +361,13 @@ class Releaser:
             state=ConfigState(head),
             values=values,
             unset=unset,
+            # 0 or 1; with 1, each member also reports whether it has had calls (`busy`)
             trial=+is_staged,
             is_stored=is_stored,
         )
         validation.replies, validation.known = replies, {}
         validation.silent |= {name for name, reason in missing.items() if reason != "left"}
+        # `misfit` is a member's validation error
         if refusing := [name for name, it in replies.items() if "misfit" in it]:
             first = replies[refusing[0]]
             raise ConfigError(f"{first['misfit']} (refused by {', '.join(refusing[:10])})", hint=first["hint"])

@@ -5,6 +5,10 @@ gossips a short `RECORD` of its state, and fetches the full state from a member 
 carries overrides and unmerged edits, and reaches nodes that are cut off from the majority.
 
 A node never takes a state that another node pushes. It pulls only from members that may change the configuration.
+
+The *head* has the stable release and the *trial*, a release that only canary nodes run. An *override* is a temporary
+value, and an *edit* is a change made without a majority. An ended override stays on offer for `offer_s`, so that an
+operator can still keep it.
 """
 
 import hashlib
@@ -73,7 +77,9 @@ class ConfigReplica:
         self.stored_head = MetadataRecord(self.store, f"{CONFIG_PREFIX}head", ConfigHead)
         self.is_confirmed = False
         self.record = b""
+        # the state that `persist_changes` has last written to the disk
         self._saved = tree.saved.state
+        # the record prefixes of the states that were merged already
         self._pulled: set[bytes] = set()
         # the current trial's number, and the time and call totals at its start
         self._trial: tuple[int, float, Samples] = (0, 0.0, {})
@@ -149,6 +155,7 @@ class ConfigReplica:
                     request.state or self.state, request.values, request.unset, is_stored=request.is_stored
                 )
             except ConfigError as error:
+                # `misfit` is the wire key of a validation error
                 return {"misfit": error.message, "hint": error.hint}
             return {"known": known, "boot": self.port.boot, "busy": bool(request.trial and self.port.samples())}
         if request.op == "drift":
@@ -157,6 +164,7 @@ class ConfigReplica:
             rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
             drift = tree.drift(self.state.merged_with(request.state or self.state, 0.0))
             return {"drift": drift, "values": rows, "undeclared": tree.undeclared()}
+        # the first 8 bytes are the head's version in big-endian, so the bytes compare like the numbers
         await self.port.wait_until(lambda: request.record[:8] <= self.record[:8], _STORE_WAIT_S)
         if self._is_ahead(request.sender, request.record):
             await self._pull_state(request.sender, request.record)
@@ -233,6 +241,7 @@ class ConfigReplica:
             self._drop_outlived(seen_at)
             overrides = self.state.overrides
             active = [it for it in overrides.values() if it.ends_at > port.wall() and not it.dropped]
+            # merging the state with itself only forgets the overrides that ended more than `offer_s` ago
             self.apply(self.state.merged_with(self.state, port.wall() - self.settings.offer_s))
             wait_s = max(0.001, min([_COLLECT_READS_S, *(it.ends_at - port.wall() for it in active)]))
             await port.wait_until(lambda: self.state.overrides != overrides, wait_s)  # noqa: B023
@@ -250,6 +259,7 @@ class ConfigReplica:
         while True:
             await self.port.wait_until(lambda: self.state != self._saved, _SAVE_READS_S)
             state = self.state
+            # `save` returns an error text, so a true result is a failure
             if await self.port.save():
                 await self.port.sleep(10 * self.settings.check_timeout_s)
             else:

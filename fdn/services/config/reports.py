@@ -42,9 +42,12 @@ class ConfigReports:
         by_digest = {
             record[-8:]: name for name, record in {**replica.port.peers(), replica.name: replica.record}.items()
         }
+        # Widen the query until a member declares the path: this node, one member for each digest, then all (None).
+        # Without a path, only the second group is queried.
         groups: list[list[str] | None] = [[replica.name], list(by_digest.values()), None]
         for members in [[request.node]] if request.node else groups if path else groups[1:2]:
             replies, missing = await replica.request_members("describe", members, path=path)
+            # this node's rows come last, and so win
             names = sorted(replies, key=lambda name: name == replica.name)
             if rows := {row["path"]: row for name in names for row in replies[name]}:
                 break

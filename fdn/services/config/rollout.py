@@ -2,6 +2,10 @@
 
 It promotes or reverts trials by canary analysis, merges the edits that were made without a majority, and runs the
 experiments of `fdn config learn`. It also compares a newly deployed service with its other versions.
+
+A *trial* is a release that only the canary nodes run; `trial.others` is its control group. The *head* is the stored
+record with the stable release and the trial. A *boot* identifies one incarnation of a node. The merge of edits happens
+inside `Releaser.update_head`.
 """
 
 import logging
@@ -73,6 +77,7 @@ class RolloutController:
             else None
         )
         if plan is not None:
+            # called only to raise `BadRequest` if the path is not a bounded number
             next_value(await self._reports.explain(ConfigQuery(path=plan.path)), 0, ())
 
         async def step(head: ConfigHead) -> HeadUpdate:
@@ -182,6 +187,7 @@ class RolloutController:
             request = ConfigWrite({plan.path: experiment.tried}, why=why, author="fdn", first=plan.first)
             await self._releaser.set(replace(request, watch_s=plan.watch_s), experiment)
         except BadRequest as error:
+            # the path cannot be learned, so stop learning: the request's path is empty
             await self.learn(ConfigWrite(author="fdn", why=error.message))
         except ConfigError as error:
             refused = replace(experiment, evidence=error.message)

@@ -55,6 +55,7 @@ class ConfigField:
         is_duration = name.endswith("_s") and not name.endswith("_per_s")
         unit = "s" if is_duration else "bytes" if "bytes" in name.split("_") else ""
         info = msgspec.inspect.type_info(annotation)
+        # searching the `repr` finds `Secret` at any depth of the type
         self.metadata: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
         self._is_optional = False
         while isinstance(info, msgspec.inspect.Metadata | msgspec.inspect.UnionType):
@@ -165,6 +166,7 @@ class ConfigField:
             if re.fullmatch(r"[+-]?[0-9]+(_[0-9]+)*", text):  # parsing through a float would round a large integer
                 return int(text)
             number = self._seconds(text) if unit else self._percent(text) if "%" in text else parse_number(text)
+            # infinity stands for the field's upper bound, and a whole number becomes an int
             return self.metadata.get("le", number) if number == math.inf else int(number) if number % 1 == 0 else number
         if text.startswith(("[", "{")):
             raise ValueError("expected JSON, with double quotes around strings")
@@ -245,6 +247,8 @@ class ConfigSchema:
         is_masked = any(it == MASK and self._is_secret(path) for path, it in values.items())  # as on a client
         typed = {path: field.to_typed(values[path]) for path, field in self.fields.items()}
         try:
+            # Nested classes first. On a client, a `__post_init__` that reveals a masked secret raises `Denied`, which
+            # is ignored.
             for path, kind in reversed(self.groups.items()):
                 typed[path] = object.__new__(kind)
                 with contextlib.suppress(Denied) if is_masked else contextlib.nullcontext():

@@ -87,6 +87,7 @@ class WorkerMirror:
         paths = [path for path, offset in self._marks.items() if self._memory[offset]]
         for path in paths:
             self._memory[self._marks[path]] = 0
+        # a new counter makes each worker rebuild its snapshot, which tracks reads anew
         self.counter[0] += bool(paths)
         return paths
 

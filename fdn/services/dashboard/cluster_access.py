@@ -57,6 +57,7 @@ class ClientSource:
     def __init__(self, client: "Client") -> None:
         self._client = client
         self._members: dict[str, Client] = {}
+        # the member's name, once for each request in flight
         self._in_use: list[str] = []
         self._window = asyncio.Semaphore(_MEMBER_CLIENTS_MAX)
 

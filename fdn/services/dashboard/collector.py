@@ -7,6 +7,10 @@ A request waits only briefly for a round, and otherwise uses the cached result. 
 the report of a death.
 
 There are three kinds of round: the recent figures, each time axis, and each time range that a viewer has selected.
+
+A *step* is one interval of a time axis. A sample without steps has its one sum under the key 0. A *witness* is one of
+the few members of a large cluster that send the journal entries which all members share. In the reply, `needs` lists
+the problems that need attention, and `moved` the figures that changed most in the selected range.
 """
 
 import asyncio
@@ -104,6 +108,7 @@ class _CachedCollection:
         age_s = asyncio.get_running_loop().time() - self._ended_at
         if self.task is None and age_s >= interval_s:
             self.task = start_task(self._run(), name="fdn-dashboard-round")
+        # the value is stale once it is 3 s overdue
         return [self.task] if self.task is not None and age_s > interval_s + 3 else []
 
     async def _run(self) -> None:
@@ -335,6 +340,7 @@ class OverviewCollector:
                 except (ValueError, TypeError, RecursionError) as error:
                     missing[member.name] = MissingAnswer("failed", f"the answer cannot be read: {error}")
                 else:
+                    # `departed` has the steps that this member holds for stopped members
                     for node, steps in sample.departed.items() if not only else ():
                         gone = known.get(node) or Member(node, node.rpartition("-")[0], "left", (0, 0), {}, {})
                         if gone.status != "alive":

@@ -1,4 +1,7 @@
-"""The dashboard as a part of a node: it sends samples, builds the overview, and may serve the page itself."""
+"""The dashboard as a part of a node: it sends samples, builds the overview, and may serve the page itself.
+
+A *sample* is one member's traffic, resources and new journal entries. A *step* is one interval of a time axis.
+"""
 
 import asyncio
 import collections
@@ -108,6 +111,7 @@ class DashboardPart(Part):
 
         def encode() -> bytes:
             changes, limit = kernel.journal.entries(cursor) if query.changes_max else [], query.changes_max
+            # only the witnesses send the entries that every member's journal has
             if query.witnesses is not None and me not in query.witnesses:
                 changes, limit = [each for each in changes if each.kind not in _SEEN_BY_ALL], limit // 10 + 1
             by_node = collections.defaultdict(list)

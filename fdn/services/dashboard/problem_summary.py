@@ -2,6 +2,9 @@
 
 It computes the level and reason of each row, the list "Needs you" of problems that need attention, and the headline.
 The headline names the worst problem, and a recent change that may have caused it.
+
+A *change* is a journal entry, as a dict. In a `Problem`, `under` is the id of the root cause that explains it, and
+`look` is a command that shows more.
 """
 
 import collections
@@ -91,6 +94,7 @@ def node_row(member: Member, missing: MissingAnswer | None, marks: ProblemMarks)
     elif missing is not None:
         status, reason = "silent" if missing.reason == "silent" else status, f"it sent no figures: {missing.detail}"
     address = member.endpoints.get("coordination", "").partition("://")[2]
+    # `standing` is the Raft status that a member gossips
     role = member.standing.role if member.standing is not None and member.status == "alive" else ""
     return {
         "level": "gone" if status in ("dead", "left") else "ok",
@@ -218,6 +222,7 @@ def _changes_of(problem: Problem, changes: Sequence[_Change], services: Collecti
     service = problem.service
     versions: set[str] = set()
     builds: dict[str, Mapping[str, str]] = {}  # the checksums of each node's code and settings
+    # the nodes whose last start had other code or settings than the start before
     rebuilt: set[str] = set()
     for change in changes if service else ():
         event, subject = change["event"], change["subject"]

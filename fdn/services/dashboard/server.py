@@ -89,6 +89,7 @@ class DashboardServer:
             max_field_size=_HEADER_BYTES_MAX,
         )
         self._viewers = 0
+        # the token for which each unused one-time ticket stands
         self._tickets: dict[str, str] = {}
         files = ((name, body, _TYPES.get(Path(name).suffix)) for name, body in browser_files().items())
         self._files = {f"/{name}": (body, kind) for name, body, kind in files if kind}
@@ -162,6 +163,7 @@ class DashboardServer:
 
     def _sign_in(self, request: web.BaseRequest, token: str) -> web.Response:
         """Exchange a token or one-time ticket for a session cookie, and redirect to the page."""
+        # a URL's query turns a `+` in the token into a space
         token = token.strip().replace(" ", "+")
         user = self._authenticator.find("token", self._tickets.pop(token, token))
         if user is None:
@@ -242,6 +244,8 @@ class DashboardServer:
             headers={**_HEADERS, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         )
         changed = asyncio.Event()
+        # by feed: `seen` is the last state, which may be an error, and `sent` is the last map, the base of the next
+        # patch
         seen: dict[str, object] = {}
         sent: dict[str, dict[str, Any]] = {}
         with contextlib.ExitStack() as watching:

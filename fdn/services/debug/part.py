@@ -215,6 +215,7 @@ class DebugPart(Part):
             self.kernel.dispatcher,
             self.kernel.identity.name,
         )
+        # a log line refers to its service through that service's `callees` object
         services = {id(it.callees): it.name for it in map(dispatcher.service, dispatcher.callees()) if it}
         after = query.cursor.get(process, 0)
         held = list(LOG_RING.lines) if self.kernel.settings.section("debug").log_lines_max else []
@@ -227,6 +228,7 @@ class DebugPart(Part):
                 rows.append((line.number, _LogRow(line.at, node, service, level, line.logger, line.message, trace_id)))
         excess = max(0, len(rows) - query.limit)
         found = await offload(_redacted_rows, rows[excess:]) if rows[excess:] else {}
+        # skipped are the lines that have left the ring unread, and those beyond the limit
         return process, last, last - after - len(lines) + excess, found
 
 

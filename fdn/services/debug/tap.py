@@ -34,8 +34,10 @@ class CallTap:
         self.is_on = True
         self._condition = condition
         self._values = values
+        # a countdown of the matches that remain; `next` on it is atomic
         self._left = itertools.count(calls_max - 1, -1)
         self._wall = wall
+        # the attribute of `method` to wrap: `relay` if a client or another cluster runs the handler
         self._slot = "function" if method.relay is None else "relay"
         self._function = getattr(method, self._slot)
         is_async = method.is_coroutine or method.relay is not None

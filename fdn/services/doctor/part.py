@@ -113,4 +113,5 @@ def _changed_settings(settings: Settings) -> dict[str, Any]:
         if (value := value_of(settings, key)) != value_of(defaults, key):
             is_plain = isinstance(value, int | float) or value in field.metadata.get("choices", ())
             changed[key] = value if is_plain else MASK
+    # `pace` is the preset in effect
     return changed | {"preset": settings.pace}

@@ -4,6 +4,9 @@ Routing is path-vector, as in BGP, so routes cannot loop. A re-exported service 
 and no cluster imports a route through itself. Each forwarded message also lists the clusters that it has visited
 (`check_hop`), which covers the time in which summaries are out of date.
 
+An *offer* is a member's announcement of one service. Its `beyond` is the route to an imported service, and None for a
+local one. `transit` allows third clusters to use that route, and `cut` says that its link is down.
+
 Wire format: spec 0001, section 4.20.
 """
 

@@ -7,7 +7,8 @@ jitter.
 While the link is cut, its services stay on offer, marked as cut off. Callers then prefer another gateway whose link is
 up. If there is none, they get an error that names the link instead of `NotFound`.
 
-A link without configured gateways is *passive*: it uses the reverse tunnel that the remote side opens.
+A link without configured gateways is *passive*: it uses the reverse tunnel that the remote side opens. The dialling
+side opens that tunnel by serving a *gate* on its connection, when the remote summary has `takes` set.
 """
 
 import asyncio
@@ -313,6 +314,7 @@ class FederationLink:
         if left_s <= 0:
             raise DeadlineExceeded(f"the deadline of {target} passed at the gateway", hint="it was not sent on")
         sender, incoming = job.sender, job.incoming
+        # neither side streams: a caller that accepts a streamed reply sends a flow-control window
         if sender is None or (incoming is None and MetaKey.WINDOW not in (job.envelope.meta or {})):
             return await connection.ask(target, payload, left_s, meta)
         items = None if incoming is None else RequestItems(incoming, PLAIN)
@@ -322,6 +324,7 @@ class FederationLink:
             try:
                 async for item in reply:
                     body = encode(item)
+                    # the handler has replied with one value instead of a stream
                     if reply.one:
                         return body
                     if not sender.try_send(body):

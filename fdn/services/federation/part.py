@@ -58,6 +58,7 @@ class Federation(Part):
         self.streams = kernel.streams
         self._dispatcher = kernel.dispatcher
         self._links: Mapping[str, FederationLink] = {}
+        # the link that provides each imported service, by local name
         self._offered: dict[str, FederationLink] = {}
         self._ending = TaskSet()
 
@@ -178,6 +179,7 @@ class Federation(Part):
                 hint=f"its gateways need a section [federation.{request.cluster[:32]}] that says what is exported "
                 "to it",
             )
+        # this side imports but cannot dial, so the requester must open a reverse tunnel
         takes = not link.gateways and bool(link.imports)
         return summary(exported(_offers(view), link, request.cluster), request.digest, takes)
 
@@ -206,6 +208,7 @@ class Federation(Part):
         try:
             wanted = dataclasses.replace(before, **changes)
             others = {other: link.settings for other, link in self._links.items()}
+            # constructed only to validate the links together
             Settings(cluster=self.cluster, federation={**others, name: wanted})
         except (ConfigError, TypeError) as error:
             raise BadRequest(str(error)) from error

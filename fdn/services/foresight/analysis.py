@@ -1,4 +1,8 @@
-"""Computation of forecasts and anomalies from the history of series. Pure."""
+"""Computation of forecasts and anomalies from the history of series. Pure.
+
+A *signal* is a kind of quantity, such as load or memory, and a *series* is its history for one subject. A signal's
+`floor` is the least width of its usual range, so that a tiny change is no anomaly.
+"""
 
 import collections
 import statistics
@@ -48,6 +52,7 @@ def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bo
         ahead_s=ahead_s,
         history_s=round(series.history_s),
         needed_s=history_needed_s(ahead_s),
+        # thin out to at most `_PAST_POINTS`, counting from the newest point so that it stays
         past=past[:: -(1 + (len(past) - 1) // _PAST_POINTS)][::-1],
     )
     values = resample(
@@ -77,9 +82,11 @@ def anomaly_of(series: SignalSeries, step_s: float, since: float) -> Anomaly | N
     if not found:
         return None
     score = max(it.score for _, it in found)
+    # report the first step with at least half of the highest score
     index, first = next(it for it in found if it[1].score >= score / 2)
     later, name = values[index + 1 :], first.detector
     if name != "time_of_day" and len(later) >= _LEVEL_STEPS_MIN:
+        # an outlier counts as a change of level if the later values keep more than half of its deviation
         share = (statistics.median(later) - first.usual) / (values[index] - first.usual or 1)
         name = "level" if share > 1 / 2 else name
     return Anomaly(
@@ -112,6 +119,7 @@ def sibling_anomalies(by_signal: Iterable[Sequence[SignalSeries]], now: float) -
             groups[series.signal, family][node] = series
     for members in groups.values():
         first = next(iter(members.values()))
+        # for `errors`, an instance without a series counts as 0
         values = {node: 0.0 for node, handled in services.items() if first.labels.get("service") in handled}
         values = (values if first.signal.name == "errors" else {}) | {
             node: it.values[0] for node, it in members.items()

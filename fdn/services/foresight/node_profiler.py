@@ -45,6 +45,7 @@ class NodeProfiler:
     def __init__(self, kernel: "Kernel", watch_s: float) -> None:
         self._kernel = kernel
         self._profile = NodeProfile(node=kernel.identity.name, watch_s=watch_s)
+        # the thread of the user's loop; None until the first sample has run
         self._thread: int | None = None
         self._workers: dict[str, WorkerLoad] = {}
         # each actor's total calls and calls in flight at the first sample

@@ -1,7 +1,8 @@
 """The node part for forecasts, anomalies and advice. It has no timer: each request replays the metrics history.
 
-A request is a scatter-gather. Each member analyses its own series, and the node that received the request adds the
-cluster-wide series.
+A request is a scatter-gather. Each member analyses its own series (`is_own`), and the node that received the request
+adds the cluster-wide series. A *signal* is a kind of quantity, such as load or memory. A `track` is one signal's series
+for one subject.
 """
 
 import asyncio

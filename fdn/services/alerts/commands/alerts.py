@@ -1,4 +1,8 @@
-"""`fdn alerts`: list, acknowledge, silence and test the cluster's alerts."""
+"""`fdn alerts`: list, acknowledge, silence and test the cluster's alerts.
+
+The commands query the *notifier*, the node that evaluates alerts and sends notifications. The alerts and events in its
+replies have the fields of `Alert` and `AlertEvent` in `fdn.services.alerts.alert_ledger`.
+"""
 
 import os
 import time
@@ -60,6 +64,7 @@ def ls(invocation: Invocation, /) -> None:
         invocation.emit(reply["alerts"])
         return
     for alert in reply["alerts"]:
+        # `under` is the id of the alert that explains this one
         if alert["under"]:
             echo(f"  also: {alert['text']} ({alert['id']})")
             continue
@@ -133,6 +138,7 @@ def try_outputs(invocation: Invocation, /) -> int:
             outputs["command"] = ""
         except OSError as error:
             outputs["command"] = str(error)
+    # an output's text is its error, empty after a success, or None if the notifier has skipped the output
     skipped = {"status": "skipped", "detail": "run this command with the notifier's settings"}
     rows = [
         {"output": name, **(skipped if text is None else {"status": "failed" if text else "ok", "detail": text})}

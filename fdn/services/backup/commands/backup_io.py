@@ -129,6 +129,7 @@ def verified(reader: BackupReader, passphrase: bytes, only: Collection[str] = ()
         NotFound: A pattern for keys selects none.
     """
     parser, unmatched = RecordParser(), {it for it in only if it.startswith(f"{KEYS}/")}
+    # `some_keys` has the patterns for single keys. It is empty if another pattern selects all keys.
     some_keys, count, size = set() if any(is_named(KEYS, it) for it in only) else {*unmatched}, 0, 0
     with TransferProgress("verifying") as progress:
         for block in reader.blocks(passphrase):

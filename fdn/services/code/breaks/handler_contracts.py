@@ -1,6 +1,9 @@
 """Finds the handlers whose callers a new build would break, by comparing contracts. Pure.
 
 A new handler must accept every request that the old one accepts, and its reply must decode as the old reply type.
+
+A *contract* is a handler's name, parameters and reply type. A *shape* is a type as MessagePack carries it. The shape
+`choice` is a set of literal values, and `record` is a map with known fields.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -63,6 +66,7 @@ def handler_breaks(
         affected, unaffected = list[CodeCaller](), list[CodeCaller]()
         for caller, site in lookup.cluster_calls(versions[0]):
             payload = ANY if kind == "actor" else site.payload
+            # why the new handler rejects the payload that this call site spells out, if the old handler accepts it
             literal_reasons = [
                 reason
                 for old, successor in pairs

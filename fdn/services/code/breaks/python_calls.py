@@ -54,6 +54,8 @@ def _async_changes(old: Any, new: Any) -> Iterator[InterfaceChange]:
     for name, before in old.members.items():
         if (after := new.members.get(name)) is not None and not before.is_alias and not after.is_alias:
             if before.is_function and after.is_function and ("async" in before.labels) != ("async" in after.labels):
+                # griffe has no kind for this change, so this one stands in. Its `new_value` is whether the function is
+                # async.
                 yield griffe.ReturnChangedTypeBreakage(after, None, "async" in after.labels)
             yield from _async_changes(before, after) if before.is_class else ()
 
@@ -83,9 +85,11 @@ def _fails(site: CallSite, change: InterfaceChange) -> bool:
         return True
     if change.kind is griffe.BreakageKind.RETURN_CHANGED_TYPE:
         return site.use == ("plain" if change.new_value else "awaited")
+    # the call unpacks its arguments
     if site.positional < 0:
         return False
     function: Any = change.obj
+    # a method gets one more positional argument, `self` or `cls`
     positional = site.positional + (function.parent.is_class and "staticmethod" not in function.labels)
     if change.kind is griffe.BreakageKind.PARAMETER_MOVED:
         return change.new_value.name not in site.keywords and positional > min(

@@ -1,6 +1,7 @@
 """The driver of `fdn code breaks`: collects the running code and the new build, and runs each comparison.
 
-It compares the contracts of handlers, the Python interfaces of modules, and the stored values.
+It compares the contracts of handlers, the Python interfaces of modules, and the stored values. A *contract* is a
+handler's name, parameters and reply type. An *outline* is a module's definitions, imports and call sites.
 """
 
 import fnmatch
@@ -53,6 +54,7 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
                 hint=_NAME_THE_APP,
             )
         words = sorted({word for change in changes for word in change.obj.path.split(".")[-2:]})
+        # `verbs` adds all calls over the cluster, such as `node.call` and `node.publish`
         found = query_code(client, SearchCode(words, verbs=True))
         report.incomplete += gaps_of(msgspec.structs.replace(found, warnings=[]))
         report.notes += found.warnings

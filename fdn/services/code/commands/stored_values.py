@@ -2,6 +2,10 @@
 
 It fetches durable events, unfinished tasks, workflow histories, schedules, actor states, alarms and the arguments of
 supervised children. It decodes or replays each value as the new build would.
+
+A *contract* is a handler's name, parameters and reply type. Where `declared` is a pair, it holds the new build's
+contract and its declaration; None means that the build lacks the handler. `loss` is a reason that applies even to a
+value that decodes: a renamed field, or a removed handler.
 """
 
 import asyncio
@@ -139,6 +143,7 @@ class StoredValueCheck:
                     doubts.setdefault(f"the history cannot be read: {error.message}", []).append(task.id)
                     continue
                 verdict = runner.run(check_history(workflow, stored))
+                # a parked workflow has already stopped, because its history does not fit the running code
                 if verdict.mismatch and task.error.startswith("Error: parked"):
                     doubts.setdefault("parked already, and the new build does not fit either", []).append(task.id)
                 elif verdict.uncertainty:

@@ -118,6 +118,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
     reply = request(invocation, GetConfig(path=path))
     base = reply["release"] if base is None else base
     released = {it["path"]: it["after"] for it in request(invocation, DiffConfig(old=0, new=base, path=path))}
+    # each path's strongest local layer, which is the first one without a time `at`
     local = {row["path"]: next(it for it in (row, *row["below"]) if not it["at"])["value"] for row in reply["values"]}
     before = local | released
     lines = [f"# Release {base}. Values are JSON or plain text. Deleting a line unsets its path."]

@@ -88,6 +88,7 @@ def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
     changes = sorted(overview["changes"].values(), key=lambda change: -change["at"])
     marked = {column(change["at"]) for change in changes}
     lines = [[(f"{'WHAT CHANGED':<20}", "bold"), ("".join("v" if at in marked else " " for at in range(columns)), "")]]
+    # each point of the timeline is [rate, error share, p99]
     for title, index, text in (
         ("errors", 1, _share(figures["errors"])),
         ("p99", 2, _number(figures["p99_ms"], " ms")),

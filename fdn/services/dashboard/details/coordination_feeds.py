@@ -1,5 +1,8 @@
 """The dashboard's feeds for consensus, claims and the key-value store, and its actions on keys.
 
+A *feed* is a function that returns a JSON map for the page. A *claim* is a lock, semaphore, election or barrier.
+`fdn.line.look` lists the wait queues of one kind, with the number of waiters in `waits`.
+
 Viewing a page must not bootstrap consensus, so the feeds read the store only if a Raft group exists.
 
 Requests carry the dashboard's own credentials, not the viewer's. These functions therefore hide the keys under `fdn.`

@@ -1,6 +1,7 @@
 """The dashboard's feeds for a service, a node, the topology and the channels.
 
-The size of each feed is bounded, so it does not grow with the cluster.
+A *feed* is a function that returns a JSON map for the page. The size of each feed is bounded, so it does not grow with
+the cluster. A *black box* is a node's last snapshot of its memory, stacks and spans, which its neighbours keep.
 """
 
 import asyncio
@@ -146,6 +147,7 @@ async def topology(send_request: SystemRequester, parameters: Parameters) -> dic
         *map(send_request, ("fdn.topology.show", "fdn.node.members", "fdn.node.services"))
     )
     living = sorted(each["name"] for each in members if each["status"] in _LIVING)
+    # at most `_QUERIED_MAX` evenly spaced members, plus the selected node
     sample = living[:: 1 + (len(living) - 1) // _QUERIED_MAX] + [it for it in living if it == parameters.get("node")]
     hosts = {offer["service"]: offer["node"] for offer in offers if offer["status"] == "alive"}
     shown, called = await asyncio.gather(

@@ -52,7 +52,7 @@ def cluster_files(client: "Client") -> dict[str, Any]:
         "services": lambda: send_request(client, "fdn.node.services"),
         "problems": lambda: msgspec.to_builtins(cluster_problems(client).problems),
     }
-    # without a Raft group, these would bootstrap one
+    # `standing` is a member's Raft status. Without a Raft group, these requests would bootstrap one.
     if any((it.get("standing") or {}).get("cluster_id") for it in members):
         sources["raft"] = lambda: send_request(client, "fdn.raft.peers", {})
         sources["streams"] = lambda: send_request(client, "fdn.stream.ls", {"limit": _STREAMS_MAX})

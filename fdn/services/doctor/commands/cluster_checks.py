@@ -46,6 +46,7 @@ def examine_cluster(invocation: Invocation) -> list[CheckResult]:
                 return [*checks, CheckResult("problems", Verdict.WARN, f"unknown: {error.message}", error.hint)]
     except Error:
         return []  # other checks report an unreachable cluster
+    # the member checks above cover the consensus problems of single nodes
     checks += [_check_of(each) for each in found if not (each.kind == "consensus" and each.node)]
     if silent := [name for name, why in found.missing.items() if why != "dead"]:
         checks.append(CheckResult("problems", Verdict.WARN, f"unknown on {', '.join(silent[:10])}: no answer"))

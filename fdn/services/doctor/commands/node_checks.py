@@ -84,7 +84,7 @@ def examine_drift(client: "Client") -> Iterator[CheckResult]:
     """Check for nodes that run an unexpected value of the live configuration, or another build of the application."""
     wait_s = min(0.8 * client.timeout, 3600.0)
     try:
-        # else it would bootstrap Raft
+        # `standing` is a member's Raft status. Without a Raft group, the request would bootstrap one.
         if any((it.get("standing") or {}).get("cluster_id") for it in members_of(client)):
             drift = send_request(client, "fdn.config.drift", {"timeout_s": wait_s})["drift"]
             if detail := _format_names(f"{it['path']} on {it['node']}" for it in drift):
@@ -100,6 +100,7 @@ def examine_drift(client: "Client") -> Iterator[CheckResult]:
             yield CheckResult("all: code", Verdict.WARN, f"several versions run of {mixed}", hint)
 
 
+# the verdict, the detail and the hint of a `CheckResult`
 _Fault = tuple[Verdict, str, str]
 
 
@@ -175,6 +176,7 @@ def _near_limit(what: str, used: Mapping[str, float], limits: Mapping[str, float
     """Report the nodes that use at least 90% (a warning) or 98% (a failure) of a limit."""
     shares = {name: amount / limits[name] for name, amount in used.items() if limits.get(name)}
     for least, verdict in _USAGE_THRESHOLDS:
+        # the `pop` keeps a node that fails from being listed again as a warning
         if full := {name: f"{shares.pop(name):.0%}" for name, share in [*shares.items()] if share >= least}:
             yield verdict, f"in use of {what}: {_format_by_value(full)}", remedy + _format_names(full)
 
