@@ -1,7 +1,8 @@
 """The handlers that the soak's traffic reaches: a service, a durable subscription, a task and a workflow.
 
-Every name begins with the run's prefix. The event handler and the workflow's steps record their effects in the
-`PromiseLedger`.
+The *soak* (`fdn soak`) is a long load test that checks the cluster's guarantees. Every name begins with the run's
+prefix. The event handler and the workflow's steps record their effects in the `PromiseLedger`, which compares them with
+what the cluster has acknowledged.
 """
 
 import asyncio

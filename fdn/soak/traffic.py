@@ -3,6 +3,10 @@
 Operations start on a schedule, whether or not earlier ones have ended (an open loop), so a stall cannot hide in the
 figures. An operation counts as available if its first attempt succeeds: one method call with a time limit, without
 retries around it. A failed write is then retried under the same id, so that every write has a known outcome.
+
+The ledger records *promises*, which the cluster has acknowledged, and *effects*, which were observed. A promise without
+an effect counts as lost, and a name with two values as doubled. So an operation reports a violation by writing a
+promise that nothing fulfils, or an effect with another value.
 """
 
 import asyncio

@@ -158,6 +158,7 @@ def add_blocking_forms(
 
     def make(name: str) -> Any:
         member = getattr(source, name)
+        # Unwrap a property or a cached property. For a plain method, `function` is `member` itself.
         function = getattr(member, "fget", None) or getattr(member, "func", member)
         # Unless the blocking class caches the attribute itself, the asyncio object's cache holds it.
         target = member.__get__ if function is not member and attribute is property else function
@@ -189,6 +190,7 @@ def blocking_proxy(method: Callable[Concatenate[Any, Any, _Options], Any]) -> _P
         if not isinstance(protocol, FunctionType):
             return method(self, protocol, *arguments, **options)
         owner, _, name = protocol.__qualname__.rpartition(".")
+        # Build a class that has only this method, make its proxy, and return the proxy's method.
         return getattr(method(self, type(owner.rpartition(".")[2], (), {name: protocol}), *arguments, **options), name)
 
     return cast("_ProxyMethod[_Options]", proxy)

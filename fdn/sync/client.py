@@ -102,6 +102,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
         self._lock = threading.Lock()  # guards the core, and all attributes below
+        # The file descriptors that the I/O thread must poll. `_watch_changes` counts their changes.
         self._watched: set[int] = set()
         self._burst_length = 0  # the number of consecutive casts and events in the current burst
         self._posted_at = 0.0
@@ -350,6 +351,8 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         self._push()
         try:
             self._lock.release()  # inside the `try`, so that `finally` retakes the lock after an interrupt
+            # On a task's thread, wait in slices: a timeout or a cancellation reaches it only between two blocking
+            # calls.
             if holding_var.get() is not None:
                 wait_in_slices(lambda seconds: gate.acquire(timeout=seconds), wait.until)
             elif wait.until == FOREVER:

@@ -373,6 +373,8 @@ class Node(BlockingNodeVerbs):
             loop = self._check()
             future = asyncio.run_coroutine_threadsafe(run(), loop)
         try:
+            # On a task's thread, wait in slices: a timeout or a cancellation reaches it only between two blocking
+            # calls.
             if timeout is None and holding_var.get() is not None:
                 ended = threading.Event()
                 future.add_done_callback(lambda _: ended.set())

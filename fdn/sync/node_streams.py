@@ -1,4 +1,9 @@
-"""The iterators of a blocking node: streamed replies, events, and a caller's request items."""
+"""The iterators of a blocking node: streamed replies, events, and a caller's request items.
+
+A `Receipt` reports to the event's sender that the event was handled, or gives the event back. A `Series` groups the
+events with one `latest=` name, of which a newer one replaces an older one. A `Gap` stands for lost events.
+`BlockingReader` and its base class call the private hooks of `NodeSubscription`.
+"""
 
 import asyncio
 import collections
@@ -162,6 +167,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         self._reader = threading.get_ident()
         while True:
             if self._receipt is not None:
+                # A request for the next event reports the previous one as handled.
                 self._defer_report()()
             if not self._fetched:
                 self._node._do(lambda: self._fetch(timeout))

@@ -97,6 +97,7 @@ async def with_retries(
             should_retry = when(error) and failures < tries_max
             if should_retry:
                 delay_s = _delay_s(backoff, failures, error)
+                # Leave the next attempt at least as much time as the delay before it.
                 should_retry = clock.steady() + 2 * delay_s < ends_at
             if should_retry:
                 if on_retry is not None:

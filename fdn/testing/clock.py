@@ -56,6 +56,7 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         self.polls_rarely = False  # whether a busy loop skips most of its `select` system calls
         self.external_sockets = ExternalSockets()
         self._turns = itertools.count()
+        # While one of these returns true, the clock runs at real speed during a wait for a thread.
         self.needs_real_time: list[Callable[[], object]] = []
         self.cpu_deadline = time.thread_time() + busy_s_max
         self._checks_from = time.perf_counter() + busy_s_max  # reading processor time costs a system call

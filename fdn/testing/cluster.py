@@ -87,6 +87,7 @@ class Cluster(Hardware):
     """
 
     def __init__(self, count: int = 0, *, app: App | Sequence[App] = (), seed: int = 0, **settings: Any) -> None:
+        # Set only under `under_faults`: the seed and the faults of the current trial. A `Nemesis` injects those faults.
         self._trial = TRIAL.get()
         super().__init__(seed if self._trial is None else self._trial.seed)
         self._nemesis: Nemesis | None = None
@@ -458,6 +459,7 @@ class Cluster(Hardware):
         folder = Path(self._identities.name, f"{name}.{self._starts}" if taken else name)
         if not folder.exists():
             folder.mkdir()
+            # Each wipe changes the seed, so that a wiped node gets a new id.
             bits = random.Random(f"{self._seed} {folder.name}" + "'" * self._wipes[name]).getrandbits(64)
             kept = {"node": f"{name}-{bits:016x}", "name": name, "generation": 0}
             Path(folder, _IDENTITY_FILE).write_text(json.dumps(kept))

@@ -93,6 +93,7 @@ class TreeStore:
         self._headers: dict[str, _Header] = {}
         self._assigned: dict[str, dict[int, TreeEntry]] = collections.defaultdict(dict)  # by node and run
         self._hosts: dict[str, HostReport] = {}
+        # The children that no node can run yet, and since when.
         self._unplaced: dict[TreeEntry, float] = {}
         self._timers: dict[str, tuple[float, asyncio.TimerHandle]] = {}
         self._events: dict[str, asyncio.Event] = {}  # wake long polls: by node id, or by "/" and a tree's name
@@ -100,6 +101,7 @@ class TreeStore:
         for key, value in self._rows("t/"):
             name, header = key[2:], _decode(value, type=_Header)
             spec = _decode(table.get(f"s/{name}") or b"", type=ChildSpec)
+            # The last row is the root's record. b"\x80" is an empty MessagePack map: a record with all defaults.
             rows = [*self._rows(f"c/{name}/"), (f"c/{name}", table.get(f"c/{name}") or b"\x80")]
             tree = SupervisionTree(
                 spec, {key[2:]: _decode(it, type=ChildRecord) for key, it in rows}, header.deaths_count
@@ -122,6 +124,7 @@ class TreeStore:
         reply = _encode(
             await (self._on_report(sender, message) if isinstance(message, HostReport) else self._on_request(message))
         )
+        # An empty write waits until all earlier writes are committed.
         await self._table.write({})
         return reply
 
@@ -206,6 +209,7 @@ class TreeStore:
                 tree.on_death(assigned.pop(run), end.kind, end.reason, self._wall())
             elif run in report.running:
                 tree.on_started(child)
+            # The node lacks this run, and will not start it. `record.then` is set if the child was being stopped.
             elif run not in report.stopping and (record.state != "starting" or report.is_draining):
                 tree.on_death(assigned.pop(run), "stopped" if record.then else "lost", "it had not begun", self._wall())
         self._advance(*touched, *map(_name_of, self._unplaced))
@@ -264,6 +268,7 @@ class TreeStore:
         token = self._table.reply_cache.find(message.order) if message.order else None
         if token is not None and not isinstance(request, StopTree):
             return None
+        # A retried `StopTree` whose tree is gone or was replaced: that tree has ended.
         if token is not None and (name not in self._headers or self._headers[name].token.encode() != token):
             return True
         if isinstance(request, SpawnTree):
@@ -372,6 +377,7 @@ class TreeStore:
                     changes[_death_key(name, death.number - self._settings.deaths_max)] = None
             pending, header.pending = header.pending, tree.pending.spec if tree.pending else None
             if changes or pending is not header.pending:
+                # `ended_at` is 0 while the tree runs.
                 header.deaths_count, header.ended_at = tree.deaths_count, now * tree.has_ended
                 self._table.write(changes | {f"t/{name}": _encode(header), "run": _encode(self._last_run)})
                 for key in (f"/{name}", *(each.record.node for each in tree.changed)):

@@ -37,6 +37,7 @@ __all__ = (
 )
 
 RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
+# MessagePack for `([], {})`.
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
 _LEGACY_ENCODINGS_MAX: Final = 16  # legacy encodings tried per submission, so that the leader stays responsive
 _NIL: Final = b"\xc0"

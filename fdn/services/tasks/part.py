@@ -145,6 +145,7 @@ class TasksPart(Part):
         """Store a batch of rows from a database's outbox, and return the receipt that the leader holds afterwards."""
         name = valid_task_name(batch.name)
         batch.tasks = [await self._normalised(name, task) for task in batch.tasks]
+        # True once the upgrade to that version is confirmed.
         if self.kernel.identity.may_write("0.3.0"):
             return msgspec.msgpack.decode(await self._send(batch), type=list[str])
         # version 0.2.0 has no receipts, and deduplicates only by task id
@@ -361,6 +362,7 @@ class TasksPart(Part):
 
         for rounds in itertools.count(1):
             await _all_of(map(read_page, scans))
+            # Every scan has been read down to `edge`, so the merged list is complete only that far.
             edge = max(cursors.values(), default="")
             merged = sorted((it for it in found if it >= edge), reverse=True)[: request.limit]
             if len(merged) == request.limit or not edge or rounds == _LIST_ROUNDS or now() > ends_at:
@@ -454,6 +456,7 @@ class TasksPart(Part):
         return queries
 
     def _request_id(self, request: requests.IdempotentTaskRequest[Any]) -> str:
+        # `order` is the request id that the sender has chosen, or empty.
         return request.order or self._partitions.new_request_id()
 
     async def _deliver(
@@ -521,6 +524,8 @@ class TasksPart(Part):
         """
         if (member := self.kernel.view().members.get(node)) is None:
             return False
+        # `incarnation[0]` is the boot generation, so `later` counts the restarts. Each needs a stop, and so does a
+        # leave.
         has_left, later = member.status == "left", member.incarnation[0] - generation
         events = [it.event for it in self.kernel.journal.recent(["member"], since) if it.subject == member.name]
         stops = sum(it in ("left", "restarts", "restart_ordered") for it in events)
@@ -535,6 +540,7 @@ class TasksPart(Part):
         return bool(self._runners) or await self._partitions.exists()
 
     async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
+        # `stands` marks an idle node's pull, which stays open far longer.
         number, is_long_poll = partition_of(message.name), isinstance(message, messages.PullTasks) and message.stands
         return await self._partitions.request_tenant(
             number, TENANT, _encode(message), timeout=timeout_s, is_long_poll=is_long_poll

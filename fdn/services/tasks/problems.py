@@ -2,6 +2,10 @@
 
 The leader of a task name's partition reports most of them, from the name's `TaskQueue`. A worker node reports its own
 deadlocked runs and refused pulls.
+
+A *pull* is a node's long poll for tasks. A *parked* task waits for other code or for an operator. An *undo* is the
+compensation of a workflow's step. A *strike* is a node's death soon after a crashed task has started there again. A
+problem's `look` is the command that shows more.
 """
 
 from collections.abc import Iterator

@@ -126,6 +126,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def key_limits(self) -> tuple[object, ...]:
         """The options that decide which waiting tasks are in the ready queue. A change requires reindexing."""
+        # The declared priority matters only under `ordered`. Its tuple keeps a priority of 0 unequal to False.
         limits = self.concurrency, self.key_gap_s, self.is_ordered and (self.priority,), self.is_fair
         return (self.per, self.per_default, self.parameters, self.shape, *limits) if self.per else ()
 

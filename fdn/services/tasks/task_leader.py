@@ -148,6 +148,7 @@ class TaskLeader:
         self._timer_at = math.inf
         self._awaits_members = False  # whether a holder that is declared dead is in its grace period
         self._is_closed = False
+        # Only a leader after a failover (`epoch > 1`) must wait to learn the nodes from their pulls.
         self._pulls_known_at = self._loop.time() + _FIRST_PULL_S * (table.epoch > 1)
         self._warned: set[tuple[str, str]] = set()  # a name, and the option that the warning was about
         self.began_at = self._ticked_at = wall()
@@ -165,6 +166,7 @@ class TaskLeader:
         if message.name in self.queues:
             self._touched[message.name] = None
         try:
+            # Only idempotent requests have the field `order`, their request id.
             if request_id := getattr(message, "order", ""):
                 self._replies.append((reply, self._apply_once(sender, message, reply, request_id)))
             elif (value := self._apply(sender, message, reply)) is not _LATER:
@@ -336,6 +338,7 @@ class TaskLeader:
                     take_credits(queue.store, message)
             case messages.AddChild():
                 self._authorize(sender, "call", f"fdn.task.{name}")
+                # A child is *promised*: its submitter has already committed to it, so no limit refuses it.
                 self._queue(name, True).add_child(message, now)
             case messages.DeliverSignal() if message.start is not None:
                 self._authorize(sender, "call", f"fdn.task.{name}")
@@ -509,6 +512,7 @@ class TaskLeader:
         pulls[node] = reply
         # a leaving node waits for this reply, so it gets it at once
         wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0
+        # `stands` marks an idle node's pull, which stays open far longer.
         if pull.stands:
             wait_s = LONG_POLL_S
             reply.add_done_callback(functools.partial(self._on_pull_abandoned, pull.name, node), context=self._context)

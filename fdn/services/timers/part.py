@@ -50,6 +50,7 @@ class TimersPart(Part):
         leader = SingletonTimer(name, lambda: kernel.node.election(f"fdn.every/{name}"))
         options |= {"handler": leader.bound(options["handler"]), "may_run": leader.may_run}
         due = schedule.first(kernel.wall())
+        # `first(t)` is the next due time after `t`, so the difference spans two periods.
         if catch_up and schedule.first(schedule.first(due)) - due >= 2 * _PROGRESS_PERIOD_S_MIN:
             progress = TimerProgress(
                 name, str(schedule), lambda: kernel.node.kv, lambda: kernel.identity.may_write("0.2.0"), kernel.warnings

@@ -4,6 +4,9 @@ A timer never overlaps with itself: runs that fall due during a run are skipped 
 and counted, and the next run starts as scheduled.
 
 Interval timers follow the event loop's monotonic clock. Cron timers follow the wall clock, and cope with its being set.
+
+A *singleton* timer runs only on its *holder*: the node that has won its election, and holds its lease. It may store its
+progress, so that a successor catches up on a missed run.
 """
 
 import asyncio
@@ -206,6 +209,7 @@ class _Timer:
         self._rng = rng
         self._handle: asyncio.TimerHandle | None = None
         self._stopped = False
+        # `_due` is the next run's due time, and `_begins_at` adds the jitter.
         self._due = self._begins_at = 0.0
         self._last_due: float | None = None
         # the scheduled catch-up run: its original due time, and its attempt number
@@ -267,6 +271,7 @@ class _Timer:
 
     def missed(self) -> int:
         """Return the number of runs that the run in progress has displaced so far."""
+        # `Schedule.after` returns the next due time, and the number of runs that were missed.
         return 0 if self.task is None else self._schedule.after(self._due, self._clock())[1]
 
     def problem(self, node: str) -> Problem | None:
@@ -385,6 +390,7 @@ class _Timer:
             self._meter.done(began, scope_var.get(), "")
             self._errors.append("")
         except BaseException as error:
+            # Propagate a cancellation only if the timer has stopped, and any other error only if it must end the task.
             if self._stopped if isinstance(error, asyncio.CancelledError) else ends_task(error):
                 raise
             # A cancellation that the timer did not request is the handler's failure: it has awaited something that was

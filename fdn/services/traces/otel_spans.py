@@ -50,6 +50,7 @@ class OtelObserver(Observer):
             is_sampled = result.decision is Decision.RECORD_AND_SAMPLE
             scope, parent_id = with_decision(scope, scope.flags | is_sampled, state), b""
             scope_var.set(scope)
+        # Bit 0 of the W3C trace flags means sampled. The tuple is the token that `end` receives.
         return (provider, scope, parent_id, kind, target, time.time_ns()) if scope.flags & 1 else None
 
     def end(self, token: Any, peer: str, error: BaseException | None) -> None:
@@ -58,6 +59,7 @@ class OtelObserver(Observer):
         provider, scope, parent_id, kind, target, began_ns = token
         span_id, is_caller = scope.span_id, kind is trace.SpanKind.CLIENT
         if is_caller:
+            # `error.node` names the node that has sent the error, so this call has had a reply.
             if not isinstance(error, Error) or error.node:
                 return
             span_id, parent_id = new_span(), scope.span_id

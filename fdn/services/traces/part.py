@@ -1,8 +1,9 @@
 """The traces part: it fetches and keeps the traces of this node's symptoms, and serves the `fdn.trace.*` requests.
 
 A *symptom* is a reason to keep a trace, such as a slow or failed call. The trace's spans are scattered over the nodes'
-rings, which soon overwrite them. A background task therefore fetches them promptly, following each span's peer from
-node to node. It fetches again later, because spans that are still running are not in a ring yet.
+*rings*: in-memory buffers of recent spans, which soon overwrite them. A background task therefore fetches them
+promptly, following each span's peer from node to node. It fetches again later, because spans that are still running are
+not in a ring yet.
 """
 
 import asyncio
@@ -102,6 +103,7 @@ class TracesPart(Part):
 
     def stats(self) -> TraceStats:
         entries = self._ring.entries
+        # Fields 1 and 2 of an entry are its start and its duration, so their sum is the span's end.
         ring_s = self.kernel.loop.time() - sum(entries[0][1:3]) if entries else 0.0
         return TraceStats(ring_s, sum(1 for _ in self._store), self._store.bytes, self._ring.skipped)
 
@@ -185,6 +187,7 @@ class TracesPart(Part):
         view = self.kernel.control.last_view
         members = {member.name for member in view.members.values()}
         is_partial = any(member.reachable and member.name not in nodes for member in view.members.values())
+        # Allow `receivers_max` further nodes, unless all reachable members are included or the query names its nodes.
         nodes, nodes_max = set(nodes), len(nodes) + self._settings.receivers_max * (is_partial and not query.nodes)
         wanted = {node: set(keys) for node in nodes & members}
         requested: dict[str, set[bytes | int]] = collections.defaultdict(set)
@@ -220,6 +223,7 @@ class TracesPart(Part):
     async def _request_spans(self, query: ReadSpans, nodes: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Request spans from each member, directly or through its relay. Return the replies and the missing members."""
         members = self.kernel.control.last_view.members.values()
+        # `via` lists the relays through which a member is reached. `behind` makes a relay forward the request.
         relays = {it.name: it.via[0] for it in members if len(it.via) == 1 and it.name in nodes}
         steps = [msgspec.structs.replace(query, nodes=[node for node in nodes if node not in relays])]
         steps += [msgspec.structs.replace(query, nodes=[relay], behind=node) for node, relay in relays.items()]

@@ -3,6 +3,9 @@
 Concurrent searches share one pass over the ring, so the cost does not grow with the size of the cluster. A pass indexes
 new entries in blocks, each with the set of its keys, and reads only the blocks that have a wanted key. A node therefore
 reads each entry about once, however many searches there are.
+
+A `RingEntry` is a plain tuple, which this module reads by index: 0 meter, 1 start, 2 seconds, 3 scope, 4 peer, 5 call
+id, 6 failure.
 """
 
 import asyncio
@@ -66,6 +69,7 @@ class RingSearch:
         found, loop = self._found, asyncio.get_running_loop()
         self._wanted.update(keys)
         await asyncio.sleep(self._next_at - loop.time())
+        # The first waiter to wake does the pass for all, and fills the `found` that they share.
         if found is self._found:
             entries = list(self._kernel.recorder.spans.entries)
             found.update(_matching(self._candidates(entries), self._wanted))
@@ -84,6 +88,7 @@ class RingSearch:
         is_new = functools.partial(operator.is_not, self._last)
         end = len(entries) - len([*itertools.takewhile(is_new, reversed(entries))])
         blocks = self._blocks
+        # `end` counts the entries that are already indexed. Drop the blocks that have left the ring.
         del blocks[: max(0, len(blocks) - (end + _BLOCK - 1) // _BLOCK)]
         while end + _BLOCK <= len(entries):
             blocks.append(_keys_of(entries[end : end + _BLOCK]))

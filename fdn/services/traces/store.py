@@ -86,6 +86,7 @@ def _size(kept: KeptTrace) -> int:
 
 def _summary(trace_id: str, cause: str, records: Collection[SpanRecord]) -> TraceSummary:
     handlers = {each.span_id for each in records if each.is_handler}
+    # The root is the longest record that no recorded handler has caused.
     root = max(records, key=lambda it: ((it.parent_id if it.is_handler else it.span_id) not in handlers, it.seconds))
     by_end = sorted(records, key=lambda each: each.at + each.seconds)
     failure = next((each.failure for each in by_end if each.failure and each.failure.type != "CancelledError"), None)

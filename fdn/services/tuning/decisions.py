@@ -1,5 +1,8 @@
 """The tuner's decisions: compare two measurements, recognise the load, and choose the next value. Pure.
 
+A *load* is a mix of kinds of work, for which the tuner remembers its own values. A *measurement* is a series of
+samples. A setting is *pressed* if a node reports that it may be holding that node back.
+
 Self-tuning cannot oscillate under one load: a setting only ever moves away from its default, and a rejected value is
 not tried again for `tuning.retry_s`. When loads alternate, each switch of the values doubles the wait before the next.
 """
@@ -134,6 +137,7 @@ def load_for(samples: Sequence[ClusterActivity], known: Sequence[KnownLoad]) -> 
         return None
     mix = {name: round(count / counts.total(), 3) for name, count in counts.most_common(_MIX_MAX)}
     for load in known:
+        # Two mixes are similar if their shares overlap by at least `_SIMILAR`.
         if sum(min(share, load.mix.get(name, 0.0)) for name, share in mix.items()) >= _SIMILAR * sum(mix.values()):
             return load
     main = [name for place, (name, share) in enumerate(mix.items()) if not place or share >= 0.2]
@@ -148,6 +152,8 @@ def next_move(
     for setting, knob in KNOBS.items():
         if 2 * sum(setting in it.pressed for it in samples) > len(samples):
             value = load.values.get(setting, knob.default)
+            # Move only away from the default: up from above it, down from below it, and either way from the default
+            # itself.
             ups, downs = [value * STEP] * (value >= knob.default), [value // STEP] * (value <= knob.default)
             for tried in ups + downs:
                 if knob.low <= tried <= knob.high and (setting, tried) not in rejected:

@@ -87,6 +87,7 @@ class TuningPart(Part):
             else:
                 state.stopped = "" if request.to == "on" else f"{author} has turned it off"
             state.is_changing, state.summary = True, ""
+            # Retry after a concurrent write, and raise the conflict of the last attempt.
             with contextlib.suppress(*[Conflict] if writes_left else []):
                 await store.write(take_lease=False)
                 break

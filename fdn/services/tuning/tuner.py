@@ -1,4 +1,9 @@
-"""The tuner's loop: measure, roll out one new value, measure again, and keep or revert the value."""
+"""The tuner's loop: measure, roll out one new value, measure again, and keep or revert the value.
+
+A *load* is a mix of kinds of work, for which the tuner remembers its own values. `KNOBS` lists the tunable settings.
+The values reach the nodes as a *release* of the live configuration section `fdn_tuning`. A release *on trial* runs only
+on a few canary nodes, and is reverted if they get worse.
+"""
 
 import asyncio
 import logging
@@ -142,6 +147,7 @@ class LimitTuner:
             # the offered load may have risen meanwhile, so measure the old value again
             if verdict.gain and not KNOBS[setting].is_pool:
                 await self._release(state.values, f"self-tuning checks the gain of {setting}")
+                # Verdicts are tuples that begin with the gain, so this takes the smaller gain.
                 verdict = min(verdict, compare_measurements(await self._measure(), after, gain_min))
         attempt = TuningAttempt(self._kernel.wall(), setting, old, tried, bool(verdict.gain), verdict.evidence)
         load.attempts = [*load.attempts, attempt][-_ATTEMPTS_MAX:]

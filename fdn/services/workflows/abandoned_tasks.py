@@ -1,8 +1,11 @@
 """Forced termination of an unloaded workflow's tasks when their code swallows every cancellation.
 
-A loop around a bare `except` does that. No exception can end such a task. It also blocks the event loop, because each
-operation raises without yielding. So the operation suspends the task, and `abandon` marks it as cancelled without
-resuming it. The task's awaiters, and the event loop's shutdown, can then proceed.
+A *pass* is one execution of a workflow's function. fdn *unloads* a pass by cancelling its asyncio tasks, as at a long
+wait. Each later *operation*, a method of `fdn.Flow`, is refused with `CancelledError`.
+
+A loop around a bare `except` swallows that error. No exception can end such a task. It also blocks the event loop,
+because each operation raises without yielding. So `WorkflowPass.enter` suspends the task, and `abandon` marks it as
+cancelled without resuming it. The task's awaiters, and the event loop's shutdown, can then proceed.
 """
 
 import asyncio
@@ -30,6 +33,7 @@ class RefusedCalls:
     def add(self, task: "asyncio.Task[Any]", now: float) -> "list[asyncio.Task[Any]]":
         """Count one refused operation of the running task, and return the tasks that must be abandoned."""
         self._counts[task] += 1
+        # Code that still handles an exception may be a slow clean-up, and so is never overdue.
         is_overdue = now - self._began_at > _REFUSALS_S_MAX and sys.exception() is None
         if self._counts[task] > (1 if is_overdue else _REFUSALS_MAX):
             return [task]
@@ -51,6 +55,7 @@ def abandon(tasks: Iterable[Any]) -> None:
     hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
     try:
         for task in tasks:
+            # The base class's method marks the task as cancelled, without throwing into its coroutine.
             asyncio.Future.cancel(task)
             with contextlib.suppress(Exception, asyncio.CancelledError, BaseExceptionGroup):
                 task.get_coro().close()

@@ -2,6 +2,9 @@
 
 The key of a history entry is `KIND:NAME:DIGEST:OCCURRENCE`. Inside a race it has the prefix `RACE_KEY/BRANCH/`. The
 digest of equal arguments must stay equal across processes and releases, or a replay would not find the stored entry.
+
+A *pass* is one execution of the workflow's function from its start. A *rehearsal* is a pass that runs no step and
+stores nothing.
 """
 
 import dataclasses
@@ -85,6 +88,7 @@ def former_digests(name: str, arguments: Any) -> Iterator[str]:
     both digests of each earlier form that `msgspec.to_builtins` may have given a received dataclass.
     """
     found: dict[_Field, bool] = {}
+    # Called only to collect the fields that have their default. `setdefault` returns False, so none is omitted.
     _normalized(name, arguments, lambda field: found.setdefault(field, False))
     newest_first = [*reversed(found)]
     choices = (it for count in range(len(found)) for it in itertools.combinations(newest_first, count + 1))

@@ -1,7 +1,8 @@
 """A deterministic scheduler for one workflow: a private queue of ready callbacks inside the node's event loop.
 
+A *pass* is one execution of the workflow's function. An *outcome* is the result or the error of one of its operations.
 The workflow is *idle* exactly when this queue is empty. A pass delivers an outcome only then, which makes the order of
-its branches repeatable.
+its branches repeatable. A *frozen* workflow waits in the node's cache, and must run no callback.
 
 The tasks and futures of a workflow still belong to the node's loop, so its code may await a call, a thread or a
 module-level lock. While a workflow is loaded, `_LoopRouter` patches the loop, and routes each callback by the
@@ -79,6 +80,7 @@ class Scheduler:
         self._ready: collections.deque[asyncio.Handle] = collections.deque()
         # The first callbacks of the tasks of `as_completed`, with their sort keys, until they are queued in order.
         self._unordered: list[tuple[list[bytes], asyncio.Handle]] = []
+        # The context of the running callback; None between two slices.
         self._running: contextvars.Context | None = None
         self._next_slice: asyncio.Handle | None = None
         self._yields = 0
@@ -108,7 +110,7 @@ class Scheduler:
         return self._loop.create_task(work, context=context)
 
     def wake(self) -> None:
-        """Run the ready callbacks soon, and then call `on_rest`."""
+        """Run the ready callbacks soon, and then call `on_idle`."""
         self.is_busy = True
         self._schedule_slice()
 
@@ -141,6 +143,7 @@ class Scheduler:
         elif self.router is not None:
             self.router.leave()
             self.router = self.on_frozen = self.stepped = None
+            # `bool()` returns False: no further outcome is delivered.
             self._on_idle = bool
             for handle in self._ready:
                 self._loop.call_soon(_run, handle, context=self._context)
@@ -226,6 +229,7 @@ class _LoopRouter:
             "call_soon_threadsafe": self._route_threadsafe,
             "create_task": self._route_task,
             "call_at": functools.partial(self._route_timer, loop.call_at, loop.time),
+            # `float()` returns 0.0, which means no delay for `call_later`.
             "call_later": functools.partial(self._route_timer, loop.call_later, float),
         }
         self._shadowed = {name: vars(loop)[name] for name in self._routes if name in vars(loop)}

@@ -54,7 +54,7 @@ class ExternalAwait(NamedTuple):
 
 
 class ExternalAwaitTracker:
-    """Tracks the external awaits of one pass.
+    """Tracks the external awaits of one pass, which is one execution of the workflow's function.
 
     Only the tasks that have run since the last check are classified again, because thousands of branches may be
     waiting.

@@ -3,6 +3,9 @@
 Each operation builds a `Call`, and looks it up in the history. A stored outcome is returned in its original order. A
 new call waits until the pass admits it, runs, and is stored before the code sees its outcome. The `WorkflowPass` behind
 the flow decides whether anything really runs: a replay has effects, and a rehearsal has none.
+
+A *pass* is one execution of the workflow's function from its start. A *parked* workflow waits for other code or for an
+operator. An *undo* is a step's compensation, and a *stable key* is its idempotency key.
 """
 
 import asyncio
@@ -209,6 +212,7 @@ class Flow:
         except DECODE_ERRORS as error:
             invalid = BadRequest(f"the value of the signal {name} does not fit: {error}")
         else:
+            # `is_judged` marks a decoder with validators that run only on new input.
             if packed and getattr(checking := decoder_of(type, checks=True), "is_judged", False):
                 report_refusal(self._replay.warn, f"signal {name}", lambda: checking.decode(packed))
             return value
@@ -317,6 +321,7 @@ class Flow:
         decided = asyncio.Event()
         for index, branch in enumerate(branches):
             context = contextvars.copy_context()
+            # If the winner is stored, each other branch must wait for `decided`.
             decisions = _branch.get().decisions + (decided,) * (winner not in (None, index))
             context.run(_branch.set, _Branch(f"{row.key}/{index}/", row.races, decisions))
             tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))
@@ -372,6 +377,8 @@ class Flow:
         """Create and register a call, whose key consists of the kind, name, arguments and occurrence."""
         self._replay.check_loaded()
         digest, alias = digests_of(name, arguments)
+        # The bare digest omits the fields that have their default. The key uses one digest, and `alias` keeps the
+        # other.
         if self._history.head.has_bare_keys:
             digest, alias = alias, digest
         row = StepRow("", kind, name, alias="" if alias == digest else alias, is_named=is_named)
@@ -393,6 +400,7 @@ class Flow:
         undo = define_step(function, "", **policy)
         stored = step_signature(undo.name, function).stored
         try:
+            # An undo takes the result as its only argument, or no argument.
             stored.bind(*[None][: len(stored.parameters)])
         except TypeError:
             hint = "take the step's result as the only argument"

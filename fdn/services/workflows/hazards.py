@@ -1,6 +1,10 @@
 """Detection of signals that a pass has lost, and of effects that it may have repeated.
 
 These pure functions supply the warnings `signal_lost_in_race`, `step_replaced` and `step_key_in_doubt`.
+
+A *pass* is one execution of a workflow's function against its history. An entry is *unmatched* until the code calls it.
+A call's `position` is the sequence number of the last outcome before it, and its `stem` is its key up to the digest. A
+*stable key* is a step's idempotency key.
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,12 +26,14 @@ def swallowed_signals(race: StepRow, inside: Iterable[StepRow]) -> list[str]:
             unused.setdefault(branch, []).append(step.name)
         elif step.kind in ("step", "child"):
             unused.pop(branch, None)
+    # A race's result is the index of its winning branch.
     unused.pop(str(PLAIN.decode(race.packed)), None)
     return [name for names in unused.values() for name in names]
 
 
 def replaced_by(call: Call, history: FlowCursor) -> StepRow | None:
     """Return the finished step or child that the history has at the position of a new step or child, or None."""
+    # An operator has accepted changed code up to the sequence number `accepted`.
     after = max(call.position, history.head.accepted)
     following = (it for it in history.unmatched.values() if it.sequence > after and not it.key.startswith(BEFORE))
     if (call.function is None and call.row.kind != "child") or (step := next(following, None)) is None:

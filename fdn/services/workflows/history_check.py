@@ -1,6 +1,8 @@
 """Offline check of a stored history against a workflow's code, for `fdn code breaks` and `fdn.testing.replay`.
 
-The check consists of rehearsals, so it runs no step and needs no node.
+The check consists of *rehearsals*: dry runs that give each new call a stand-in result. So it runs no step and needs no
+node. A workflow whose code does not fit its history would be *parked*, to wait for other code or for an operator. An
+*undo* is a step's compensation.
 """
 
 import builtins

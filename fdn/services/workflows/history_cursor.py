@@ -41,6 +41,9 @@ _branch_position: contextvars.ContextVar[int | None] = contextvars.ContextVar("f
 class FlowCursor:
     """The entries of one workflow, and the progress of one pass through them.
 
+    A *pass* is one execution of the workflow's function. A *rehearsal* is a dry pass, which runs no step. A *build* is
+    a digest of the code. A *marker* is the entry of `flow.patched`. `WorkflowRow` describes the fields of `head`.
+
     Attributes:
         head: The stored state of the workflow as a whole.
         steps: The entries, by key.
@@ -59,6 +62,7 @@ class FlowCursor:
         self.calls: dict[str, Call] = {}
         self.call_count = 0
         self.races = RaceOwners(self.steps.values())
+        # An *origin* is the text from which a step's idempotency key, its stable key, is derived.
         self._unclaimed_origins = dict(head.origins)
         for key, step in self.unmatched.items() if head.origins else ():
             if not key.startswith(BEFORE):
@@ -67,6 +71,7 @@ class FlowCursor:
         # Entries up to this sequence number may stay unmatched: an operator has accepted them, or a retry has removed
         # an outcome that led to them.
         self._exempt_until = max(head.accepted, head.rewound)
+        # This build has stored the entries after this sequence number. It is infinite if another build wrote last.
         self._same_build_from = max(self._exempt_until, head.built_from) if head.build == build else math.inf
         self._reached_on_path = 0  # like `reached`, but without the outcomes of astray calls
         self.reached = 0  # includes the outcomes of astray calls
@@ -261,6 +266,7 @@ class FlowCursor:
 
     def _has_lost(self, step: StepRow) -> bool:
         """Whether an entry lies in a branch that has lost a race."""
+        # The key alternates race keys and branch indexes. A race's result is the index of its winner.
         parts = step.key.removeprefix(BEFORE).split("/")
         races = ((self.steps.get("/".join(parts[:at])), parts[at]) for at in range(1, len(parts), 2))
         return any(race and race.kind == "race" and str(PLAIN.decode(race.packed)) != place for race, place in races)

@@ -27,11 +27,14 @@ class RaceOwners:
 
     def __init__(self, steps: Iterable[StepRow]) -> None:
         self._stored: dict[str, str] = {}  # the stored tags, by race key
+        # The `OWNER` of each asyncio task in this pass, which is one execution of the workflow's function.
         self._owners: dict[asyncio.Task[Any] | None, str] = {}
         for step in steps:
             if step.races:
                 parts = step.key.removeprefix(BEFORE).split("/")
                 for depth, tag in enumerate(step.races.split("/")):
+                    # An entry's key is `RACE/BRANCH/RACE/BRANCH/...`, so this prefix is the key of the race at that
+                    # depth.
                     self._stored.setdefault("/".join(parts[: 2 * depth + 1]), tag)
 
     def begin(self) -> None:

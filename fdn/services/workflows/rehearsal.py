@@ -2,6 +2,10 @@
 
 A call that the history lacks may be an added step, or a stored step that has changed. Only the code after the call
 shows which. So a replay rehearses the function before it starts such a call, and parks the workflow on a mismatch.
+
+A *pass* is one execution of the function. A *parked* workflow waits for other code or for an operator. A new call is
+*inserted* if stored entries follow it, and *astray* if the code has skipped the newest entries. A *dead end* is a new
+call whose branch was cancelled before the call could start.
 """
 
 import asyncio
@@ -136,6 +140,7 @@ class Rehearsal(WorkflowPass):
                 self._never_started.add(key)
                 _is_past_dead_end.set(True)
             self._pending.append(key)
+            # Append the call only while the rehearsal is certain, and only if the call would start.
             self._certain += [call] * (self._is_certain and key not in self._never_started)
         elif known is not None and known.key in self._unreached:
             self._inserted.update(self._pending)
@@ -151,6 +156,7 @@ class Rehearsal(WorkflowPass):
             return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
         self.history.place(call, "inserted")
         if call.row.kind != "race":
+            # A negative sequence number gives the stand-in its turn before every stored outcome.
             await self.await_turn(msgspec.structs.replace(call.row, sequence=-len(self.new)))
         return self._stand_in(call)
 

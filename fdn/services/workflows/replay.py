@@ -63,6 +63,7 @@ _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.25
 _BATCH_MAX: Final = 500
 _ROWS: Final = list[StepRow]
+# A page after this key has no entries, and so loads only the head.
 _AFTER_ALL_KEYS: Final = "\U0010ffff"
 _RESTORE_HINT: Final = "start a node with code that fits"
 _OVERRIDE_HINT: Final = (
@@ -72,6 +73,10 @@ _OVERRIDE_HINT: Final = (
 
 class Replay(WorkflowPass):
     """The pass that has effects. Only `run` and `resume` send requests to the leader.
+
+    A *pass* is one execution of the workflow's function, and a *rehearsal* is a dry pass. A *turn* delivers one outcome
+    to the code. The *head* is the workflow's `WorkflowRow`. A *parked* workflow waits for other code or for an
+    operator. *Unloading* cancels the code's asyncio tasks.
 
     Args:
         send_request: Sends a message to the leader, retries until the leader replies, and returns the reply as plain
@@ -113,6 +118,8 @@ class Replay(WorkflowPass):
         self.is_loaded = False
         self._logged_skips: set[str] = set()  # the skipped entries that have been logged
         self._polls = 0
+        # Whether this run only replays the history and then runs the undos: after a cancellation, a timeout, or begun
+        # undos.
         self._must_undo = False
         self._limit_s = limit_s
         self._limit_timer: asyncio.TimerHandle | None = None

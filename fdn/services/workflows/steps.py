@@ -102,6 +102,7 @@ class StepWorkers:
         self, step: TaskDefinition, args: tuple[Any, ...], kwargs: dict[str, Any], context: TaskContext
     ) -> Any:
         """Return a step's result, or raise its error. The timeout begins when a worker is free."""
+        # `context.id` is the step's stable key, its idempotency key. Wait for the thread of an earlier attempt.
         if context.id in self._blocked and self._workflow.limits.concurrency:
             await asyncio.wait([self._blocked[context.id]])
         executor, slots = self._executor_for(step)

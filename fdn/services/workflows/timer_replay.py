@@ -50,12 +50,14 @@ class ReplayedTimers:
     def __init__(self, history: FlowCursor, wake: Callable[[], None]) -> None:
         self._history = history
         self._wake: Callable[[], None] | None = wake
+        # By key: the order of storing, the last sequence number before the timer fired, and its delay.
         self._stored = {key: (index, *it) for index, (key, it) in enumerate(history.head.timers.items())}
         self.cancelled = {
             key.removeprefix(_CANCELLED): it[1] for key, it in self._stored.items() if key.startswith(_CANCELLED)
         }
         self._free_entries = FIRED_TIMERS_MAX - len(self._stored) + len(self.cancelled)
         self._counters: dict[str, tuple[int, int]] = {}
+        # The armed timers that have fired in an earlier pass, each with its value from `_stored`.
         self._replayed: dict[_Timer, tuple[int, int, float]] = {}
         self._expired: list[_Timer] = []
         self.unsent: dict[str, tuple[int, float]] = {}

@@ -20,7 +20,10 @@ _ARGUMENTS_BYTES_MAX: Final = 512  # small, because each replay loads them
 
 
 class VisibleState:
-    """The labels and exposed values of one pass. The leader stores them in the head, which each step rewrites."""
+    """The labels and exposed values of one execution of a workflow's function.
+
+    The leader stores them in the workflow's `WorkflowRow`, which each step rewrites. So their size is limited.
+    """
 
     def __init__(self) -> None:
         self.labels: dict[str, str] = {}

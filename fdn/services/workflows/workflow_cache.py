@@ -1,4 +1,8 @@
-"""A node's LRU cache of waiting workflows that stay loaded, so that their next run needs no replay."""
+"""A node's LRU cache of waiting workflows that stay loaded, so that their next run needs no replay.
+
+A `Replay` is one *pass*: an execution of the workflow's function. It is *loaded* while its asyncio tasks exist, and
+*unloading* cancels them. A *frozen* pass runs no code until it is resumed.
+"""
 
 import asyncio
 import collections

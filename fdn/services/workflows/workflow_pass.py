@@ -1,7 +1,10 @@
 """`WorkflowPass`, the base class of replays and rehearsals: it runs a workflow's code deterministically.
 
 It starts the workflow's function on a private `Scheduler`, and delivers outcomes in their stored order. The subclasses
-`Replay` and `Rehearsal` decide what happens to a call that the history lacks.
+`Replay` and `Rehearsal` decide what happens to a call that the history lacks. A rehearsal is a dry run without effects.
+
+*Unloading* ends a pass by cancelling its asyncio tasks. A *parked* workflow waits for other code or for an operator. An
+*undo* is a step's compensation.
 """
 
 import asyncio
@@ -132,6 +135,7 @@ class WorkflowPass:
         self._became_idle: asyncio.Event | None = None
         self._is_undoing = False
         self._stored_until = 0  # the last sequence number of the history as it was loaded
+        # The sequence number of the outcome that was delivered last, and the highest one so far.
         self._last_turn = 0
         self._highest_turn = 0
         self._restart_arguments: bytes | None = None

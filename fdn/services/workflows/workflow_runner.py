@@ -1,4 +1,8 @@
-"""The task runner for one workflow name on this node. Each run resumes a cached pass, or starts a replay."""
+"""The task runner for one workflow name on this node. Each run resumes a cached pass, or starts a replay.
+
+A *run* lasts from the leader's grant until the workflow ends or waits. A *pass* is one execution of the workflow's
+function from its start. A waiting pass may stay *loaded* in the node's cache, and so span several runs.
+"""
 
 import contextlib
 import contextvars
@@ -84,6 +88,7 @@ class WorkflowRunner(TaskRunner):
         try:
             return await replay.run(play)
         finally:
+            # Cache the pass, unless the node drains, a step's thread still runs, or the run follows a crash.
             if replay.is_loaded and self._takes_more and run.holding.blocked is None and run.probation is None:
                 self._cache.put(replay, run)
             elif replay.is_loaded:

@@ -188,6 +188,7 @@ def check_name(client: "Client", name: str) -> None:
 def _other_queues(client: "Client", name: str) -> list[str]:
     """Return the names of a Django task's other queues, to which a retry or a cancellation also applies."""
     with contextlib.suppress(Denied):
+        # `queue_of` is the Django task to which a queue belongs.
         if name and all(it.queue_of or it.takes is None for it in client.tasks.counts(name)):
             return [it.name for it in client.tasks.counts() if it.queue_of == name != it.name]
     return []

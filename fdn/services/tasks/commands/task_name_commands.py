@@ -131,6 +131,7 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Bin
             count = sum(1 for _ in read_argument_lines(copy, source, takes_text, note))
         except click.UsageError as error:
             raise click.UsageError(f"{error.message}. No task is stored.") from None
+        # Count the calls that `submit_many` consumes. After a failure, this gives the number of whole pages stored.
         taken = itertools.count()
         calls = (
             call for call, _ in zip(read_argument_lines(copy, source, takes_text, lambda _: None), taken, strict=False)

@@ -35,6 +35,7 @@ def notify_parent(store: TaskStore, record: TaskRecord, head: WorkflowRow) -> No
         end.is_too_large = True
         end.packed = _encode(to_wire(BadRequest(f"the result of {what} exceeds {STEP_BYTES_MAX // 1024} KiB")))
     elif record.state == "failed":  # an unstored result leaves an effect, unless a child workflow has undone it
+        # `head` is the child's `WorkflowRow`. Its `build` is set only if the child is itself a workflow.
         facts = from_wire(msgspec.msgpack.decode(record.error)).facts if record.error and not head.build else {}
         end.is_too_large = facts.get("unstored_result_of") == record.id
     elif record.state == "succeeded":

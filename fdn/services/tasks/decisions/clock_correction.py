@@ -37,12 +37,15 @@ class FutureTimeCorrector:
 
     def step(self, now: float) -> None:
         """Correct a bounded number of times."""
+        # True at the first step, and after the clock went back by over a second. The cursor "~" sorts after all
+        # positions.
         if now < self._stepped_at - 1:
             self._scheduler.clamp_declared(now)
             self._cursor = "~"
             self.step_at = now
         self._stepped_at = now
         if self.step_at <= now:
+            # `|` does not short-circuit, so both scans advance.
             has_more = self._clamp_timers(now) | self._clamp_ended_tasks(now)
             self.step_at = now if has_more else math.inf
 
@@ -51,6 +54,7 @@ class FutureTimeCorrector:
 
         The task would otherwise be deleted too early. Return whether its stamp was restored.
         """
+        # A stamp is a time in microseconds.
         if not max(record.stamp / 1e6 + CLOCK_AHEAD_S, now - self._store.row.policy.keep_s) < record.finished_at <= now:
             return False
         self._restamp(record, record.finished_at)

@@ -39,6 +39,7 @@ def refute_death(record: TaskRecord, node: str, token: int, now: float) -> bool:
     record.lapsed = tuple(it for it in record.lapsed if it is not run)
     record.crashes = max(0, record.crashes - run.is_crash)
     record.strikes = max(0, record.strikes - run.is_strike)
+    # `patience_s` is the task's grace period. It grows to twice the observed pause plus 5 s, within this limit.
     limit_s = min(_GRACE_GROWTH * record.patience_s or _FIRST_GRACE_S_MAX, _GRACE_S_MAX)
     record.patience_s = max(record.patience_s, min(2 * (now - run.at) + 5, limit_s))
     return True

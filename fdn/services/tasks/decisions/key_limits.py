@@ -51,6 +51,7 @@ class KeyLimits:
     def apply_policy(self, record: TaskRecord) -> None:
         """Recompute a stored task's key, queue position and key ownership after the name's options have changed."""
         store, policy, old_key = self._store, self._store.row.policy, record.key
+        # `head` is the task's `WorkflowRow`, which records the key that the task owns.
         head = store.workflows.find(record.id)
         if head is not None and (owned_key := head.key):
             store.workflows.set_owned_key(
@@ -67,6 +68,7 @@ class KeyLimits:
         elif record.state == "waiting" and (policy.per or old_key):
             record = store.get(record.id) or record  # `unblock` may have moved it
             store.unindex(record)
+            # `turn` is the ready-queue position of a lane's first task (its "front"), and 0 for every other task.
             record.key, record.is_blocked, record.turn = "", False, 0
             self.enqueue(record)
         if policy.has_lanes:
@@ -181,6 +183,7 @@ class KeyLimits:
 
         Return whether it did.
         """
+        # A "rest" row holds the end of a key's cooldown. `key_gap_s` is the cooldown's length.
         stored, latest = self._store.get_row("rest", key), now + self._store.row.policy.key_gap_s
         return stored is not None and msgspec.msgpack.decode(stored) > latest and self._set_cooldown(key, latest)
 

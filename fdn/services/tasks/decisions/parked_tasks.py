@@ -76,7 +76,9 @@ class ParkedTaskRouter:
     def __init__(self, store: "TaskStore", pulls: Callable[[], list[PullTasks]]) -> None:
         self._store = store
         self._pulls = pulls
+        # For each task in memory, the boots that have tried it.
         self._tried: dict[str, _Boots] = {}
+        # The ids of the tasks on offer, as ordered sets, grouped by the boots that have tried them.
         self._offered: dict[_Boots, dict[str, None]] = {}
         # The boots that have tried every mismatched task that is only on disk. None means that no task is left there.
         self._tried_on_disk: _Boots | None = frozenset() if store.workflows.marked("p", 1) else None
@@ -96,6 +98,7 @@ class ParkedTaskRouter:
             self._review(self._pulls())
         if (sweep := self._sweep) is None or sweep.former in self._offered:
             return False
+        # The mark "p" indexes the parked tasks.
         ids = self._store.workflows.marked("p", _PAGE, sweep.after)
         for task_id in ids:
             record = None if task_id in self._tried else self._store.get(task_id)

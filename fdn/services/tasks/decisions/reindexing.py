@@ -22,7 +22,11 @@ _BATCH_MAX: Final = 256
 
 
 class Reindexer:
-    """Runs a reindexing pass until `QueueRow.is_lined_up` and `QueueRow.is_listed` are set."""
+    """Runs a reindexing pass until `QueueRow.is_lined_up` and `QueueRow.is_listed` are set.
+
+    `is_lined_up` means that the keys and queue positions match the policy. `is_listed` means that the `entered/` index
+    is complete.
+    """
 
     def __init__(self, store: TaskStore, keys: KeyLimits) -> None:
         self._store = store
@@ -63,6 +67,7 @@ class Reindexer:
             self._keys.apply_policy(record)
             yield
         key = ""
+        # A "rest" row holds the end of a key's cooldown.
         while keys := store.row_ids("rest", key, _BATCH_MAX):
             for key in keys:
                 self._keys.clamp_cooldown(key, now)

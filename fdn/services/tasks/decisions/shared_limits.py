@@ -168,6 +168,7 @@ def settle_share(store: TaskStore, wanted: int, now: float) -> None:
         row.share = None
     if row.policy.shared:
         share = row.share = row.share or ShareRow(row.policy.shared, store.next_stamp(now))
+        # Return the surplus credits by counting them as used. `told` is the state that was last reported.
         share.used = max(share.used, share.granted - wanted)
         if share.told != (state := (share.granted, share.used, len(store.held), wanted, row.policy_at)):
             share.told = state
@@ -227,6 +228,7 @@ class SharedLimits:
         """Apply one task name's report of its state and demand. An outdated report changes nothing."""
         limit = self._limits.setdefault(message.name, _LimitRow())
         gap_s = limit.policy.gap_s
+        # `policy_at` is the start time of the declaring node. The "youngest" node is the one that started last.
         is_youngest = all(it.asked.policy_at < message.policy_at for it in limit.sharers.values() if not it.foreign)
         sharer = limit.sharers.setdefault(message.sharer, _LimitAccount(message))
         former, share = sharer.asked, message.share
@@ -240,6 +242,7 @@ class SharedLimits:
         if is_youngest and not sharer.foreign:
             limit.changed_at = now
         limit.next_start_at += limit.policy.gap_s - gap_s  # a changed rate counts from the last start
+        # The name reports a newly wasted start, and that start has spent the last credit that the limit issued.
         if former.share.wasted < share.wasted == sharer.granted and sharer.turn == limit.turn:
             limit.next_start_at -= limit.policy.gap_s  # refund the last credit, whose task's function was not called
         self._save(message.name)

@@ -4,7 +4,11 @@ Each node that runs the name keeps a *pull* open at the leader: a long poll that
 options. `Granter` adds *grants* to the replies of those pulls, in priority order, each for the least loaded node.
 
 Nodes may declare different options, as during a rollout. The options of the youngest node, which is the one that
-started last, apply to the whole name.
+started last, apply to the whole name. They are its *policy*.
+
+A task's *holder* is the node that it is granted to. A *parked* task did not fit its holder's code, and waits for a node
+with other code. A *credit* permits one start under a limit that several names share; `row.share` is this name's account
+of credits.
 """
 
 import dataclasses
@@ -84,10 +88,13 @@ class Granter:
         # a heap of the open pulls with free slots; `_least_loaded` drops outdated entries
         self._loads: list[_Load] = []
         self._ids_by_name: dict[str, str] = {}  # node ids by name
+        # Whether the last review of the options has found a node that takes tasks.
         self._has_youngest = False
         self._is_parked_first = False
+        # When the pulls of all running nodes should have reached this leader; 0 until the first review is scheduled.
         self._pulls_known_at = 0.0
         self._reindex_wait_until = 0.0
+        # The time of the latest grant. NaN equals no task's `started_at`.
         self._granted_at = math.nan
         self._review_at = math.inf
         self.parked = ParkedTaskRouter(store, self.pulls)
@@ -171,6 +178,7 @@ class Granter:
     def step(self, now: float) -> None:
         """Grant a bounded number of tasks."""
         store, row = self._store, self._store.row
+        # A review looks for the youngest node, and adopts its options.
         if self._review_at <= now:
             self._review_at = math.inf
             nodes = (node for node, it in self.pullers.items() if it.pull.slots)
@@ -194,6 +202,7 @@ class Granter:
                 if self._is_parked_first
                 else (self._grant_waiting, self._grant_parked)
             )
+            # A list, not `any`, so that every granting function runs. Each returns whether work is left.
             if [step for step in (steps if routes else (self._grant_waiting,)) if step(now)]:
                 self.step_at = now
             elif row.next_start_at > now:
@@ -268,6 +277,7 @@ class Granter:
 
     def _credits_wanted(self) -> int:
         """Return the number of credits to request: the tasks that only the shared limit holds back."""
+        # Counts as 0 or 1 below: all parked tasks together request one credit.
         routed = bool(self.parked) and any(self.parked.has_work_for(it) for it in self.pulls())
         limit = 0 if self._store.row.paused_at else min(self._store.count("waiting") + routed, STEP_MAX)
         capacity = self._free_slots(limit)
@@ -278,6 +288,7 @@ class Granter:
         for node, it in self.pullers.items():
             if free >= limit:
                 break
+            # `room` is the number of further tasks that the node can begin now, or None if only `slots` limits them.
             free += 0 if it.pull.room == 0 else max(0, it.pull.slots - self._held_by(node))
         return min(free, limit)
 
@@ -289,6 +300,7 @@ class Granter:
         puller = self.pullers.get(node)
         if puller is None or puller.reply is None:
             return 0
+        # `stands` marks an idle node's pull, which stays open for long. The access rules may have changed meanwhile.
         if puller.pull.stands and not puller.reply.grants and not self._may_serve(node):
             puller.reply, self.reply_ready[node] = None, None  # the node's next pull gets the refusal
             return 0
@@ -323,6 +335,7 @@ class Granter:
             for _, task_id in zip(range(min(self._free_capacity(node), self._starts_allowed(now))), ids, strict=False):
                 if (record := store.get(task_id)) is None:
                     continue
+                # The mark "p" indexes the parked tasks.
                 store.workflows.mark("p", record.id, False)
                 record.error = b""
                 record.key = self.keys.key_of(record)
@@ -351,6 +364,7 @@ class Granter:
                 if record is None or record.is_blocked or (policy.per and self.keys.block_if_limited(record)):
                     continue
                 self._assign(record, (record.node and self._last_node(record)) or node, now)
+                # Give the parked tasks the first turn in the next step, so that ready tasks cannot starve them.
                 self._is_parked_first = True
                 size += len(record.packed)
                 capacity -= 1
@@ -375,6 +389,7 @@ class Granter:
         record.state, record.holder, record.node, record.started_at = "running", node, puller.pull.node_name, now
         record.generation, record.pull = puller.pull.generation, puller.pull.number
         record.ready_stamp, record.stamp, record.progress = record.stamp, store.next_stamp(now), None
+        # The task no longer represents its `per` key in the ready queue.
         record.turn = 0
         store.index(record)
         self.keys.on_start(record, now)
@@ -404,6 +419,7 @@ def _has_other_key(old: QueuePolicy, new: QueuePolicy) -> bool:
 
     def parts(policy: QueuePolicy) -> tuple[set[str], tuple[str, ...]]:
         every = policy.takes if old.takes and new.takes else policy.parameters
+        # Strip the `*` and `=` with which `takes` marks parameters, to compare only their names.
         return {it.strip("*=") for it in policy.unique or every or ()} - {""}, policy.unique_headers
 
     return parts(old) != parts(new)

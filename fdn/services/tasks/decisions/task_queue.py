@@ -97,6 +97,7 @@ class TaskQueue:
         self.mixed_headers: list[str] = []
         self._settings, self._checkpoint = settings, checkpoint
         self._is_upgraded = is_upgraded
+        # Whether the last step has delayed granting, to wait for tasks with an equal start time.
         self._awaits_ties = False
         self._keys = self.granter.keys
         self._parked = self.granter.parked
@@ -283,6 +284,7 @@ class TaskQueue:
             self._succeed(record, report, now)
         elif self.store.workflows.owed_undo_names(record.id):
             self._park_failed(record, report.packed, now, is_mismatch=True)
+        # `is_misfit`: the arguments do not fit the node's function. Park such a task if possible; else count an error.
         elif not (report.is_misfit and self._park_mismatch(record, report, now)):
             record.runs, record.errors, record.error = record.runs + 1, record.errors + 1, report.packed
             self.errors_in_a_row, self.last_error = self.errors_in_a_row + 1, report.packed
@@ -314,6 +316,7 @@ class TaskQueue:
                 continue
             if has_left(record.holder):  # it was stopped on request, while its event loop was blocked
                 self._release(record, "waiting", now)
+            # `patience_s` is a grace period, which a task gets once a death of its holder has proved false.
             elif record.patience_s and record.state == "running":
                 awaited.append(record)
             else:
@@ -385,11 +388,13 @@ class TaskQueue:
 
         Also update its marks and key ownership, and schedule its next run.
         """
+        # A task's `head` is its `WorkflowRow`. An *undo* is a step's compensation.
         workflows, due_at = self.store.workflows, now
         head = workflows.head(record.id)
         head.is_suspended, record.expires_at, record.error = report.outcome == "suspended", 0.0, b""
         reset_crashes(record)
         workflows.set_owned_key(record.id, head, record.key if self.policy.per else "")
+        # Marks index workflows: "t" waits under an asyncio timer, "m" has a misspelt signal, and "p" is parked.
         workflows.mark("t", record.id, head.is_suspended and bool(report.packed))
         misspelt = workflows.inbox.find_misspelt(record.id, head.awaited) if head.is_suspended and head.unread else None
         workflows.mark("m", record.id, misspelt is not None)
@@ -529,6 +534,7 @@ class TaskQueue:
             names = ", ".join(dict.fromkeys(skipped))
             hint = "undo these steps by hand, or resume(undo=True)"
             record.error = _encode(to_wire(Error(f"cancelled without the undos of {names}", hint=hint)))
+            # The mark "x" indexes the workflows that were cancelled without their undos.
             workflows.mark("x", record.id, True)
         self._warn_of_cleanup(record, head)
         workflows.end(record.id, head)

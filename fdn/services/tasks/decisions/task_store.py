@@ -303,10 +303,12 @@ class TaskStore:
         if record.state == "scheduled":
             self._rows.mark(self._entered, record.entered_position, is_set)
         elif record.state == "waiting":
+            # Under round robin, `turn` is the queue position of the one task that represents its `per` key.
             if record.turn:
                 position = position_of(record.turn, record.id)
                 self.put_row("front", record.key, record.id.encode() if is_set else None)
             index = self._blocked(record.key) if record.is_blocked else self._ready
+            # Subtracting from 0x800 makes a higher priority sort first, in three hex digits.
             self._rows.mark(index, f"{0x800 - record.priority:03x}{position}", is_set)
         if record.expires_at and record.state not in ENDED:
             self.timers.mark(record.expires_at, EXPIRY_TIMER + record.id, is_set)

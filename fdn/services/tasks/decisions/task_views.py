@@ -63,6 +63,7 @@ def info_of(store: TaskStore, record: TaskRecord, *, is_full: bool) -> TaskInfo:
         details["args"], details["kwargs"] = _plain(record.packed) or ([], {})
         details["result"] = _plain(record.result)
         details["traceback"] = str((_plain(record.error) or {}).get("traceback", ""))
+    # `head` is the task's `WorkflowRow`. Most plain tasks have none.
     if (head := store.workflows.find(record.id)) is not None:
         details["labels"] = head.labels
         details["warnings"] = [*head.warnings] if is_full else []
@@ -146,6 +147,7 @@ def scan_tasks(stores: Iterable[TaskStore], query: ListTasks, now: float) -> lis
     states = set(query.states or STATES)
     indexes: list[tuple[TaskStore, TaskState, str]] = []
     for store in stores:
+        # At the cursor's own position, include only the names that sort before the cursor's name. "~" is no bound.
         stop = before + SEPARATOR * (store.name < before_name) if before else "~"
         is_held = any(record.state in states for record in store.held.values())
         kept = (it for it in STATES if (is_held if it == "running" else it in states and store.count(it)))

@@ -35,6 +35,7 @@ def debounced_until(task: NewTask, submitted_at: float, now: float) -> float:
 def expiry_of(task: NewTask, target: TaskRecord | None, now: float) -> float:
     """Return when a submission expires, or 0 for never. If it merges into `target`, the later expiry applies."""
     own = task.expires_at or (task.expires_s and debounced_until(task, now, now) + task.expires_s)
+    # If either never expires, the result is 0.
     return own if target is None else own and target.expires_at and max(own, target.expires_at)
 
 
@@ -56,6 +57,7 @@ class UniqueKeys:
         if not given and policy.unique is None and task.debounce_s is None:
             return ""
         declared = policy.unique or ()
+        # Each pair is a policy and the parameters from which the key may be derived. `()` selects all parameters.
         derivations = [(policy, () if given is True else declared)]
         # either a literal key, or one that the submitter's function or stub has derived from the arguments
         if isinstance(given, str) and given:
@@ -65,6 +67,8 @@ class UniqueKeys:
             packed = self._store.arguments(task, parameters)
             own = unique_key(task, packed, known, parameters)
             if own == given or isinstance(given, bool) or not given:
+                # `filled` lists dataclass defaults that the submitter has added. An equal task may be queued without
+                # them.
                 if task.filled and not self._queued_ids(own):
                     former = (unique_key(task, it, known, parameters) for it in legacy_encodings(task, policy))
                     if key := next(filter(self._queued_ids, former), ""):

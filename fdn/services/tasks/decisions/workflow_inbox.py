@@ -179,6 +179,7 @@ class WorkflowInbox:
 
     def delete(self, task_id: str) -> None:
         """Delete all messages of a workflow."""
+        # Each letter is a row prefix from the module's table.
         for kind in "goda":
             for suffix in self._key_suffixes(kind, task_id):
                 self._rows.put(self._key(kind, task_id, suffix), None)

@@ -169,11 +169,14 @@ class WorkflowStore:
             self.stop_children(task_id, head)
         for returned in filter(None, (self._step(task_id, key) for key in message.returned)):
             self._remove(task_id, head, returned)
+            # The `attempts` of a received signal's entry holds the signal's sequence number.
             self.inbox.post(task_id, head, returned.name, StoredSignal(returned.attempts, now, returned.packed))
         for step in message.steps:
             is_new = not head.steps or (task_id in self._cached_keys and step.key not in self._cached_keys[task_id])
             known = None if is_new else self._step(task_id, step.key)
             if known is None or (known.state == "waiting" and step.attempts > known.attempts):
+                # A run sends `started_at` and `due_at` as durations relative to the present. `until` is an absolute
+                # time.
                 step.started_at = known.started_at if known else now - step.started_at
                 step.due_at = step.until or (step.due_at and now + step.due_at)
                 self._put(task_id, head, step, now, known)
@@ -332,6 +335,7 @@ class WorkflowStore:
                 former = msgspec.structs.replace(step, key=f"{FORMER}{step.sequence}/{step.key}")
                 former.origin = head.origin_of(step)
                 self._put(task_id, head, former, step.finished_at, None)
+        # A kept entry follows a removed one, and may depend on it. `intact` and `rewound` bound that range.
         if gaps := [it.sequence for it in removed if kept and it.kind != "undo" and it.sequence < kept[-1].sequence]:
             head.intact = min(min(gaps) - 1, head.intact if head.rewound > head.restarted else head.sequence)
             head.rewound = head.sequence

@@ -51,6 +51,7 @@ class PendingRows:
     def scan(self, start: str, end: str, limit: int) -> list[str]:
         """Return the first keys of rows from `start` up to `end`."""
         ordered = self._sorted
+        # A dict keeps insertion order, so its last keys are those added since the previous scan.
         for key in itertools.islice(reversed(self._changes), len(self._changes) - len(ordered)):
             bisect.insort(ordered, key)
         keys = ordered[bisect.bisect_left(ordered, start) : bisect.bisect_left(ordered, end)]

@@ -43,6 +43,8 @@ _R = TypeVar("_R")
 
 
 class _WithKeyword(Protocol[_K_co, _F_co]):
+    """Matches a function with the call type `_F_co`. Every function has `__closure__`, which only carries `_K_co`."""
+
     @property
     def __closure__(self) -> _K_co | Iterable[_K_co] | None: ...
     @property
@@ -50,6 +52,8 @@ class _WithKeyword(Protocol[_K_co, _F_co]):
 
 
 class _WithOption(_WithKeyword[_K_co, _F_co], Protocol[_K_co, _O_co, _F_co]):
+    """Also carries the type variable of the options, on `__globals__`, which every function has."""
+
     @property
     def __globals__(self) -> _O_co | Iterable[_O_co]: ...
 

@@ -74,7 +74,9 @@ class AsyncResult(Generic[_R]):
         self._task: Callable[..., Any] | str = ""
         node = current_node()
         self._node_id = "" if node is None else node.node_id  # a process may run nodes of several clusters
+        # Set if `fdn.testing.eager_tasks` has taken the submission, in place of the cluster.
         self._eager_run: TaskRun[_R] | None = None
+        # The submission that continues in the background on the node's loop, if there is one.
         self._storing: asyncio.Task[None] | None = None
         self._is_awaited = False
         self._is_stored = False  # whether this handle's own submission has stored the task
@@ -211,6 +213,7 @@ def apply_async(
     Raises:
         BadRequest: An option is unknown or invalid, the arguments do not fit, or a workflow's own code calls.
     """
+    # Reject unknown options, and then calls from a workflow's own code, where `owner_var` is set.
     if unknown := sorted(options.keys() - ApplyOptions.__optional_keys__):
         hint = f"it takes {', '.join(ApplyOptions.__annotations__)}; pass the function's keywords as kwargs={{...}}"
         raise BadRequest(f"{name}.apply_async has no option {unknown[0]}=", hint=CELERY_HINTS.get(unknown[0], hint))

@@ -207,6 +207,7 @@ def define_task(
     name = valid_task_name(name or function.__name__, ConfigError)
     pool = pool_limits(f"task {name}", processes, threads, timeout, memory, recycle_after)
     for key, count in {"retries": retries, "concurrency": concurrency, "slots": slots}.items():
+        # A limit may be None, and is at least 1. `retries` is at least 0. So `is_limit` also serves as the minimum.
         is_limit = key != "retries"
         if not (count is None and is_limit) and (type(count) is not int or count < is_limit):
             raise ConfigError(f"task {name} has {key}={count!r}", hint=f"expected a whole number, {is_limit:d} or more")
@@ -315,6 +316,7 @@ def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "
         timezone=timezone,
         every_s=0.0 if every is None else _seconds("every", every, 0.01),
     )
+    # Called only to validate the times; any date will do.
     first_due(timing, 1.8e9)
     return timing
 
@@ -410,6 +412,7 @@ def _read_rate(key: str, rate: str | float | None) -> tuple[str, float, float]:
     unit = unit.strip() or "s"
     try:
         starts = parse_number(count.strip())
+        # A bare unit, such as "m", means "1m".
         period_s = _PERIODS_S.get(unit.lower().removesuffix("s")) or read_seconds("1" * unit[0].isalpha() + unit)
         if not (0 < starts < math.inf and 0 < period_s < math.inf):
             raise ValueError("expected more than 0")

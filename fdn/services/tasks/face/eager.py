@@ -200,6 +200,7 @@ class EagerPort(Port):
                 deadline_at=math.inf,
                 headers=new.headers or {},
             )
+        # Only the asyncio `Node` has an async `start`. The blocking node gets a blocking `submit`.
         if inspect.iscoroutinefunction(getattr(kind, "start", None)):
             return types.SimpleNamespace(submit=functools.partial(submit, self))
         return types.SimpleNamespace(submit=functools.partial(call_blocking, run_at_once, submit, self))

@@ -139,6 +139,7 @@ class TaskGroup(Handle, Generic[_R]):
                 if not page.next:
                     break
                 request.after = page.next
+            # Sorting `GROUP/NUMBER` by length and then by text gives numeric order.
             states = dict(sorted(states.items(), key=lambda it: (len(it[0]), it[0])))
         else:
             size = len(set(self._members))

@@ -125,6 +125,7 @@ def new_task(
         _set_merge_and_expiry(task, unique, debounce, expires)
     if definition is not None and (definition.limits.has_unique_or_expiry or task.needs_upgrade):
         _apply_declared_options(task, definition)
+    # List the defaults that fdn has filled into received dataclasses, because an equal stored task may lack them.
     if FILLED and len(task.packed) <= INLINE_BYTES_MAX:
         task.filled = filled_defaults(classes_in((args, kwargs)))[:FILLED_MAX]
     if after is not None and at is not None:

@@ -59,6 +59,7 @@ _LOST_NODES_MAX: Final = 3
 _OLD_NODE_S: Final = 60.0  # time for which requests omit a field, after a node of an earlier release has refused it
 # the fields that older nodes refuse, each with the default value that keeps it off the wire
 _NEWER_FIELDS: Final = {"order": "", "accepts": None}
+# With more background tasks than this, new polls are delayed, and no early wait is sent.
 _POLLS_UNPACED: Final = 256
 _IDS_UNPACED: Final = 64
 _IDS_PER_END: Final = 4
@@ -97,6 +98,7 @@ class TaskSender:
         restart. An idempotent request gets its request id here, so that all attempts share it.
         """
         now = self._port.steady()
+        # `order` is the request id. `accepts` lists the warnings that this sender has logged and accepts.
         if isinstance(request, IdempotentTaskRequest):
             request.order = new_task_id() if now >= self._omitted_until["order"] else ""
         accepts: list[str] = []
@@ -107,6 +109,7 @@ class TaskSender:
         losses = itertools.count(1)
 
         def is_unanswered(error: Error) -> bool:
+            """Return whether to retry after an error. After a timeout, also shorten `timeout_s` to the time left."""
             nonlocal timeout_s
             if isinstance(error, DeadlineExceeded):
                 timeout_s = ends_at - self._port.steady() - _BACKOFF_S
@@ -137,6 +140,7 @@ class TaskSender:
 
     async def submit(self, name: str, task: NewTask, *, has_generated_id: bool = False) -> str:
         """Store one task, and return its id, or the id of the task into which it has merged."""
+        # `blocks` marks a port of the blocking API, whose calls are not batched.
         if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
             return (await self.submit_all(name, [task]))[0]
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -257,6 +261,7 @@ class TaskSender:
         futures = [future for each in waiters.values() for future in each]
 
         def follow_one(_: object = None) -> None:
+            """Watch one unfinished future at a time, and cancel the poll when all are done."""
             while futures and futures[-1].done():
                 futures.pop()
             if futures:

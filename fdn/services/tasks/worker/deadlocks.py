@@ -56,6 +56,7 @@ def _edges(queue: "TaskQueue", task_id: str) -> list[AwaitedTask]:
     if (record := store.get(task_id)) is None:
         return []
     if record.state == "running":
+        # `holder` is the node that runs the task, and `stamp` is the run's fencing token.
         return queue.waits.get(record.holder, {}).get(record.stamp, [])
     if record.unique and (first := queue.unique.first(record.unique)) not in ("", task_id):
         return [(name, first)] if record.state == "scheduled" else []

@@ -61,6 +61,7 @@ def _drive(coroutine: Coroutine[Any, Any, Any], seconds: float) -> Generator[Any
             try:
                 thrown = yield awaited
             except BaseException as error:
+                # `uncancel` withdraws the timer's cancellation. If another one remains, the task is really cancelled.
                 is_own = is_due and isinstance(error, asyncio.CancelledError) and not task.uncancel()
                 thrown = SoftTimeout() if is_own else error
                 is_due = False

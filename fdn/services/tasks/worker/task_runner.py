@@ -101,6 +101,7 @@ class TaskRunner:
         self._kind: RunKind = "workflow" if definition.is_workflow else "task"
         pool = definition.pool._asdict() if definition.pool.processes else None
         self._function = function_of(definition)
+        # The executor of the function: the event loop, threads, or a `pool` of worker processes.
         self._place = FunctionExecutor(host.runner, self._name, pool=pool, function=self._function)
         if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
@@ -116,6 +117,7 @@ class TaskRunner:
         self._slot_waiter: asyncio.Task[None] | None = None  # waits for a slot of the node
         self._recovering: asyncio.Task[None] | None = None  # waits until worker processes start again
         self._is_reserved = False  # whether `_slot_waiter` has reserved that slot
+        # The runs, by fencing token.
         self._held: dict[int, HeldRun] = {}
         self._is_empty = asyncio.Event()
         self._is_empty.set()
@@ -124,6 +126,7 @@ class TaskRunner:
         self._pulling: asyncio.Task[None] | None = None
         self._background = TaskSet(f"fdn-task-{self._name}")
         self._is_closed = False
+        # Identifies this node's code, so that the leader can offer a task that does not fit it to other builds.
         self._build = self._signature.digest()
         self._origin = definition.origin
         self._watching: asyncio.Task[None] | None = None
@@ -244,6 +247,7 @@ class TaskRunner:
 
     def _offer_more(self) -> None:
         """Renew a pull whose offered slots are all taken, if this node has more slots now."""
+        # All offered slots are taken, and the capacity has grown beyond them.
         if self.held >= self._offered < self._capacity():
             self._renew_pull()
 
@@ -439,7 +443,8 @@ class TaskRunner:
     async def _run_in_quarantine(self, run: HeldRun) -> RunReport:
         """Run a task that is suspected of crashing nodes, in quarantine.
 
-        No other suspect begins on this node during the run's probation, unless the run waits for a task.
+        No other suspect begins on this node during the run's *probation*, unless the run waits for a task. The
+        probation is the first period of a run after a crash, in which the node's death counts against the task.
         """
         self._on_progress(run, 0, None, "waits for its turn, because its nodes have died")
         async with run.holding.lend():
@@ -475,6 +480,7 @@ class TaskRunner:
     async def _run(self, run: HeldRun) -> RunReport:
         """Decode a task's arguments, call its function, and return the report of the outcome."""
         grant, began = run.grant, self._loop.time()
+        # These flags tell the error handler what has failed: the function, the decoding, or the storing of the result.
         is_called = is_decoding = has_returned = False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
         try:

@@ -54,6 +54,7 @@ def command(invocation: Invocation, /, why: str, force: bool, dry_run: bool, yes
             if not dry_run:
                 confirm(f"Node {name} will drain, stop and start again.", yes or not sys.stdin.isatty())
                 outlook = send_request(own, RestartNode(why, operator_name(), force))
+        # `way` is the method by which the node is started again.
         result = {"node": member["node"], "name": name, "way": outlook.way, "risks": list(outlook.risks)}
         if dry_run:
             invocation.emit(result)
@@ -71,5 +72,6 @@ def command(invocation: Invocation, /, why: str, force: bool, dry_run: bool, yes
 
 def _is_back(before: dict[str, Any], now: dict[str, Any]) -> bool:
     """Return whether a member has restarted since `before`, is reachable, and serves."""
+    # The first part of an incarnation is the boot generation.
     is_new = (now["node"], now["incarnation"][0]) != (before["node"], before["incarnation"][0])
     return bool(is_new and now["reachable"] and now["state"] == "serving")

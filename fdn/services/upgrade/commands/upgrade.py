@@ -266,6 +266,7 @@ def _preflight_check(
                 hint="start another member first, or pass --force to lose its keys, queues and tasks",
             )
         try:
+            # "way" is the method by which the node would be started again; it is empty without one.
             can_restart = has_command or observer.request_member(name, "fdn.restart.check", {})["way"]
         except NotFound:
             can_restart = False

@@ -127,6 +127,7 @@ class ClusterObserver:
 
 
 def _raft_status(row: dict[str, Any]) -> dict[str, Any]:
+    # `standing` is the wire name of a member's Raft status.
     return row.get("standing") or {}
 
 
@@ -135,6 +136,7 @@ def _is_stateless(row: dict[str, Any]) -> bool:
 
 
 def _boot(row: dict[str, Any]) -> str:
+    # The first part of an incarnation is the boot generation, so this text changes with each start.
     return f"{row['node']}/{row['incarnation'][0]}"
 
 
@@ -190,6 +192,7 @@ def _replicated_log(name: str, info: dict[str, Any]) -> ReplicatedLog:
 
     A leader that replies lists its followers in "behind". The text "problem" names each replica that does not work.
     """
+    # "holders" names the replicas.
     followers, words = [it for it in info["holders"] if it != info["leader"]], info["problem"].replace(",", " ").split()
     lagging = [it for it in followers if info["behind"].get(it, 0) > _BATCHES_BEHIND_MAX or it in words]
     is_out = not info["leader"] or (followers and not info["behind"])
