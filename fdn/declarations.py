@@ -246,6 +246,7 @@ def is_redefinition(old: Any, new: Any) -> bool:
         return False  # one `def`, executed twice by a loop
     if one and other and one.co_filename == other.co_filename and one.co_firstlineno != other.co_firstlineno:
         return False  # two different functions in one cell
+    # An interactive module has no file. A throwaway name (`_`), a lambda or a local function (`<`) never counts.
     name, is_interactive = new.__qualname__, not hasattr(sys.modules.get(new.__module__), "__file__")
     return (
         is_interactive

@@ -329,6 +329,7 @@ def raised_by_handler(error: E) -> E:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if error.node or (frames and frames[-1].f_globals.get("__name__", "").startswith("fdn.")):
         return may_have_run(error)
+    # The fact `not_begun` means that the request was refused before any work.
     error.retryable = bool(error.facts.get("not_begun")) or not isinstance(error, Unreachable | NoQuorum | NotLeader)
     return error
 

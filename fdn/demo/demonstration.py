@@ -115,6 +115,7 @@ class Demonstration:
         finally:
             facts.cancel()
         promises = self.report.promises
+        # A promise is a property that the demonstration checks; `fdn.demo.report` lists them.
         promises["nobody_else_dead"] = not self._falsely_dead
         self.report.pids = {node.name: node.pid for node in self._cluster.nodes}
         return self.report
@@ -397,10 +398,12 @@ class Demonstration:
         )
 
     def _generation(self, node: LocalNode) -> int:
+        """Return a node's boot generation, which grows with each restart; 0 if the driver does not know the node."""
         return next((member.incarnation[0] for member in self._driver.members() if member.node == node.id), 0)
 
     def _print_above_bar(self, text: str) -> None:
         """Print a line during the indexing, after erasing the progress bar."""
+        # `_begin_work` creates the bar.
         if hasattr(self, "_progress"):
             self._progress.clear()
         self._print(text)

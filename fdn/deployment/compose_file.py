@@ -1,4 +1,8 @@
-"""The Docker Compose file: one service for each node that holds state, and one scalable service for the workers."""
+"""The Docker Compose file: one service for each node that holds state, and one scalable service for the workers.
+
+In the templates, `$name` is a placeholder, and `$$` is a dollar sign. A line that begins with `?name` is kept only if
+that value is true, and one with `?!name` only if it is false.
+"""
 
 from typing import Final
 

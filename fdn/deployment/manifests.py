@@ -1,6 +1,9 @@
 """Kubernetes manifests: for each group of nodes a headless service, a disruption budget and a StatefulSet.
 
 Workers form a StatefulSet too, because each pod's name selects its key.
+
+In the templates, `$name` is a placeholder, and `$$` is a dollar sign. A line that begins with `?name` is kept only if
+that value is true, and one with `?!name` only if it is false.
 """
 
 from typing import Final
@@ -240,6 +243,7 @@ def _group(deployment: Deployment, group: NodeGroup) -> str:
 def _resources(group: NodeGroup) -> str:
     millicores = round(group.cpu * 1000)
     memory = f"memory: {exact_size(group.memory or _MEMORY_REQUEST, 'Mi')}"
+    # each limit appears only if it is set
     limits = [f"cpu: {millicores}m"] * bool(millicores) + [memory] * bool(group.memory)
     requests = f"requests: {{cpu: {min(100, millicores or 100)}m, {memory}}}"
     return f"{{{requests}, limits: {{{', '.join(limits)}}}}}" if limits else f"{{{requests}}}"

@@ -1,4 +1,8 @@
-"""The systemd unit of one node."""
+"""The systemd unit of one node.
+
+In the template, `$name` is a placeholder. A line that begins with `?name` is kept only if that value is true, and one
+with `?!name` only if it is false.
+"""
 
 import os
 import re
@@ -88,6 +92,7 @@ def unit_of(deployment: Deployment, program: str, directory: str = "", role: str
         cluster=deployment.name,
         name=group.name,
         kind="state node" if group.role == "state" else group.role,
+        # the app, if any, follows `fdn node run`
         of="".join(f" of {app}" for app in group.command[3:]),
         directory=_escaped(directory),
         command=" ".join((_quoted(program), *group.command[1:])),

@@ -54,6 +54,7 @@ class DiscoveredAddresses:
         now = dict.fromkeys(nodes, 0)
         for address, misses in held.items():
             if address not in now:
+                # only a complete result counts as a miss
                 misses += is_complete
                 if not is_complete or (misses <= self._misses_max and not is_final):
                     now[address] = misses

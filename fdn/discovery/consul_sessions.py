@@ -56,6 +56,7 @@ class ConsulSessions:
         The first call does not wait, and neither does a call whose registration fails.
         """
         path, query = f"/v1/kv/{self._prefix}", {"recurse": ""}
+        # `start` returns the reason of a failed registration, or an empty text.
         if self._endpoint and (fault := await self._registration.start()):
             return dataclasses.replace(self._parse(await self._agent.request(path, query=query)), fault=fault)
         return await self._agent.watch(path, query, self._parse)
@@ -94,6 +95,7 @@ class ConsulSessions:
             if renewed.status == 404:  # it has expired
                 self._session = ""
             else:
+                # raises if the renewal has failed
                 self._decoded(renewed, msgspec.Raw)
                 own = _Pair(self._key, base64.b64encode(self._endpoint.encode()).decode(), self._session)
                 if own in self._pairs(await self._agent.request(f"/v1/kv/{self._key}")):

@@ -63,6 +63,7 @@ class DiscoveryLoop:
     ) -> None:
         self._settings = settings.discovery
         self._join_timeout_s = settings.join_timeout_s
+        # A node with seeds has joined through them, so `start` only passes the addresses on.
         self._has_joined = bool(settings.join)
         self._control = control
         self._loop = loop
@@ -112,6 +113,7 @@ class DiscoveryLoop:
                 _log.exception("discovery from %s failed", source)
                 why = f"{type(error).__name__}: {error}"
             else:
+                # A result can have addresses and a fault, such as one bad line of a file.
                 why = found.fault
                 if source in self._pending_sources and found.notes and not (found.nodes or why):
                     _log.warning("%s names no node: %s", source, found.notes[0], extra={"source": source})

@@ -159,6 +159,7 @@ class _Reader:
             token = self._tokens[self._position]
             if depth == 0 and (token.group() == "," or token.lastgroup in ("close", "arrow")):
                 break
+            # an opening bracket adds 1, and a closing bracket subtracts 1
             depth += (token.lastgroup == "open") - (token.lastgroup == "close")
             end = max(end, token.end())
             self._position += 1

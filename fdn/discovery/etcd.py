@@ -83,6 +83,7 @@ class Etcd:
         The first call does not wait, and neither does a call whose registration fails.
         """
         try:
+            # `start` returns the reason of a failed registration, or an empty text.
             if self._endpoint and (fault := await self._registration.start()):
                 return dataclasses.replace(await self._read(), fault=fault)
             while True:
@@ -153,6 +154,7 @@ class Etcd:
     # -- requests
 
     def _range(self) -> dict[str, str]:
+        # The range ends at the first key after the prefix: its final slash becomes the next character.
         end = self._prefix[:-1] + chr(ord("/") + 1)
         return {"key": _to_base64(self._prefix), "range_end": _to_base64(end)}
 

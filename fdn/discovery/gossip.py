@@ -66,6 +66,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             raise LookFailed(f"nothing can be sent to {self._target[0]}: {fault.strerror}") from fault
         self._last_result = now
         notes = (f"{self._rejected_count} datagrams of others, or with another secret",) if self._rejected_count else ()
+        # Each address maps to a text that says how it was found.
         return LookupResult(dict.fromkeys(sorted(now), "it said so"), notes)
 
     async def close(self) -> None:
@@ -93,6 +94,7 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             return
         if endpoint == self._context.endpoint:
             return
+        # the sender requests the other nodes' announcements
         if announcement.asks:
             self._announce_within(_REPLY_DELAY_S_MAX)
         if endpoint and (endpoint in self._last_seen or len(self._last_seen) < _ENDPOINTS_MAX):

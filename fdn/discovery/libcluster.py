@@ -167,6 +167,7 @@ def _judge_other_keys(name: str, topology: Mapping[str, Any]) -> Iterator[Migrat
     for option, value in topology.items():
         if option in ("strategy", "config"):
             continue
+        # A callback is written as {module, function, arguments}.
         called = tuple(value[:2]) if isinstance(value, Sequence) and not isinstance(value, str) else ()
         if isinstance(option, ShadowedKey):
             yield MigrationStep(
@@ -203,6 +204,7 @@ def _topologies(path: Path) -> Iterator[tuple[str, Any]]:
             found = [read_toml(path)[0]]
         case _:
             found = [*read_values(read_text(path), "topologies")]
+    # Descend through these optional wrapper keys.
     for above in ("libcluster", "topologies"):
         found = [inner for tree in found if isinstance(tree, Mapping) for inner in _below(tree, above) or [tree]]
     return ((str(name), topology) for topologies in found for name, topology in topologies.items())

@@ -119,6 +119,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         result = new_result(task, info.id, _STATUSES.get(info.state, "READY"), info.args, info.kwargs, **times)
         result.worker_ids.extend([info.node] * info.attempts)
         if info.state == "succeeded":
+            # `info` omits a large result, which must be fetched. An encoded None has one byte.
             is_large = info.result is None and info.result_bytes > 1
             value = self._client.tasks.run(info.name, info.id).result() if is_large else info.result
             change(result, _return_value=value)

@@ -49,7 +49,9 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
         raise fdn.ConfigError(f"{path} has the option {unknown[0]!r}", hint=hint)
     if queue != home_of(path)[1]:
         options = {key: value for key, value in options.items() if key not in _SCHEDULE}
+    # A backend without `QUEUES` allows any queue, so it counts as two.
     queues = {it for each in own_backends() for it in each.queues or (None, queue)}
+    # `queue_of` returns its argument unless an option pins the task to one queue.
     is_spread = len(queues) > 1 and queue_of(path, "") == ""
     if may_share and is_spread and (options.get("rate") or options.get("concurrency")):
         options["shared"] = options.get("shared") or name_of(path, "default")
@@ -70,6 +72,7 @@ class _PlainSignature(TaskSignature):
     def __init__(self, name: str, function: Callable[..., Any], task: Any) -> None:
         super().__init__(name, function)
         self._outer = inspect.signature(task.func, follow_wrapped=False)  # a decorator may supply arguments itself
+        # a placeholder for Django's context argument, if the task takes one
         self._context = [None] * task.takes_context
 
     def read(self, packed: bytes, *, checks: bool = False, warn: object = None) -> dict[str, Any]:
@@ -93,6 +96,7 @@ def _named_parameters(task: Any) -> inspect.Signature:
     """Return the signature of a task's runner. Django converts no argument, so it has no annotations."""
     own = [
         it.replace(annotation=it.empty, default=it.default if _is_plain(it.default) else None)
+        # skip Django's context parameter, if the task takes one
         for it in list(inspect.signature(task.func).parameters.values())[task.takes_context :]
     ]
     supplied = [inspect.Parameter(key, inspect.Parameter.KEYWORD_ONLY) for key in _SUPPLIED]
@@ -136,6 +140,7 @@ def _run(result: Any, own: fdn.TaskContext) -> Any:
         value = as_json(_call(result.task, [*context, *result.args], result.kwargs))
     except (Exception, SystemExit) as error:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
+        # `_rule` is the task's retry rule. Only a final failure finishes the task.
         if own._rule is None or not own._rule.should_retry(type(error)):
             result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             change(result, status=statuses.FAILED, finished_at=timezone.now())

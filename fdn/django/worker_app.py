@@ -82,6 +82,7 @@ def _share_once_upgraded(app: fdn.App, placements: list[tuple[str, str, str]]) -
 
     @app.lifespan
     async def choose_limits(node: fdn.Node) -> AsyncIterator[None]:
+        # false while the cluster may have members of an older version
         if not (await node._parts.load(TasksPart))._takes_new_options():
             app.tasks |= {it.name: it for it in (define(*placement, may_share=False) for placement in placements)}
         yield

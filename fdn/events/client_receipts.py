@@ -30,6 +30,7 @@ class ClientReceipts:
         self._client = client
         self._settings = settings
         self._receipts: collections.deque[Receipt] = collections.deque()
+        # the number of the last event whose receipt has ended, and the bytes of the open events
         self._ended = self._size = 0
         self._log = FailureLog(loop, "%d event(s) for client %s cannot be redelivered: %s")
 

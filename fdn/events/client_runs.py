@@ -77,6 +77,7 @@ class ClientRuns:
             return False  # the gateway then publishes the events singly, and each gets its own reply
         self.waiting += len(events)
         for message in run:
+            # the run takes the message over, and keeps its credit (`ticket`) until `_finish` releases it
             message.send = None
             message.ticket.held += 1
         self._start(self._finish(session, run, storing, scope, began))
@@ -94,6 +95,7 @@ class ClientRuns:
                 envelope = message.envelope
                 meta = envelope.meta or {}
                 key = key_of(meta) if len(meta) == 2 else None
+                # The meta must hold only the id, or the id and a key.
                 if len(meta) != 1 + (key is not None) or not shortest_ms <= envelope.deadline_ms <= longest_ms:
                     break
                 if envelope.to != subject:
@@ -133,6 +135,7 @@ class ClientRuns:
             for position, message in enumerate(run):
                 envelope = message.envelope
                 ack_body = _DUPLICATE if position in duplicates else _STORED
+                # `~position` marks an id that another subject has used.
                 if ~position in duplicates and (sink := self._events.gate.sink) is not None:
                     ack_body = ID_REUSED_ACK
                     try:
@@ -151,6 +154,7 @@ class ClientRuns:
                         self._fail(session, envelope, error, scope, began)
                         continue
                 else:
+                    # a duplicate is not counted
                     publisher.published += ack_body is _STORED
                 (meters.known.get(envelope.to) or meters[envelope.to]).done(began, scope, "")
                 if envelope.id:

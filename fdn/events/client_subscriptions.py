@@ -79,6 +79,7 @@ class _SlowClientGrace:
         self._behind_since = self._blocked_since = 0.0
         self.is_lagging = False  # true from the first blocked send until the client has caught up
         window.on_taken = self._taken.set
+        # Only a client that returns flow-control marks shows its progress, and so gets a grace period.
         queue.is_in_grace = window.has_marks
 
     def on_blocked(self) -> None:
@@ -235,6 +236,7 @@ class ClientSubscriptions:
         """Announce a subscription to the cluster, confirm it to the client, and forward its events until it ends."""
         try:
             await self._events.announced(subscription, timeout_s)
+            # `unaware` lists the members that have not confirmed the subscription.
             session.reply(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
             await self._forward(session, number, subscription)
             if (session, number) in self._draining:
@@ -292,6 +294,7 @@ class ClientSubscriptions:
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
             elif subscription.queue:  # outside a group, no other subscriber could take the event over
                 subscription._warn_of_receipt("a client without the feature `handled`")
+            # An event published with `latest=` belongs to a series, in which it supersedes older events.
             if subscription._series is not None and (series := subscription._take_series()) is not None:
                 meta[LATEST] = series[-1]
             if missed:
@@ -299,6 +302,7 @@ class ClientSubscriptions:
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
             bytes_left, count = _RUN_BYTES_MAX - len(event.payload), 1
             shared = {_HEADERS: meta[_HEADERS]} if takes_headers and _HEADERS in meta else None
+            # An event can start a run only if its meta is just the origin, plus the shared headers.
             may_run = takes_runs and len(meta) == (2 if shared else 1) and type(event.payload) is msgspec.Raw
             may_run = may_run and not (is_unreadable and is_unreadable(event.payload))
             if may_run and (bodies := queue.take_run(event.subject, event.origin, bytes_left, is_unreadable, shared)):

@@ -5,11 +5,12 @@ meta, or with only the same headers, travel in one RUN envelope (a *run*). A rec
 its events singly.
 
 An event that cannot be sent at once goes through its client's *intake* queue, which never waits for a receiver. From
-there it is stored in a durable stream, or enters the flow of each full receiver: see `fdn.events.flows`. In a flow it
-waits without a timeout.
+there it is stored in a durable stream, or enters the *flow* (the ordered queue from this client) of each full receiver:
+see `fdn.events.flows`. In a flow it waits without a timeout. A waiting event keeps its *ticket*, the client's
+flow-control credit. `NoTicket` marks an event that was sent without credit.
 
-For an event that a stream stores, the deadline limits only the wait for the ACK, because clients derive it from their
-timeout.
+A nonzero `id` in the envelope requests an ACK. For an event that a stream stores, the deadline limits only the wait for
+the ACK, because clients derive it from their timeout.
 """
 
 import asyncio
@@ -78,10 +79,13 @@ class EventGateway:
         self._loop = loop
         self._waiting_max = settings.data.credit_messages
         self._default_timeout_s = settings.calls.timeout_s
+        # The options of an event without any. With parallel connections they are not None, which disables the fast
+        # path.
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
         # sessions whose intake has started a task to store one event; a run would overtake that event
         self._storing_singly: set[Session] = set()
         self._tasks: set[asyncio.Task[None]] = set()
+        # events that are being stored singly, each in its own task
         self._storing = 0
         self._runs = ClientRuns(events, queues, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
@@ -103,6 +107,7 @@ class EventGateway:
         assert isinstance(origin, Session)
         queues = self._queues
         if not queues.must_wait(origin, _INTAKE):
+            # The fence is shut after a stall of this node, until it knows which clients have left.
             if not queues.fence.is_shut() and self._try_forward(origin, envelope):
                 return
             self._storing_singly.discard(origin)
@@ -230,6 +235,7 @@ class EventGateway:
         try:
             for flow in self._flows.of(envelope.to) if session in self._queues.backlogs else ():
                 if self._queues.must_wait(session, flow):
+                    # wait behind the client's earlier events in this flow
                     await self._queues.turn(session, flow)
             result = await self._submit_acknowledged(envelope.to, envelope.body, guarantees, identity)
         except Error as error:

@@ -141,6 +141,7 @@ class HandledSubscription(Subscription[Any]):
         self._node_id = node_id
         self._intercept = intercept
         is_coroutine = is_async_handler(handler)
+        # the decoder of a handler that takes one argument and no context
         single = self._signature.single if self._signature.context_name is None else None
         self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
         self._is_inline = not is_coroutine and intercept is None and not retries
@@ -245,6 +246,7 @@ class HandledSubscription(Subscription[Any]):
             delivery.handled()
             return
         meter, scope = self._meters.known.get(envelope.to) or self._meters[envelope.to], None
+        # Runs are timed by sampling; None means that this run is only counted.
         began = None if meter.untimed < meter.untimed_max else self._now()
         fast_decode = self._fast_decode
         try:
@@ -365,6 +367,7 @@ class HandledSubscription(Subscription[Any]):
                 job.key = self._key_of(*job.arguments)
                 if order.begin(job.key):
                     return
+                # True if the event has replaced a held event of its `latest=` series.
                 if order.hold(job.key, job.copy_for_holding(), len(envelope.body), job.delivery.series):
                     self._unfinished -= 1
                     self._count_superseded()

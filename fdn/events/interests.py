@@ -99,6 +99,7 @@ class Interests:
         self._own_drains = False
         self._patterns: PatternTrie[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
         self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
+        # counts invalidations, so that each new rotation starts at another node
         self._changes = 0
         self.routes: dict[str, SubjectRoute] = {}
         self.stored_routes: dict[str, SubjectRoute] = {}
@@ -116,6 +117,7 @@ class Interests:
                 and encoded
                 and node != self._me
                 and _takes_events(member)
+                # an offer is a member's gossiped record; its second section holds the interests
                 and (encoded_interests := sections(encoded)[1])
             ):
                 remote[node] = encoded_interests, _is_healthy(member)

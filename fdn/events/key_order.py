@@ -1,7 +1,8 @@
 """Per-key ordering for concurrent handlers: an event begins only after the previous event of its key has ended.
 
 An event whose key is busy is held back, so that events of other keys overtake it. The held events are bounded. At the
-bound, one slow key blocks the other keys too.
+bound, one slow key blocks the other keys too. Events with one `latest=` name form a *series*, in which a newer event
+replaces the held one.
 
 Pure: it has no clock and no task, and the code that runs the events calls it.
 """

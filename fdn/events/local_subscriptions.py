@@ -1,4 +1,7 @@
-"""The index of this node's subscriptions: it matches subjects, and derives the interests that the node gossips."""
+"""The index of this node's subscriptions: it matches subjects, and derives the interests that the node gossips.
+
+An *interest* is a subscribed pattern with its queue group. In a queue group, only one member gets each event.
+"""
 
 import bisect
 import collections
@@ -39,6 +42,7 @@ class LocalQueueGroup:
     def distribute(self, bodies: Sequence[Raw]) -> list[tuple[Subscription[Any], Sequence[Raw]]]:
         """Split events among the members by round robin, and return each member with its share."""
         count = len(self._members)
+        # Read one whole cycle, then advance the rotation as if each event had been assigned singly.
         order = [self._next() for _ in range(count)]
         for _ in range(len(bodies) % count):
             self._next()

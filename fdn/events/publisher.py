@@ -4,6 +4,13 @@
 Every other event takes `_send_to_all`, which makes one `_SendTarget` for each receiving node, and waits for the slow
 ones concurrently. An event for a durable stream passes `StreamGate` first. Acknowledged delivery is in
 `fdn.events.delivery`.
+
+Terms:
+
+- A *plain* subscriber is in no queue group.
+- *Credit* is a link's flow-control window. An *allowance* is a further send limit that a full subscription has set.
+- A *flow* is the ordered queue in which a client's events wait for one receiver.
+- A `Parcel` is a body with attached buffers. A *borrowed* buffer still belongs to the caller.
 """
 
 import asyncio
@@ -156,6 +163,7 @@ class Publisher:
             deadline_at = expiry_of(scope)
             meta = inherited_meta(scope)
         self.published = published = self.published + 1
+        # `only` is the sole receiving node, or empty.
         link = self._links.get(route.only)
         connection = None if link is None else link.connection
         if connection is not None and not connection.full and not self._limited:

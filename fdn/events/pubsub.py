@@ -303,6 +303,7 @@ class Events:
             return DispatchOutcome.FULL  # it has no credit to hold, so a full queue would drop it
         self._n_received += 1
         if receipt is not None:
+            # the number of subscriptions that must finish the event before it counts as handled
             receipt.open = len(targets)
         delivery = Delivery(envelope, peer, deadline_at, receipt)
         for subscription in targets:

@@ -5,6 +5,9 @@
 - `drop_oldest`, `drop_newest`: events hold no credit, except while `is_in_grace` is set. Dropped events are counted,
   and the reader gets a `Gap` in their place.
 
+A `Ticket` is a reference count on that flow-control credit, and `NoTicket` marks an event without credit. A *run* is a
+sequence of events that a reader forwards in one envelope.
+
 An event with `latest=` replaces the waiting event of its series, and so needs no space: see `fdn.messages.conflation`.
 
 Pure: the queue has no clock and no task, and notifies its reader through a callback.

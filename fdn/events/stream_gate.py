@@ -4,12 +4,21 @@ The gate belongs to the kernel, because the streams part loads only in a cluster
 consults it only for subjects without a cached route, so ordinary events cost nothing. A subject is *captured* if its
 events must pass `StreamGate.store`.
 
-The gate keeps an event from bypassing a stream that this node does not know yet:
+The gate keeps an event from bypassing a stream that this node does not know yet. It learns of streams from each
+member's *record*: the gossiped metadata with the member's loaded parts and its Raft status (`standing`). The gate
+tracks three conditions, which may hold together:
 
-- The node is *unsure* while it waits for the members' records after a join, or while its catalog of streams is behind.
-  It then captures every subject, and publishers wait.
-- A node that has not met its cluster cannot wait, because it may be the first node. It delivers events at once, and
-  buffers them in `EarlyEventBuffer` for a stream that it may learn of later.
+1. *Unsure* (`_is_unsure`): the information is on its way, so every subject is captured and publishers wait. `hold` and
+   `joined` begin it. It ends once the members' records have arrived, or `_stay_alone` or `_skip_stragglers` gives them
+   up. It also holds while the streams part is loading, or its catalog is behind.
+2. *Cluster not met* (`_has_met_cluster` is false): no living member would know the streams. The node cannot wait,
+   because it may be the first node. It delivers events at once, and buffers them in `EarlyEventBuffer` for a stream
+   that it may learn of later. `joined` begins it, and `on_view` ends it. If such a node expects other members, it is
+   *cut off* (`is_cut_off`).
+3. *Leaderless* (`lacks_leader`): the cluster may have consensus, but no living member leads it. `on_view` sets it.
+
+*Uninformed* (`is_uninformed`) means cut off or leaderless. It holds no event back. It only means that "no such stream"
+is unproven, so a publisher that demands a stream gets `Unreachable` instead of `NotFound`.
 """
 
 import asyncio
@@ -77,6 +86,17 @@ class EventSink(Protocol):
 class StreamGate:
     """One node's gate, on the user's loop.
 
+    Its private state:
+
+    - `_is_joining`: True from `hold` to `joined`. Meanwhile, no view can end the wait for records.
+    - `_lacks_records`: The node waits for its join, for members' records, or for a former cluster.
+    - `_has_streams`: A member has gossiped that it runs the streams part. It is never reset.
+    - `_is_unsure`: The result of `_may_miss_streams` at the last call of `changed`.
+    - `_has_met_cluster`: False from a start at which other nodes may exist, until `_shows_cluster` is true.
+    - `_leaderless_until`: The loop time at which `lacks_leader` ends. It is minus infinity with a leader, infinity
+      while a leader is missing, and finite for `_RETURN_S` after a lost bootstrapper returns.
+    - `_is_closed`: The node stops, so waiting publishers fail.
+
     Attributes:
         sink: The streams part, once it has started.
         on_change: Callbacks for every change that may affect the results of `captures`.
@@ -94,7 +114,7 @@ class StreamGate:
         self._early_events: EarlyEventBuffer | None = None  # from the start until the node knows its cluster's streams
         self._has_met_cluster = True
         self._leaderless_until = -math.inf
-        # the members that may bootstrap consensus; remembered, because a dead member has no record
+        # The members that may bootstrap consensus. They are remembered, because a dead member has no record.
         self._bootstrappers: set[str] = set()
         self._members_min = 1  # the smallest size of the complete cluster, according to the settings
         # whether another member is known; a sole seed may fall silent between its handshake and its record
@@ -103,11 +123,17 @@ class StreamGate:
         self.sink: EventSink | None = None
         self.on_change: list[Callable[[], None]] = []
         self.is_active = False
+        # starts the streams part; `attach` sets it
         self._load: Callable[[], None] = lambda: None
+        # The class docstring explains these flags.
         self._is_joining = self._lacks_records = self._has_streams = self._is_unsure = self._is_closed = False
+        # wakes the publishers that wait in `settled`
         self._changed = asyncio.Event()
+        # runs while the node waits for a former cluster
         self._alone_timer: asyncio.TimerHandle | None = None
+        # starts once some members' records have arrived, and others have not
         self._stragglers_timer: asyncio.TimerHandle | None = None
+        # the members from before the latest join, whose records do not count
         self._known: Collection[str] = ()
 
     def attach(self, control: "ControlPlane", host: PlaneHost, greeter: Greeter, load: Callable[[str], None]) -> None:
@@ -141,7 +167,7 @@ class StreamGate:
 
     @property
     def is_uninformed(self) -> bool:
-        """Whether the node may have missed a stream or a release, because it reaches too few members."""
+        """Whether the node is cut off or leaderless, and so may have missed a stream or a configuration release."""
         return self.lacks_leader or self.is_cut_off
 
     def hold(self) -> None:
@@ -162,20 +188,25 @@ class StreamGate:
                 cluster.
             is_dialled: Whether members of an earlier cluster may be dialling this address. The node waits for them.
         """
+        # `redial_s` is the time within which a running member dials this node again.
         settings, redial_s = self._settings, 2 * self._settings.links.redial_max_s
         if self._stragglers_timer is not None:
             self._stragglers_timer.cancel()
+        # If records are still awaited from before, the members that were known count too.
         self._stragglers_timer, self._known = None, () if self._lacks_records else known
         if was_member and self.sink is not None and self.sink.subjects():
             self._alone_timer = self._loop.call_later(_ALONE_S, self._stay_alone)
         elif is_dialled and not was_member:
             self._alone_timer = self._loop.call_later(min(redial_s, _HOLD_SHARE * self._timeout_s), self._stay_alone)
+        # If no member was known before, any sign that other nodes may exist means that the cluster is not met yet.
         if not known and (was_member or is_dialled or settings.joins or not settings.bind_address.base.is_loopback):
             self._early_events, self._has_met_cluster = (
                 EarlyEventBuffer(self._loop, settings.events.unplaced_bytes_max),
                 False,
             )
+            # A former cluster, or a configured discovery source (`looks`), implies a second member.
             self._members_min = max(len(settings.join), settings.expect, 1 + (was_member or settings.discovery.looks))
+            # no delay unless `is_dialled`
             self._redialled_at = self._loop.time() + redial_s * is_dialled
         self._is_joining, self._lacks_records = False, True
         self.on_view(view)
@@ -201,6 +232,7 @@ class StreamGate:
             if self._lacks_records and len(silent) < len(others) and self._stragglers_timer is None:
                 self._stragglers_timer = self._loop.call_later(_STRAGGLERS_S, self._skip_stragglers)
             if self._alone_timer is not None:
+                # The wait for a former cluster ends when another member is alive, or this node leads.
                 roles = [each.standing.role for each in view.members.values() if each.me and each.standing]
                 if others or "leader" in roles:
                     self._alone_timer.cancel()
@@ -223,6 +255,7 @@ class StreamGate:
             early_events, self._early_events = self._early_events, None
             early_events.flush(self._store_late)  # before the held events, which are newer
         self._changed.set()
+        # `set` has woken the current waiters; later ones must block again
         self._changed.clear()
         self.is_active = self._is_unsure or self.sink is not None or self._early_events is not None
         for callback in self.on_change:
@@ -304,6 +337,7 @@ class StreamGate:
         if id is not None or self._declared.matching(subject):
             raise self._no_stream(subject, "id=" if id else "durable=True")
         if (early_events := self._early_events) is not None and not early_events.is_full:
+            # warn only for the first buffered event
             if not early_events and self.is_cut_off:
                 _log.warning(
                     "this node publishes before it has met its cluster; if a stream stores %r, it gets the events "
@@ -321,10 +355,12 @@ class StreamGate:
         if not isinstance(payload, dict) or not payload.get("detailed"):
             return subjects
         is_complete = self._has_met_cluster and self._has_streams
+        # On the wire, "unsure" means leaderless. It is not `_is_unsure`, which `subjects` has waited out.
         return {"subjects": subjects, "complete": is_complete, "cut_off": self.is_cut_off, "unsure": self.lacks_leader}
 
     def _no_stream(self, subject: str, demand: str) -> Error:
         """Return the error for an event that demands a stream, although no known stream stores its subject."""
+        # the first match, if any
         for name in self._declared.matching(subject):
             return NotFound(
                 f"this node declares the stream {name} for {subject!r}, but the stream was removed or changed",
@@ -340,6 +376,7 @@ class StreamGate:
         )
 
     def _store_late(self, subject: str, body: Any, key: str | bytes | None) -> Awaitable[Any] | None:
+        """Store a buffered early event. Return None if no stream has its subject."""
         if self.sink is None or not (stream := self.sink.stream_of(subject)):
             return None
         return self.sink.store(stream, subject, body, key, "")
@@ -357,6 +394,7 @@ class StreamGate:
 
     def _has_lost_bootstrappers(self, view: View) -> bool:
         """Return whether all members that may bootstrap consensus are silent. They may have bootstrapped it since."""
+        # A member may bootstrap alone (`founds`), or once a number of nodes have met (`expect`).
         self._bootstrappers = {
             node
             for node, it in view.members.items()

@@ -1,6 +1,9 @@
-"""The iterator form of a subscription.
+"""`Subscription`: the iterator form of a subscription, and the base class of the handler form.
 
 `fdn.events.handler_subscriptions` has the other form, a handler that is run for each event.
+
+A *receipt* tracks an at-least-once event until it is handled, or given back for redelivery. A *series* is the events
+with one `latest=` name, of which only the newest stays queued. A *holdup* is a reader that blocks publishers.
 """
 
 import asyncio
@@ -171,6 +174,7 @@ class Subscription(Generic[I_co]):
         self._withdraw = withdraw
         self._log = FailureLog(loop, "%d event(s) failed, the last of %s: %s")
         self._closed = False
+        # readers wait for an event, and senders for space
         self._readers: list[asyncio.Future[None]] = []
         self._senders: list[asyncio.Future[None]] = []
         self._reads = 0
@@ -403,6 +407,7 @@ class Subscription(Generic[I_co]):
         if LATEST in envelope.meta:
             self._series = delivery.series
         trace_id, parent_id = unpack_trace(envelope.meta.get(_TRACE))
+        # the trace meta is (trace id, span id, flags)
         flags = envelope.meta[_TRACE][2] & 0xFF if trace_id else 0
         state = unpack_tracestate(envelope.meta[_TRACESTATE]) if _TRACESTATE in envelope.meta else ""
         headers = unpack_headers(envelope.meta.get(_HEADERS)) or _NO_HEADERS

@@ -47,6 +47,7 @@ class AccessGuard:
 
     def wrap(self, act: str, handler: Handler) -> Handler:
         """Wrap `handler`, so that it gets only messages whose sender may do `act` to the name in `to`."""
+        # `peers` is the live cache; `clear_cache` empties it in place.
         peers, admit = self._allowed.setdefault(act, {}), self._admit
 
         def guarded(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:

@@ -308,6 +308,7 @@ class Dispatcher(QueuedJobs):
                 self._cast_inline(method, origin, envelope)
                 return
             meter = self._cast_meters.known.get(method.target) or self._cast_meters[method.target]
+            # Runs are timed by sampling; None means that this run is only counted.
             began = None if meter.untimed < meter.untimed_max else self._now()
             try:  # the hot path, inlined to save a call
                 if self.observer is not None:
@@ -570,6 +571,7 @@ class Dispatcher(QueuedJobs):
         if meters is not None:
             (meters.known.get(method.target) or meters[method.target]).done(began, scope, peer)
         reply(Envelope(_REPLY, "", envelope.id, 0, None, body))
+        # Some scope has registered a callback, which only `end_deadline` calls.
         if lift_callbacks:
             end_deadline(scope)
         else:  # `end_deadline`, inlined for the common case

@@ -234,10 +234,12 @@ class JobRunner:
         try:
             await (_invoke if self._intercept is None else self._intercept)(incoming)
         except BaseException as error:
+            # Before the first item, the error is an ordinary reply. After it, the error travels in the stream's END.
             if not sender.items or job.cancelled or ends_task(error):
                 raise
             is_handler_fault(error)
-            await sender.end(self._results.error_body(may_have_run(error), job.envelope.to))  # after the items
+            # `is_handler_fault` has recorded its verdict on the error, which follows the items.
+            await sender.end(self._results.error_body(may_have_run(error), job.envelope.to))
             job.cancelled = True  # the caller has its reply, so only the observer still sees the error
             raise
         await sender.end()
@@ -256,7 +258,8 @@ async def _invoke_intercepted(incoming: Incoming) -> Any:
     try:
         return with_own_buffers(await _invoke(incoming))
     except Error as error:
-        is_handler_fault(error)  # before the frames of the interceptors join its traceback
+        # Record the verdict on the error now, before the frames of the interceptors join its traceback.
+        is_handler_fault(error)
         raise
 
 

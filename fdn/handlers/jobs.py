@@ -1,4 +1,8 @@
-"""Jobs: a call or cast that is queued in a service's mailbox or runs on a worker, and its handler's scope."""
+"""Jobs: a call or cast that is queued in a service's mailbox or runs on a worker, and its handler's scope.
+
+A *cast* is a call without a reply. A *scope* holds the trace, the deadline and the headers of the running code.
+*Admission control* sheds the calls that cannot finish in time under overload.
+"""
 
 from typing import Any, ClassVar, Final
 
@@ -117,6 +121,7 @@ def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
     arrived_at = deadline_at - envelope.deadline_ms / 1000 if envelope.deadline_ms else None
     if not meta or (len(meta) == 1 and _WINDOW in meta):  # a gateway adds a window to each call
         if envelope.kind == _CALL:
+            # a new trace without parent or headers
             return Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id, arrived_at)
         return Scope(b"", b"", deadline_at, inherited_expiry_at=deadline_at) if deadline_at else _NO_CONTEXT
     is_call = envelope.kind == _CALL

@@ -58,6 +58,7 @@ _OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
 _LONG_QUEUE_JOBS = 32  # with more queued jobs than this, a job with less than `_TIME_LEFT_S_MIN` left is dropped
 _TIME_LEFT_S_MIN = 0.02
 _BURST_S = 0.05  # for this long, the refusals of one method share one encoded error
+# Converts the seconds left into milliseconds, scaled to test whether a call has waited `WAITED_SHARE` of its timeout.
 _UNWAITED_MS_PER_S = 1000 / (1 - WAITED_SHARE)
 
 
@@ -294,6 +295,7 @@ class QueuedJobs:
         job.began = now()
         if self.observer is not None:
             job.peer = job.origin.peer
+        # the hot path: a cast without deadline or meta needs no scope
         if fast_decode is not None and not job.deadline_at and envelope.meta is None:
             try:
                 cast: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))

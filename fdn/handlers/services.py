@@ -236,6 +236,7 @@ class Service:
         self.name = name if system else valid_name(name)
         self.system = system
         self.counts = ServiceCounts()
+        # the parameter `yields` is documented above as `is_replaceable`
         self.is_replaceable = yields
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)

@@ -102,6 +102,7 @@ class CastRun:
 
     def clear(self) -> None:
         """Discard the remaining messages."""
+        # exhausts the iterator
         collections.deque(self._messages, maxlen=0)
 
 
@@ -163,6 +164,7 @@ class WorkerTasks:
         self._running: dict[WorkItem, _Cancellable] = {}  # jobs whose handler is suspended
         self._deadlines: TimingWheel[_SuspendedJob] = TimingWheel(_SuspendedJob.expire, loop)
         self._closing = False
+        # These two belong to `request_yield`, and the next two to `_wake_group`.
         self._slice_ends_at = 0.0
         self._must_yield = False
         self._group_size = 1

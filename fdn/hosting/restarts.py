@@ -54,6 +54,7 @@ def start_systemd_keepalives() -> None:
             while True:
                 with contextlib.suppress(OSError):
                     sender.sendto(b"WATCHDOG=1", target)
+                # three keep-alives in each watchdog period
                 time.sleep(int(every_us) / 3e6)
 
     threading.Thread(target=feed, name="fdn-watchdog", daemon=True).start()

@@ -85,6 +85,7 @@ class AuditLog:
 
     def _write_entry(self, what: str, who: str, why: str) -> None:
         at = utc(self._wall())
+        # Drop the closing brace: the hash covers this text, and is appended as the last field.
         text = json.dumps({"at": at, "node": self._node, "what": what, "who": who, "why": why})[:-1]
         chain = _next_hash(self._chain, text)
         line = f'{text}{_CHAIN}{chain}"}}\n'.encode()
@@ -129,6 +130,7 @@ def _repair_tail(file: int, path: str) -> tuple[str, str]:
         )
     if rest:
         os.ftruncate(file, size - len(rest))
+    # "zeros" stands for a torn entry of which only zeros were written.
     return chain, begun.decode("ascii", "replace") or "zeros" * bool(rest)
 
 

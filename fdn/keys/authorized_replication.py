@@ -30,7 +30,7 @@ _POLL_S: Final = 1.0  # the interval between two checks whether the Raft group e
 
 
 def changes_authorized_set(request: str, payload: Any) -> bool:
-    """Return whether a request changes the authorised set. Only nodes may send such a request."""
+    """Return whether a request changes the authorised set (the accepted keys and their rules). Only nodes may."""
     if request == "fdn.keys.put":
         return True
     if request != "fdn.kv.txn" or not isinstance(payload, Mapping):
@@ -116,6 +116,7 @@ class AuthorizedSetReplicator:
             raise BadRequest("this set would exclude this node", hint=f"push through another node, or {hint}")
         members = self._members()
         alive = {node: it for node, it in members.items() if it.status == "alive"}
+        # `standing` is a member's Raft status. Without a leader, every member that keeps state counts as a voter.
         leaders = [it.standing for it in alive.values() if it.standing and it.standing.role == "leader"]
         future_voters = [node for node, it in alive.items() if not it.is_stateless]
         voters = max(leaders, key=lambda it: it.term).voters if leaders else future_voters

@@ -246,6 +246,7 @@ class KeyFolder:
             ConfigError: The files cannot be used.
         """
         with self._changing() as (_, rules):
+            # `[1:]` is a rule without its effect.
             others = [each for each in rules if each[1:] != rule[1:]]
             if remove and len(others) == len(rules):
                 raise NotFound(f"no rule matches `{' '.join(rule[1:])}`", hint="`fdn acl ls` lists the rules")

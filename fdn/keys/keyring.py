@@ -66,6 +66,8 @@ class Keyring:
         self._file_stamp = self._read_file_stamp()
         self._data_dir = Path(data_dir) if data_dir and Path(data_dir).resolve() != own.folder.resolve() else None
         self._failed = FailedHandshakes()
+        # `_authorized` is the set in force, and `_agreed` the set that belongs in the key folder. `_persisted` is the
+        # set that this node last tried to write there, or found there.
         self._persisted = self._read()
         self._authorized = self._agreed = self._newest(self._persisted)
         self._stored: Authorized | None = None  # the set last written to `data_dir`

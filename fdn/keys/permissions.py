@@ -74,6 +74,7 @@ class Permissions:
 
     def request_denial(self, peer: str, request: str, payload: Any) -> Denied | None:
         """Return the `Denied` error if a peer may not send a system request, or None."""
+        # A session serves locks and writes, so a peer that may hold or write anything may also have a session.
         is_session = permission_of(request).subject == "<session>"
         if is_session and self.has_any_permission(peer, ("hold", "write")):
             return None

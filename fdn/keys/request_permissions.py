@@ -22,12 +22,14 @@ __all__ = ("UNRESTRICTED_REQUESTS", "acts_of", "is_audited", "owners_of", "permi
 UNRESTRICTED_REQUESTS: Final = frozenset(
     {"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.stream.subjects"}
 )
+# The requests that have no request class, each with its permission and whether it is audited.
 _UNTYPED: Final = {
     request: (permission, request in part.audited)
     for part in PARTS
     if not isinstance(part.requests, Requests)
     for request, permission in part.requests.items()
 } | {"fdn.node.receivers": (Permission("publish", "<receivers>"), False)}
+# A part's `rows` names its prefix in the key-value store. Writing there needs the permission `admin rows.NAME`.
 _OWNER_BY_PREFIX: Final = {f"fdn.{part.rows}/": part.rows for part in PARTS if part.rows}
 _FIXED_CLAIM_KINDS: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # ignore the payload's `kind`
 
@@ -85,6 +87,7 @@ def _declared(request: str) -> tuple[Permission, bool]:
 
 def _fill_template(template: str, fields: Mapping[Any, Any]) -> str:
     """Insert payload fields into a subject template. A missing or non-text field ends the subject with `>`."""
+    # The odd positions hold the field names.
     parts = re.split(r"\{(\w+)\}", template)
     for index in range(1, len(parts), 2):
         value = fields.get(parts[index])

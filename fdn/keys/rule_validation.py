@@ -1,4 +1,8 @@
-"""Validation of access rules: it finds patterns that can match nothing, and suggests corrections. Pure."""
+"""Validation of access rules: it finds patterns that can match nothing, and suggests corrections. Pure.
+
+A rule has an `act`, such as `call` or `hold` (taking a lock), and a pattern `what`; see `fdn.keys.rules`. In a pattern,
+`*` matches one part and a final `>` matches the rest. `ACTS` gives the separator of the parts.
+"""
 
 import re
 from typing import Final
@@ -9,6 +13,7 @@ __all__ = ("admin_requests", "corrections", "rule_error")
 
 _CLAIM_KINDS: Final = ("lock", "election", "semaphore", "barrier", "queue")
 _ACTS_WITH_PLAIN_NAMES: Final = ("call", "serve", "admin")  # acts whose names have only letters, digits, - and _
+# The admin requests that no part declares, by group: "keys" with "get" is `keys.get`.
 _KERNEL_REQUESTS: Final = {
     "keys": "get put",
     "node": "channels checks deregister hold join leave loop register resume rtt services stacks stats ways why work",
@@ -24,6 +29,7 @@ def admin_requests() -> list[str]:
 
     groups = _KERNEL_REQUESTS | {"rows": " ".join(part.rows for part in PARTS)}
     return [f"{group}.{name}" for group, names in groups.items() for name in names.split()] + [
+        # a template's first placeholder, and all after it, becomes `>`
         re.sub(r"\{.*", ">", permission.subject) or request.removeprefix("fdn.")
         for part in PARTS
         for request, permission in part.requests.items()
@@ -50,8 +56,10 @@ def corrections(rule: Rule) -> list[Rule]:
         if rule.act == "admin":
             what = what.lower().removeprefix("fdn.")
         if rule.act == "hold" and what != "*":
+            # Rewrite `locks.a` as `lock/a`, and a name without a kind as `*/name`.
             kind = re.match(rf"(?i)({'|'.join(_CLAIM_KINDS)}|\*)s?([./:]|$)", what)
             what = f"{kind[1].lower()}/{what[kind.end() :] or '>'}" if kind else f"*/{what}"
+        # If the pattern is still invalid, read a trailing wildcard as "everything below the stem".
         stem = what.rstrip("*>#./")
         if not _pattern_error(rule._replace(what=what)):
             patterns.append(what)

@@ -64,6 +64,7 @@ def masked(value: Any) -> Any:
 
 def config_entries_in(reply: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the configuration's entries in the reply to an `fdn.kv.*` request."""
+    # A read returns `rows`; a watch returns `changes`, each with the entry `now` and `before`.
     for entries in reply.get("rows") or [[each["now"], each["before"]] for each in reply.get("changes", ())]:
         for entry in entries if isinstance(entries, list) else (entries,):
             if entry is not None and entry["key"].startswith(CONFIG_PREFIX):
@@ -85,5 +86,6 @@ def check_transaction(payload: Any) -> None:
     for branch in payload.values() if isinstance(payload, dict) else ():
         for step in branch if isinstance(branch, list | tuple) else ():
             is_ours = isinstance(step, dict) and str(step.get("key")).startswith(CONFIG_PREFIX)
+            # A step with `op` is an operation; any other step is a condition.
             if is_ours and (step["op"] in ("put", "add") if "op" in step else step.get("value") is not None):
                 raise Denied(f"the keys under {CONFIG_PREFIX} hold the live configuration", hint="use `fdn config set`")

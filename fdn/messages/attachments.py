@@ -97,6 +97,7 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
     value = msgspec.msgpack.Decoder(ext_hook=on_part).decode(parcel.body)
     if kind is Any:
         return value  # type: ignore[no-any-return]
+    # A `CompletingDecoder` for pydantic's classes first restores aliases and the marks of unset fields.
     if (models := getattr(decoder, "models", None)) is not None:
         models.prepare(parcel.body, value)
     converted: T = msgspec.convert(value, kind, builtin_types=BUILTINS, dec_hook=load_marked)

@@ -2,6 +2,10 @@
 
 A copy in the send queue would double the cost of a large message. So the sender waits a moment for the message to
 leave, which copies it into the socket or into shared memory. The queue gets a copy only if the receiver is too slow.
+
+A `Parcel` is a body with attached buffers. While its `departures` is a list, each queue that keeps the parcel adds a
+future, which is done when the parcel has left. `snapshot` replaces the borrowed buffers with copies. A *lent* parcel
+needs no wait, because its buffers may be read until the sender's next `flush`.
 """
 
 import asyncio

@@ -21,6 +21,7 @@ _INTERVAL_S: Final = 1.0
 _KINDS_MAX: Final = 32  # in one interval; further kinds are counted together
 _FRAMES_MAX: Final = 8  # the innermost frames that distinguish two kinds of failure
 _CHARACTERS_MAX: Final = 1000
+# the logs that have held failures back, for `flush_failure_logs`
 _holding: "weakref.WeakSet[FailureLog]" = weakref.WeakSet()
 
 

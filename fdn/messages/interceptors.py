@@ -96,7 +96,10 @@ class FunctionRun(msgspec.Struct, frozen=True, dict=True):
     headers: Mapping[str, str] = {}
     trace_id: str = ""
 
-    # The following values are no fields, so that a hook which logs or encodes its run reveals no payload.
+    # The following values are no fields, so that a hook which logs or encodes its run reveals no payload. They are
+    # *notes* in the instance's dict, which the code that runs the function stores with `_note`: `call` (function, args
+    # and kwargs), `supplied` (the parameters that fdn supplies), `rule` (the retry rule), and `returned` or `raised`.
+    # `bound` caches `arguments`.
 
     @property
     def arguments(self) -> Mapping[str, Any]:

@@ -77,6 +77,7 @@ def legacy_variants(value: Any, defaults: Sequence[FilledDefault], count_max: in
         return {key: without(it, omitted) for key, it in item.items() if key not in absent}
 
     if defaults:
+        # run for its side effect: it collects in `held` the defaults that the value contains
         without(value, defaults)
     choices = (it for count in range(len(held), 0, -1) for it in itertools.combinations(held, count))
     for omitted in itertools.islice(choices, count_max):

@@ -108,6 +108,7 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
     parts: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, datetime.datetime) and value.tzinfo is not None:
         if value.utcoffset():
+            # this variant stays a warning under `strict`
             yield OFFSET_LOST.never_refused, "a datetime loses its offset, and arrives in UTC"
     elif is_untyped and (fields or is_model_instance(value) or isinstance(value, (*_TEXTS, enum.Enum))):
         if not isinstance(value, str | int):  # such an enum equals its value

@@ -35,6 +35,7 @@ def violations(kind: Any, value: Any, path: str = "") -> Iterator[tuple[str, str
         yield from violations(kind.type, value, path)
     elif isinstance(kind, kinds.UnionType):
         found = [[*violations(it, value, path)] for it in kind.types if _may_hold(it, value)]
+        # A union is violated only if every member that could hold the value is.
         yield from found[0] if found and all(found) else ()
     elif not isinstance(kind, kinds.CustomType) and _may_hold(kind, value):
         bounds = {name: it for name in BOUNDS if (it := getattr(kind, name, None)) is not None}
@@ -71,6 +72,7 @@ def _parts(kind: Any, value: Any) -> Iterator[tuple[Any, kinds.Type, Any]]:
     elif isinstance(kind, RecordType):
         for field in kind.fields:
             held = value.get(field.name) if isinstance(value, dict) else getattr(value, field.name, None)
+            # Call the factory only for a value that breaks a bound, to see whether it is the default.
             is_made = callable(field.default_factory) and any(violations(field.type, held))
             if held is not field.default and not (is_made and held == field.default_factory()):
                 yield field.name, field.type, held

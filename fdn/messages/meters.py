@@ -75,11 +75,14 @@ class Meter(HistogramMetric):
         super().__init__(target)
         self._spans, self._ring = spans, spans.entries
         self._slow_s = spans.slow_min_s if activity in _MAY_BE_SLOW else float("inf")
+        # `_was_slow`: a span has exceeded `_slow_s`, so that this threshold follows the p99.
         self._was_slow = self._is_flood = False
         self.activity = activity
         self.target = target
         self.errors: dict[str, int] = {}
         self.handler_faults: dict[str, int] = {}
+        # `_booked` is the part of `untimed` that the histogram has. `_streak` counts the messages since `_streak_at`,
+        # to detect a flood.
         self.untimed = self.untimed_max = self.retries = self._booked = self._streak = 0
         self._sample_s = self._streak_at = 0.0
         self._now = now
@@ -151,6 +154,7 @@ class Meter(HistogramMetric):
         now = clock()
         seconds = now - began
         self._pending.append(seconds)
+        # In a flood, one sample stands for the untimed messages too.
         self._streak += 1 + _FLOOD_UNTIMED if self._is_flood else 1
         is_calm = now - self._streak_at > _FLOOD_WINDOW_S or seconds > _FLOOD_GAP_S
         if is_calm or self._streak >= _FLOOD_MESSAGES:

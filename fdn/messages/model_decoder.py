@@ -36,6 +36,7 @@ class ModelDecoder:
     def __init__(self, decoder: Any, description: kinds.Type) -> None:
         self._decoder = decoder
         self._description = description
+        # By the `id` of a pydantic dataclass's type: its aliases, and its only keys if it forbids others.
         self._aliases = {id(it): paths for it in types_in(description) if (paths := alias_paths(it))}
         self._closed = {id(it): keys for it in types_in(description) if (keys := _only_keys(it))}
         self._reads_keys = bool(self._aliases or self._closed)
@@ -103,6 +104,7 @@ def _parts(kind: Any, value: Any) -> Iterable[tuple[kinds.Type, Any]]:
     fields = getattr(kind, "fields", ())
     tag = getattr(kind, "tag", None)
     if type(value) is list:
+        # an array-like Struct; skip its tag, if it has one
         return zip((it.type for it in fields), value[tag is not None :], strict=False)
     is_meant = tag is None or value.get(kind.tag_field, tag) == tag
     return [(it.type, value.get(it.encode_name)) for it in fields if is_meant]

@@ -62,5 +62,6 @@ def _features(name: str) -> int:
     """A bit for each letter of a name, and for each pair of adjacent letters."""
     bits = 0
     for first, second in itertools.pairwise(map(ord, f" {name[:_CHARACTERS_MAX].lower()} ")):
+        # Bits 0 to 127 stand for letters. Pairs are hashed into the 887 bits above them.
         bits |= 1 << first % 128 | 1 << 128 + (first * 37 + second) % 887
     return bits & ~(1 << ord(" "))

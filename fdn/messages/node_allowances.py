@@ -78,6 +78,7 @@ class NodeAllowances:
 
     def choose(self, route: Route, node: str, avoid: Sequence[str]) -> str:
         """Return `node`, or another instance outside `avoid` if that is less full."""
+        # Prefer a node without a limit, and then a node whose allowance is not used up.
         for is_full in (self.limits, self.blocker):
             if not is_full(node, route.to):
                 break

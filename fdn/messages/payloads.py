@@ -271,9 +271,11 @@ class Signature:
             if not is_nil:
                 raise BadRequest(f"{self._name} takes no payload", hint="call it without one")
             return ()
+        # MessagePack's fixarray, array 16 and array 32
         is_array = 0x90 <= view[0] <= 0x9F or view[0] in (0xDC, 0xDD)
         lenient = self._by_position if is_array else self._by_name
         try:
+            # index 0 decodes by name, and index 1 by position
             values = decode(body, self._exact[is_array] if self._exact else lenient)
         except BadRequest:
             if not self._exact or not (unknown := self._unknown_in(view)):

@@ -185,6 +185,7 @@ class _CompletionBuilder:
         if self._is_new and is_pydantic:
             complete = _chained(complete, dataclass_check(kind.cls))
         self._records[id(kind)] = complete  # before the fields, which may refer to this record
+        # `fields` is filled last; the closures above read it only when they run.
         self._dataclasses += is_pydantic
         fields += [(it.name, step) for it in kind.fields if (step := self.build(it.type))]
         self._dataclasses -= is_pydantic
@@ -258,6 +259,7 @@ def _defaults_of(kind: Any) -> list[tuple[str, Any, Callable[[], Any]]]:
             make = functools.partial(markers[field.name].get_default, call_default_factory=True, validated_data={})
             # Pydantic replaces the class's marker by a plain default.
             defaults.append((field.name, getattr(cls, field.name, field.default), make))
+        # the module `dataclasses` serves as a sentinel that is no field's default
         elif field.name not in markers and getattr(cls, field.name, dataclasses) is field.default:
             defaults.append((field.name, field.default, functools.partial(_identity, field.default)))
     return defaults

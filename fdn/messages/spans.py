@@ -139,6 +139,7 @@ class SpanRing:
 
     def on_long(self, entry: RingEntry) -> None:
         """Report a span that took longer than `slow_min_s` as a symptom, if it also reaches its method's p99."""
+        # See `RingEntry` for the positions.
         meter, seconds = entry[0].meter, entry[2]
         now = entry[1] + seconds
         p99_s, expires_at = self._p99s.get(meter, (0.0, 0.0))
@@ -223,6 +224,7 @@ def _headers_bytes(scope: Scope) -> int:
 def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -> bool:
     """Whether this span counts an error. Of the spans through which an error passes, the first one counts it."""
     is_handler, state = activity.endswith(".in"), vars(error)
+    # An outgoing span on this node has marked the error, so the handler that it escapes from does not count it again.
     if is_handler and state.pop("_is_counted", False):
         getattr(error, "facts", {}).pop("expired", None)
         return False

@@ -15,6 +15,7 @@ __all__ = ("SubjectShapes", "has_digit", "without_ids")
 _SIBLINGS_MAX: Final = 24
 _SHAPES_MAX: Final = 256
 _BUSY_FACTOR: Final = 20  # a subject with this many times the median's messages is a name among ids
+# four digits in a row, an e-mail address, a hexadecimal id or UUID, or a long alphanumeric id such as a ULID
 _ID: Final = re.compile(
     r"\d{4}|@|^(?=[^0-9]*[0-9])(?=[^a-f]*[a-f])[0-9a-f-]{12,}$|^(?=(?:\D*\d){3})[0-9a-z]{20,}$", re.IGNORECASE
 )
@@ -44,6 +45,7 @@ class SubjectShapes:
         """Return the name under which a subject counts."""
         matcher, shapes = self._matcher
         if found := matcher.fullmatch(subject):
+            # The matcher has one group for each shape, in the order of `shapes`.
             return shapes[(found.lastindex or 1) - 1]
         return without_ids(subject)
 

@@ -201,6 +201,7 @@ def _constrain_fields(record: RecordType, seen: dict[Any, RecordType]) -> None:
         hint = hints.get(field.name, Any)
         if (info := (pydantic_fields(record) or {}).get(field.name)) is not None:
             metadata = () if _is_converted(cls, field.name, info.metadata) else info.metadata
+            # `None` pads the metadata, because `Annotated` needs at least one item.
             hint = Annotated[(info.annotation, *metadata, None)]
             field.required = info.is_required()
             field.default = msgspec.NODEFAULT if field.required or info.default_factory else info.default

@@ -289,6 +289,7 @@ class Metrics(Handle):
 
     async def _check_labels(self, query: MetricsQuery, result: MetricsResult) -> None:
         """Warn once of each label in `by` or `where` that none of the metrics' series has."""
+        # An empty result suggests a wrong label in `where`; otherwise only `by` can have one.
         given = (query.by or ()) if result.series else query.where
         labels = [it for it in given if it != "*" and (it, *query.names) not in self._checked]
         if not labels or set(result.missing.values()) - {"left"} or len(self._checked) >= _CHECKED_MAX:

@@ -45,6 +45,7 @@ class ConsensusBridge:
         self._host = host
         self._consensus = consensus
         self._loop = loop
+        # this pass's batch: future, kind, operation or body, timeout and staleness limit
         self._requests: list[tuple[asyncio.Future[ConsensusReply], ConsensusRequestKind | None, Any, float, float]] = []
         self._replies: list[tuple[asyncio.Future[ConsensusReply], ConsensusReply | Error]] = []
         self._waiters: dict[asyncio.Future[ConsensusReply], list[asyncio.Future[None]]] = {}
@@ -132,6 +133,7 @@ class ConsensusBridge:
         commands = [(future, payload, timeout_s) for future, kind, payload, timeout_s, _ in requests if kind is None]
         # Commands take one route at a time, so that they keep their order.
         if commands and (direct := self._direct_route()) is not None:
+            # free: no unanswered command has gone through the control plane
             is_free = len(self._unanswered) == len(direct) + len(commands)
             if is_free and direct.try_send(commands):
                 requests = [each for each in requests if each[1] is not None]

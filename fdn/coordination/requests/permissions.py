@@ -37,19 +37,22 @@ def denial_of(request: ConsensusRequest, check_permission: Callable[[str, str], 
 
 
 def _actions(request: ConsensusRequest) -> Iterator[tuple[str, str]]:
-    """Yield the action and the subject of each permission that a request needs."""
+    """Yield the action and the subject of each permission that a request needs. `about` is the request's kind."""
     if request.about in _READS:
         get = _gets.decode(request.body)
         yield "read", _keys(get.key, get.prefix)
+    # a local replica catches up on all keys
     elif request.about is ConsensusRequestKind.COPY:
         yield "read", _keys("", True)
     elif request.about is ConsensusRequestKind.WATCH:
         watched = _watches.decode(request.body)
         yield "read", _keys(watched.key, watched.prefix)
+        # the keys and prefixes of a combined watch
         if watched.instead is not None:
             yield from (
                 ("read", key) for key in (*watched.instead.keys, *map(prefix_pattern, watched.instead.prefixes))
             )
+    # a wait queue; an empty name requests all queues of the kind
     elif request.about is ConsensusRequestKind.LINE:
         queue = _wait_queue_requests.decode(request.body)
         yield "hold", f"{queue.kind.value}/{queue.name or '>'}"

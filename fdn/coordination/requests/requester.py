@@ -4,8 +4,11 @@ A request is sent again after a change of leader, a lost connection or a missing
 that changes state carries a sequence number of this node's session. The state machine deduplicates by that number, so
 an operation that reaches two leaders is applied once (Raft dissertation, section 6.3).
 
-The session is opened with the first such operation, and renewed for as long as the node is not wedged. Local reads,
-watches and catch-up requests need no leader, and go to any log replica: a node that stores the Raft log.
+The session is opened with the first such operation, and renewed for as long as the node is not wedged (its user's loop
+is blocked). Local reads, watches and catch-up requests need no leader, and go to any log replica: a node that stores
+the Raft log.
+
+A request's `about` is its kind: `COPY` is a catch-up request, and `LINE` is a request about a wait queue.
 """
 
 import asyncio
@@ -45,13 +48,15 @@ _CHECK_S: Final = 0.05  # the interval of the check of unanswered requests
 _RETRY_S: Final = 1.0  # after this time without a reply, the request or its reply counts as lost
 _WAIT_QUEUE_RETRY_S: Final = 12.0  # a wait queue request waits at the leader for 10 s at most
 _RETRY_AFTER_LOSS_S: Final = 2.0  # after a lost connection, a long poll is sent once more after this time
+# a reply that takes longer triggers `on_overdue`
 _OVERDUE_S: Final = 0.2
+# stretches the intervals while the machine is short of CPU
 _STARVED_FACTOR: Final = 8
 _HINTS_MAX: Final = 3  # the leader hints that one request follows without a backoff
 _ANY_REPLICA_KINDS: Final = frozenset(
     {ConsensusRequestKind.LOCAL_READ, ConsensusRequestKind.WATCH, ConsensusRequestKind.COPY}
 )  # any log replica can serve these
-# a watch has a near deadline
+# A watch is never retried for silence, because its deadline is near.
 _RETRY_S_BY_KIND: Final = {ConsensusRequestKind.WATCH: math.inf, ConsensusRequestKind.LINE: _WAIT_QUEUE_RETRY_S}
 _BOOTSTRAP_GRACE_S: Final = 120.0  # the time that an operator may need to start the first nodes of a cluster
 _RENEWALS: Final = 3  # per session TTL
@@ -170,6 +175,7 @@ class Requester:
         session_ttl_s: float,
         unanswered_max: int,
         is_responsive: Callable[[], bool],
+        # `bool()` returns False
         is_starved: Callable[[], bool] = bool,
         awaits_bootstrap: Callable[[], bool] = bool,
     ) -> None:
@@ -238,6 +244,7 @@ class Requester:
     def _execute(self, operation: Operation, ends_at: float, done: OnReply) -> None:
         session = self.session
         sequence, acknowledged = (0, 0) if session is None or self._closed else session.reserve(1)
+        # A sequence number of 0 means that the session's window is full.
         if session is None or not sequence:
             self._take_over()  # a blocked user's loop must not keep the window full
             if len(self._backlog) >= self._max or self._closed:
@@ -533,6 +540,7 @@ class Requester:
             return
 
         def renewed(reply: ConsensusReply | Error) -> None:
+            # the leader replies 0 if the session has ended
             if isinstance(reply, ConsensusReply) and reply.result == 0:
                 self._on_session_gone(session)
 
@@ -550,6 +558,7 @@ class Requester:
 
 def new_handle() -> int:
     """Return an unguessable handle for a new session."""
+    # the top bit is set, and the other bits are random
     return 1 << HANDLE_BITS - 1 | random_bits(HANDLE_BITS - 1)
 
 

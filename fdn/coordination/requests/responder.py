@@ -2,6 +2,9 @@
 
 Commands are proposed to Raft at once. Every other request runs in a task of its own, because it may wait for a quorum
 or be a long poll. Replies are batched per requester.
+
+A request's `about` is its kind: `COPY` is a local replica's catch-up request, and `LINE` is a request about a wait
+queue. A *nonce* identifies the log's history at a revision, so that a watcher notices a restore from a backup.
 """
 
 import asyncio
@@ -41,6 +44,7 @@ from fdn.scopes.background import TaskSet, cancel_all, start_task
 
 __all__ = ("Responder", "first_changes")
 
+# how long a read waits for a majority to confirm that this node's state is current
 _CONFIRM_S: Final = 5.0
 _WATCH_CONFIRM_S: Final = 0.5  # a watch's reply is due, and waits only this long for a majority
 _WAIT_MAX_S: Final = 60.0  # the longest long poll; the requester then polls again
@@ -108,6 +112,7 @@ class Responder:
         self._flush()
 
     def _propose(self, requester: str, request: ConsensusRequest) -> None:
+        # The search for the tag avoids decoding every command.
         if _EXPIRES in request.body[:_HEAD_BYTES] and _expires_sessions(request.body):
             self._reply(requester, request, BadRequest("only the leader can expire a session"))
             return
@@ -184,9 +189,11 @@ class Responder:
     async def _changes(self, wanted: KeyWatchRequest, since: int) -> KeyWatchReply:
         """Return the watched changes from revision `since` on. If there are none, wait for one up to `wait_s`."""
         machine = self._group.machine
+        # a combined watch of several keys and prefixes
         if wanted.instead is not None:
             return await self._watch_set(wanted.instead, since)
-        if wanted.key.startswith("fdn.") and await self._is_ahead(since - 1):  # a program may await a future revision
+        # Only fdn's own keys are checked, because a program may await a future revision.
+        if wanted.key.startswith("fdn.") and await self._is_ahead(since - 1):
             return OTHER_HISTORY
         gives_up_at = self._loop.time() + _bounded(wanted.wait_s)
         while True:
@@ -233,7 +240,7 @@ class Responder:
         age_s: float = 0.0,
     ) -> None:
         """Queue the reply to a request."""
-        # `on_applied` follows
+        # An applied command needs no scheduled flush, because `on_applied` follows and sends its reply.
         is_applied = request.about is ConsensusRequestKind.COMMAND and not isinstance(outcome, Error)
         if isinstance(outcome, Error):
             reply = ConsensusReply(request.id, error=to_wire(outcome, node=self._node))
@@ -287,6 +294,7 @@ def _page(found: Sequence[KeyChange], since: int, skip: int) -> KeyWatchReply:
 
 
 def _count_fitting(changes: Sequence[KeyChange]) -> int:
+    """Return how many leading changes fit into `_CHANGES_BYTES_MAX`."""
     return sum(size <= _CHANGES_BYTES_MAX for size in itertools.accumulate(map(_size, changes)))
 
 

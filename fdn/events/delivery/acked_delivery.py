@@ -171,6 +171,7 @@ class AckedDelivery:
         self._space_waiters: list[asyncio.Future[None]] = []
         self._drain_waiters: list[asyncio.Future[None]] = []
         self._n_malformed = 0  # malformed ACK and HANDLED messages
+        # `_stopping`: this node takes no rerouted copies any more. `_closed`: no message can be submitted.
         self._closed = self._stopping = False
 
     # -- sending
@@ -206,6 +207,7 @@ class AckedDelivery:
         message, ends_at = await self._build_message(Kind.EVENT, subject, payload, guarantees, identity)
         copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
+        # A plain subscriber is one outside any queue group.
         plain_here = self._node in route.nodes
         copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
         groups_here = []
@@ -223,10 +225,12 @@ class AckedDelivery:
                 groups_here.append(group)
             else:
                 copies.append(((node, _EVENTS), group.name))
+        # Wait for each node whose full subscription has limited this sender.
         if (allowances := self._events.publisher.allowances).by_node:
             for node in dict.fromkeys(destination[0] for destination, _ in copies):
                 await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
         self._submit(message, copies, guarantees.label)
+        # for the statistics of saved sends
         self._events.publisher.savings.on_other_event(len(copies))
         self._sends += 1
         if self._sends >= self._sends_per_pass_max:
@@ -256,6 +260,7 @@ class AckedDelivery:
                 f"causal={guarantees.label!r} for a cast", hint="only events have a causal order: publish it"
             )
         self._directory.route(target)
+        # The look-up above raises `NotFound` early. It is repeated below, because this line may wait.
         message, ends_at = await self._build_message(Kind.CAST, target, payload, guarantees, None)
         route = self._directory.route(target)
         message.to = route.to
@@ -353,6 +358,7 @@ class AckedDelivery:
             member = view.members.get(node)
             reason = "it is forgotten" if member is None else f"{member.name} is {member.status}: {member.reason}"
             self._on_gone(node, reason)
+        # Parked copies wait for their group to get a member, and this view may bring one.
         self._redelivery.unpark()
 
     @property
@@ -376,6 +382,7 @@ class AckedDelivery:
         for receipt in self._receipts.open_receipts():
             if receipt.group and (stopping or not receipt.begun):
                 members = self._members(receipt.envelope.kind, receipt.envelope.to, receipt.group)
+                # revoked: another node can take the message, so this node must not handle it
                 receipt.revoked = any(node != self._node for node in members)
                 if receipt.revoked or (stopping and self._receipts.has_sender(receipt)):
                     receipt.give_back()

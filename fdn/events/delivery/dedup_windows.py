@@ -79,6 +79,7 @@ class NumberRanges:
         self._bounds: list[int] = []  # start and stop of each half-open range, ascending
 
     def __contains__(self, number: int) -> bool:
+        # An odd position lies between a start and its stop.
         return bisect.bisect_right(self._bounds, number) % 2 == 1
 
     def add(self, number: int) -> None:
@@ -87,6 +88,7 @@ class NumberRanges:
         if bounds and bounds[-1] == number:
             bounds[-1] += 1
         elif number not in self:
+            # Toggle both bounds: a bound that exists belongs to an adjacent range, which thus merges.
             for bound in (number, number + 1):
                 index = bisect.bisect_left(bounds, bound)
                 if bounds[index : index + 1] == [bound]:

@@ -2,6 +2,10 @@
 
 The pure `Receiver` decides the order and drops duplicates. Replies are batched: for each stream, one ACK and one
 HANDLED report cover all messages of one event loop iteration.
+
+A *stream* is the sequence numbering from one sender to this node. An ACK means that a message is queued, and a HANDLED
+that its handler has finished it or given it back. A `Ticket` is the flow-control credit of a received batch. The credit
+returns to the sender once every holder has called `release`.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Acknowledged delivery from a node to itself: no stream and no ACK, but deduplication and a receipt."""
+"""Acknowledged delivery from a node to itself: no sequence numbers and no ACK, but deduplication and a receipt.
+
+A *receipt* tracks a queued message until it is handled or given back; `ledger` issues them. A *ticket* is the
+flow-control credit that a message from another node holds, so a local message gets a stand-in.
+"""
 
 import asyncio
 from typing import Any, Final

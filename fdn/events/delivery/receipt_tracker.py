@@ -62,8 +62,11 @@ class ReceiptTracker:
         self._on_report_due = on_report_due
         self._on_returned = on_returned
         self._streams: collections.OrderedDict[tuple[str, int], _StreamReceipts] = collections.OrderedDict()
+        # the stream of each open receipt; None for a message from this node
         self._open: dict[Receipt, _StreamReceipts | None] = {}
+        # an ordered set of the streams that have something to report
         self._changed: dict[_StreamReceipts, None] = {}
+        # returned messages that no other node keeps
         self._orphans: list[Receipt] = []
 
     def issue(self, session: Session, stream: int, envelope: Envelope, group: str, deadline_at: float) -> Receipt:
@@ -108,6 +111,7 @@ class ReceiptTracker:
     def on_gone(self, node: str, generation: int) -> None:
         """Note that a sender has ended, in all boot generations up to `generation`."""
         for (peer, _), state in self._streams.items():
+            # `incarnation[0]` is the boot generation, which grows with each restart.
             if peer == node and state.session and state.session.hello.identity.incarnation[0] <= generation:
                 state.session = None
 

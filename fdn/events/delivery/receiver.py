@@ -127,6 +127,7 @@ class Receiver:
         self._streams: collections.OrderedDict[_Stream, _Inbound] = collections.OrderedDict()
         # held messages, by the stream and the number that they wait for
         self._waiting: dict[_Stream, dict[int, list[Arrival]]] = {}
+        # a heap of (end of the causal wait, tie-breaker, message)
         self._overdue_at: list[tuple[float, int, Arrival]] = []
         self._serial = itertools.count()
         self._to_acknowledge: dict[_Stream, None] = {}
@@ -146,6 +147,7 @@ class Receiver:
         past: Sequence[Dependency] = (),
     ) -> list[Arrival]:
         """Process a received message. Return the messages that can be delivered now, in order."""
+        # A stream is one sender's numbering. `tag.floor` is the lowest number that the sender may still send.
         key = (peer, tag.stream)
         inbound = self._streams.get(key)
         if inbound is None:
@@ -205,6 +207,7 @@ class Receiver:
             past = [wait for wait in sorted(arrival.waits_for) if wait[:2] != (arrival.peer, arrival.stream)]
             if past:
                 self._overdue += 1
+                # Drop every causal wait. The message is added once, and only if it waits for nothing else.
                 unblocked += [arrival for wait in past if self._stop_waiting(arrival, wait)]
         return self._ready(unblocked)
 

@@ -1,5 +1,8 @@
 """Redelivery: keeps each copy until it is handled, and finds another member for a copy that lost its receiver.
 
+A *copy* is one message as addressed to one node. Its receiver sends an ACK when it has queued the copy, and a HANDLED
+when the handler has finished it or given it back.
+
 A copy loses its receiver when that node dies, restarts, leaves, refuses the copy, or gives it back. Only a copy for a
 queue group or a cast target can be rerouted. If no member can take a copy that was once acknowledged, the copy is
 *parked* for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported as a
@@ -239,6 +242,7 @@ class Redelivery:
         already_tried = [node for node in nodes if node in copy.tried and node != last]
         if not untried:
             return already_tried
+        # Start at the node that the key hashes to; spread copies without a key by their number.
         first = untried.index(node_of_key(message.key, untried)) if message.key else copy.number % len(untried)
         return [*untried[first:], *untried[:first], *already_tried]
 

@@ -216,6 +216,7 @@ class Sender:
 
     def give_up(self, copy: MessageCopy, reason: str) -> list[Effect]:
         """Give up a copy that lost its node and has no other receiver."""
+        # A copy that a receiver had acknowledged is counted as lost by `Redelivery` instead.
         self._given_up += not copy.was_queued
         copy.message.unconfirmed.append((copy.tried[-1] if copy.tried else "", reason))
         return [GaveUp(copy, reason), *self.release(copy)]
@@ -236,6 +237,7 @@ class Sender:
             new = MessageCopy(old.message.copy(), old.destination, old.group)  # `confirm` counts only the first ACK
             new.message.copies = new.message.open = 1
             new.number, new.sends, new.parked_until, new.was_queued = old.number, old.sends, old.parked_until, True
+            # A parked copy (one that waits for a member of its group) has its last receiver in `tried` already.
             new.tried = old.tried if old.parked_until else [*old.tried, old.destination[0]]
             self._unacked += 1
             self._bytes += new.message.size

@@ -2,6 +2,9 @@
 
 An open link with capacity needs no asyncio task. A destination gets one waiting task while its link is closed or full,
 and one retransmission timer while it has unacknowledged messages.
+
+A *destination* is a pair of node id and channel name. *Credit* is the flow-control window that the peer grants. A
+connection without credit queues messages, and is *full* when it can queue no more.
 """
 
 import asyncio
@@ -66,6 +69,7 @@ class DeliveryTransmitter:
                 message = transmission.copy.message
                 if link is not None and transmission.copy.sends > 1:
                     link.retransmitted += 1
+                # With several lanes (parallel connections), later calls to the service must stay behind this cast.
                 if message.kind == Kind.CAST and link is not None and link.lanes_admitted > 1:
                     self._data_links.lanes(link.peer, link.channel).on_cast(message.to)
                 if message.priority:

@@ -1,7 +1,10 @@
 """The sender's copies of messages that a receiver has queued and not handled yet. A pure core.
 
-A copy enters with its ACK, and leaves with its HANDLED or with its receiver. A copy whose group has no member is
-*parked* until a member appears. One pair of limits covers both kinds of copies.
+A *copy* is one message as addressed to one node. It enters with its ACK (the receiver has queued it). It leaves with
+its HANDLED (the handler has finished it or given it back), or when its receiver is lost. A copy whose queue group has
+no member is *parked* until a member appears. One pair of limits covers both kinds of copies.
+
+A *boot generation* grows with each restart of a node, which loses the node's queues.
 """
 
 import collections

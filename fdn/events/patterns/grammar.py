@@ -1,4 +1,8 @@
-"""The parser for the four forms of a pattern, and the lookup of the event fields that a pattern names. Pure."""
+"""The parser for the four forms of a pattern, and the lookup of the event fields that a pattern names. Pure.
+
+The forms are `A holds FIELD > 80 for 5m`, `A 5 times within 1m`, `A then B within 1m` and `A without B within 1m`,
+where A and B are subjects.
+"""
 
 import re
 from collections.abc import Mapping

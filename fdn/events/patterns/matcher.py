@@ -1,5 +1,8 @@
 """The state machine that matches one pattern against events in time order. Pure, and bounded by `state_max`.
 
+A pattern's `verb` is its form: `A holds TEST`, `A N times`, `A then B` or `A without B`. Step 0 is A, and step 1 is B.
+A *lasting* pattern matches a state that a later event ends: `holds`, or `A without A` (a missing heartbeat).
+
 All windows of a pattern have the same length. They therefore end in the order of their insertion, and no heap is
 needed.
 """
@@ -54,7 +57,9 @@ class PatternMatcher:
         self._subjects: PatternTrie[int] = PatternTrie()
         for index, step in enumerate(form.steps):
             self._subjects.add(step.subject, index)
+        # by key: the event times in its open window; `_size` counts all these times
         self._open: collections.OrderedDict[str, list[float]] = collections.OrderedDict()
+        # by key: the time and origin of a B that arrived without an open window
         self._early: collections.OrderedDict[str, tuple[float, str]] = collections.OrderedDict()
         self._size = 0
         self.lasting: collections.OrderedDict[str, PatternMatch | None] = collections.OrderedDict()

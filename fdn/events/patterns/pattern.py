@@ -69,6 +69,7 @@ class Pattern:
         Raises:
             BadRequest: `node` is a client or a blocking node.
         """
+        # Only an asynchronous `fdn.Node` has `_wall`, its wall clock.
         if not hasattr(node, "_wall"):
             raise BadRequest("watch needs an fdn.Node", hint="use pattern.scan(client.replay(SUBJECT, follow=True))")
         return PatternWatch(node, self.name, self._form, self._state_max)
@@ -101,6 +102,7 @@ class Pattern:
 
         def finish() -> list[PatternMatch]:
             report_losses(self.name, matcher)
+            # Step just past the end, so that a window that ends exactly there closes too.
             return matcher.advance(math.nextafter(now if until is None else until, math.inf))
 
         def blocking() -> Iterator[PatternMatch]:

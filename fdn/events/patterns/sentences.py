@@ -71,6 +71,7 @@ class SentenceReader:
             raise ConfigError(f"{text!r} is not a sentence", hint=hint)
         self._text = self._rest = trim(text)
         self._hint = hint
+        # by field: its first `==` test in the current event, and that test's span in the text
         self._equalities: dict[str, tuple[FieldTest, tuple[int, int]]] = {}
 
     def fail(self, expected: str) -> NoReturn:
@@ -152,6 +153,7 @@ class SentenceReader:
             return FieldTest(field, sign, quoted[1:-1], quoted[1:-1])
         before = self._rest
         written = self.take("[^\\s\"'<>=\u2018-\u201e]+").removesuffix(",") or self.fail("a value")
+        # "5M" or "5m" may mean millions, megabytes or minutes; the field's name may settle it.
         found = re.fullmatch(r"([0-9][0-9_]*(?:\.[0-9]+)?)([Mm])", written)
         if found and (_IN_BYTES.search(field) or (found[2] == "M" and not _IN_SECONDS.search(field))):
             if sign[0] not in "<>" and not is_number:

@@ -58,6 +58,7 @@ class ClusterPlan:
         """Return the bind address of the node with the index `number`, which counts from 0."""
         if not self.base_port:
             return f"tcp://{HOST}:0"
+        # Each channel takes one port. A trailing "+" lets the node search for free ports.
         return f"tcp://{HOST}:{self.base_port + number * len(Channel)}{'+' * self.search}"
 
     def name(self, number: int) -> str:

@@ -71,6 +71,7 @@ def _pdeathsig_prefix() -> tuple[str, ...]:
     if (program := shutil.which("setpriv")) is None:
         return ()
     prefix = (program, "--pdeathsig", "KILL")
+    # a nonzero status means that this `setpriv` lacks the option
     return () if subprocess.call([*prefix, "true"], stderr=subprocess.DEVNULL) else prefix
 
 

@@ -54,6 +54,7 @@ class _Spare:
             self.stdout, output = await self._pipe(theirs, limit)
             self.stderr, errors = await self._pipe(theirs, limit) if stderr is None else (None, stderr.fileno())
             message = json.dumps([command, dict(env), [0, 1, 2, *pass_fds]]).encode()
+            # The descriptors travel with the first byte of the message.
             socket.send_fds(self.command_socket, [message[:1]], [stdin, output, errors, *pass_fds])
             await self._loop.sock_sendall(self.command_socket, message[1:])
 
@@ -142,4 +143,5 @@ class NodeSpawner:
             for ours, _ in pairs:
                 ours.setblocking(False)
                 with contextlib.suppress(BlockingIOError):  # the fork has failed
+                    # The prefork program has sent the spare's pid on its socket.
                     self._spares.append(_Spare(int(ours.recv(32)), ours.dup()))

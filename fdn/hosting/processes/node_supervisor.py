@@ -230,6 +230,7 @@ class WorkerProcesses:
                 return
             if loop.time() - since >= _STABLE_UPTIME_S:
                 backoff_s, failures = _BACKOFF.first_s, 0
+            # A requested restart of a ready worker is no failure.
             failures += status != RESTART_STATUS or not worker.ready
             if failures > _FAILURES_MAX:
                 self._note(f"worker {worker.name} {describe_end(status)}; after {failures} failures it is given up")
@@ -250,6 +251,7 @@ class WorkerProcesses:
                 self._note(f"worker {worker.name} runs again: pid {worker.ready['pid']}, {worker.ready['endpoint']}")
 
     def _kill_frozen(self, worker: Worker) -> None:
+        """Kill a worker whose heartbeats have stopped. The healer, fdn's self-healing part, has ordered it."""
         self._note(f"worker {worker.name} is frozen, and the healer orders its restart")
         worker.send(signal.SIGKILL)
 
@@ -280,6 +282,7 @@ class WorkerProcesses:
         shared = []
         try:
             if self._options.watch is not None:
+                # With `--reload`, nothing restarts a worker until the source changes.
                 variables = {SUPERVISED: "0"}
                 if sys.__stdin__ is not None:  # for `breakpoint()`
                     shared.append(os.dup(0))

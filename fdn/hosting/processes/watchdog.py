@@ -37,6 +37,8 @@ class WorkerWatchdog:
         self._kill = kill
         self._loop = asyncio.get_running_loop()
         self._reading, self.descriptor = os.pipe()
+        # The last heartbeat: `seeds`, `cluster`, `key_file`, `request` and `payload`. Without `seeds`, nothing is
+        # watched.
         self._beat: dict[str, Any] = {}
         self._beat_at = 0.0
         self._has_beat = asyncio.Event()
