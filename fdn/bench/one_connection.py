@@ -28,7 +28,7 @@ def receiver(endpoint: str) -> None:
     """Bind, and serve one round for each command."""
     context = zmq.Context()
     dealer = context.socket(zmq.DEALER)
-    dealer.before_race_decision = _LINGER_MS
+    dealer.linger = _LINGER_MS
     dealer.bind(endpoint)
 
     def serve(command: dict[str, Any]) -> dict[str, Any]:
@@ -57,7 +57,7 @@ def sender(endpoint: str) -> None:
     """Connect, and run rounds on the controller's commands, which are those of `fdn.bench.mixed_nodes`."""
     context = zmq.Context()
     dealer = context.socket(zmq.DEALER)
-    dealer.before_race_decision = _LINGER_MS
+    dealer.linger = _LINGER_MS
     dealer.connect(endpoint)
 
     def execute(command: dict[str, Any]) -> dict[str, Any]:

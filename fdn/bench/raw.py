@@ -33,7 +33,7 @@ def receiver(endpoint: str) -> None:
     large.rcvhwm = _BULK_HWM
     sockets = {"pull": pull, "dealer": dealer, "bulk": large}
     for name, socket in sockets.items():
-        socket.before_race_decision = _LINGER_MS
+        socket.linger = _LINGER_MS
         socket.bind(f"{endpoint}.{name}" if endpoint.startswith("ipc") else endpoint)
 
     def count() -> dict[str, Any]:
@@ -75,7 +75,7 @@ def sender(pull: str, dealer: str, bulk: str) -> None:
     """Connect to the receiver's three endpoints, and send on the controller's commands."""
     context = zmq.Context()
     push, peer, large = context.socket(zmq.PUSH), context.socket(zmq.DEALER), context.socket(zmq.PUSH)
-    push.before_race_decision = peer.before_race_decision = large.before_race_decision = _LINGER_MS
+    push.linger = peer.linger = large.linger = _LINGER_MS
     large.sndhwm = _BULK_HWM
     push.connect(pull)
     peer.connect(dealer)

@@ -27,7 +27,7 @@ def receiver(endpoint: str) -> None:
 
     async def run() -> None:
         with zmq.asyncio.Context() as context, context.socket(zmq.DEALER) as socket:
-            socket.before_race_decision = 0
+            socket.linger = 0
             socket.bind(endpoint)
             echoing = asyncio.create_task(echo(socket))
             await asyncio.to_thread(reply_and_receive, {"endpoint": socket.getsockopt_string(zmq.LAST_ENDPOINT)})
@@ -51,7 +51,7 @@ def sender(endpoint: str) -> None:
 
     async def run() -> None:
         with zmq.asyncio.Context() as context, context.socket(zmq.DEALER) as socket:
-            socket.before_race_decision = 0
+            socket.linger = 0
             socket.connect(endpoint)
             await serve_commands_async({}, lambda command: sequential_calls(socket, command))
 

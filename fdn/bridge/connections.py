@@ -63,7 +63,7 @@ class IoBarrier:
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", stack: contextlib.AsyncExitStack) -> None:
         self._near = stack.enter_context(context.socket(zmq.PAIR))
         self._far = stack.enter_context(context.socket(zmq.PAIR))
-        self._near.before_race_decision = self._far.before_race_decision = 0
+        self._near.linger = self._far.linger = 0
         address = f"ipc://@fdn-bridge-{os.urandom(16).hex()}"
         self._far.bind(address)
         self._near.connect(address)

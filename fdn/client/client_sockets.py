@@ -56,7 +56,7 @@ class _ChannelSocket:
         self, context: "zmq.Context[zmq.Socket[bytes]]", channel: str, endpoint: str, keys: "ClientKeys | None"
     ) -> None:
         self.socket = context.socket(zmq.DEALER)
-        self.socket.before_race_decision = 0
+        self.socket.linger = 0
         # the core must learn of a lost connection, so libzmq must not redial silently
         self.socket.reconnect_ivl = _NEVER_MS
         # libzmq 4.3.5 aborts the process if a connection breaks while its local queue is full and a heartbeat is due or
@@ -445,7 +445,7 @@ def _lacks_keys(channel_socket: _ChannelSocket) -> bool:
     This blocks, but only for a few round trips, because the node has just responded.
     """
     with channel_socket.socket.context.socket(zmq.DEALER) as plain:
-        plain.before_race_decision, plain.ipv6 = 0, "[" in channel_socket.endpoint
+        plain.linger, plain.ipv6 = 0, "[" in channel_socket.endpoint
         with plain.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_SUCCEEDED) as monitor:
             plain.connect(channel_socket.endpoint)
             event = _MONITOR_EVENT.unpack(monitor.recv_multipart()[0])[0] if monitor.poll(_PROBE_MS) else 0

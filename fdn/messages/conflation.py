@@ -1,4 +1,4 @@
-"""Conflation: a waiting message with `conflation=` gives its place in a queue to a newer one of the same series.
+"""Conflation: a waiting message with `latest=` gives its place in a queue to a newer one of the same series.
 
 The newer value keeps the older one's place. At the back of the queue, the busiest series would never get its turn.
 The module imports nothing heavy, so clients use it too.

@@ -44,7 +44,7 @@ def dial(socket: "zmq.Socket[bytes]", endpoint: str, channel: str = "coordinatio
 @pytest.fixture
 def context() -> "Iterator[zmq.Context[zmq.Socket[bytes]]]":
     opened: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    opened.before_race_decision = 0
+    opened.linger = 0
     yield opened
     opened.term()
 

@@ -1,7 +1,7 @@
 """Refuses new names that use a retired word, and names the field's word for it.
 
 The check reads the name of each file, class, function, parameter, variable and attribute of the product.
-`conceded_names.txt` lists the exceptions for each folder: public spellings, fields of data, and ordinary uses of a word.
+`conceded_names.txt` lists the exceptions for each folder: public spellings, fields of data, and ordinary uses.
 An exception that the code does not need fails the check too, so the list cannot go stale.
 """
 

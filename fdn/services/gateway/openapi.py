@@ -102,7 +102,7 @@ def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], 
         for path, name, signature in _variants(route, document):
             operation_id = re.sub(r"\W+", "_", f"{route.name}_{name}", flags=re.ASCII).rstrip("_")
             while operation_id.lower() in taken:
-                operation_id += "_follow_up_at"
+                operation_id += "_again"
             taken.add(operation_id.lower())
             paths.setdefault(path, {})[route.method.lower()] = _operation(route, path, operation_id, signature)
     (describer := TypeDescriber()).describe(RunFailure)

@@ -95,7 +95,7 @@ def alive(node: fdn.Node) -> set[str]:
 def bare(endpoint: str, keys: tuple[bytes, bytes, bytes] | None, routing_id: bytes = b"") -> "zmq.asyncio.Socket":
     """What a foreign client would use: a DEALER, with (server's key, own key, its secret) or without."""
     socket = zmq.asyncio.Context.instance().socket(zmq.DEALER)
-    socket.before_race_decision = 0
+    socket.linger = 0
     if routing_id:
         socket.routing_id = routing_id
     if keys is not None:

@@ -25,7 +25,7 @@ class Peer:
     def __init__(self, endpoint: str) -> None:
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.DEALER)
-        self._socket.before_race_decision = 0
+        self._socket.linger = 0
         self._socket.connect(endpoint)
 
     async def say(self, *envelopes: list[Any]) -> None:

@@ -135,7 +135,7 @@ class Rig:
             socket.connect(endpoint)
             for frame in frames:
                 await asyncio.to_thread(socket.send, frame)
-            socket.before_race_decision = 5000
+            socket.linger = 5000
 
     async def sleeper(self, endpoint: str, says: Envelope) -> None:
         """A client, not of our make, that says one thing and never reads."""

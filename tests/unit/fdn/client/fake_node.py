@@ -35,7 +35,7 @@ class FakeNode:
         self.endpoints: dict[str, str] = {}
         for channel in ("coordination", "data", "events"):
             socket = self._context.socket(zmq.ROUTER)
-            socket.before_race_decision = 0
+            socket.linger = 0
             socket.sndhwm = 0  # a ROUTER drops what does not fit
             socket.sndhwm = 0  # a ROUTER drops without a word what a full peer cannot take
             socket.bind("tcp://127.0.0.1:*")

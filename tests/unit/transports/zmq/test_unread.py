@@ -136,7 +136,7 @@ async def test_a_listener_that_floods_its_dialler_is_disconnected(rig: Rig):
     loop, stuck = rig.parked(LIMITS)
     assert isinstance(stuck, ZmqTransport)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as hostile:
-        hostile.before_race_decision = 0
+        hostile.linger = 0
         port = hostile.bind_to_random_port("tcp://127.0.0.1")
 
         async def dial() -> Dialled:

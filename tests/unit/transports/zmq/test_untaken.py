@@ -43,7 +43,7 @@ def rig() -> Rig:
 async def test_a_peer_that_does_not_read_is_sent_no_more(rig: Rig):
     host = Host(rig)
     with zmq.Context() as context, context.socket(zmq.DEALER) as deaf:
-        deaf.before_race_decision = 0
+        deaf.linger = 0
         deaf.rcvhwm = 1
         deaf.rcvbuf = 64 * 1024
         deaf.connect(host.listener.endpoint)

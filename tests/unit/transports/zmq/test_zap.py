@@ -153,7 +153,7 @@ def test_plain_is_refused():
     async def play(rig: Rig) -> None:
         context = zmq.Context()
         socket = context.socket(zmq.DEALER)
-        socket.before_race_decision = 0
+        socket.linger = 0
         socket.plain_username, socket.plain_password = b"admin", b"admin"
         socket.connect(rig.listening.endpoint)
         socket.send(b"let me in")

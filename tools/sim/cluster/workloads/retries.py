@@ -69,7 +69,7 @@ class Retries(Workload):
             if owner in self._driving:
                 return f"{owner.id} waits"
             answer = await self.world.ask(process, "retries.look", _handle(process.api, kind, owner).look())
-            if not answer.is_ok or (answer.value is not None and answer.value.claim_about + answer.value.waits):
+            if not answer.is_ok or (answer.value is not None and answer.value.held + answer.value.waits):
                 return f"the {kind} of {owner.id} has a leftover, or cannot be read"
         return ""
 
